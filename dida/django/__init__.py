@@ -1,4 +1,4 @@
-"""DIDA for Django projects: the backend of Django's Tasks API, and what `[app] django` does in a worker.
+"""DIDA for Django projects: a backend for Django's Tasks API, and the worker integration that `[app] django` enables.
 
     TASKS = {"default": {"BACKEND": "dida.django.Backend", "OPTIONS": {"enqueue_on_commit": True}}}
 

@@ -1,4 +1,7 @@
-"""The input of a task's run: what `enqueue` sends, or the plain input of `dida run`, a schedule or a flow."""
+"""Encodes and decodes the input of a Django task's run.
+
+The input is either what `enqueue` sends, or the plain input of `dida run`, a schedule or a flow.
+"""
 
 from __future__ import annotations
 
@@ -17,12 +20,12 @@ if TYPE_CHECKING:
 
 
 class TaskCall(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
-    """One call of a task. All members but the arguments are empty unless it was enqueued through Django."""
+    """One call of a Django task. Only the arguments are set, unless it was enqueued through Django."""
 
     args: list[Any]
     kwargs: dict[str, Any]
     django_task: str = ""
-    """The path of the task that the caller means. It is compared, and never imported."""
+    """The dotted path of the task that the caller enqueued. It is only compared, and never imported."""
     backend: str = ""
     queue_name: str = ""
     priority: int = 0
@@ -30,13 +33,13 @@ class TaskCall(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_f
     enqueued_at: datetime | None = None
 
     def encode(self) -> str:
-        """Return the input of its run. Raises InvalidValue."""
+        """Return this call as JSON, to be the input of a run. Raises InvalidValue."""
         members = {name: value for name, value in msgspec.structs.asdict(self).items() if value is not None}
         return to_json(members, f"the arguments of {self.django_task}")
 
 
 def enqueued_call(text: str) -> TaskCall | None:
-    """Return the call in an input that `enqueue` has sent; None for any other input."""
+    """Decode a run's input that `enqueue` has sent. Return None for any other input."""
     from dida.functions.encoding import codec  # slow to import, and a sender does without
 
     if '"django_task"' in text:
@@ -47,7 +50,7 @@ def enqueued_call(text: str) -> TaskCall | None:
 
 
 def parameters_of(task: Any, name: str) -> Parameters:
-    """Return what reads a plain input for a task."""
+    """Return the parser that turns a plain input, such as that of `dida run`, into a task's arguments."""
     from dida.functions.parameters import Parameters
 
     return Parameters(task.func, name, task.takes_context)

@@ -65,11 +65,11 @@ class Backend(api.DEFAULT.BaseTaskBackend):  # type: ignore[misc,name-defined]
         return self._library.Task
 
     def validate_task(self, task: Any) -> None:
-        """Raise the exception of the task's own library if this backend cannot run it."""
+        """Check that this backend can run a task. If not, raise the exception of the Tasks API that declared it."""
         api.library_of(task).BaseTaskBackend.validate_task(self, task)
 
     def enqueue(self, task: Any, args: Iterable[Any], kwargs: Mapping[str, Any]) -> Any:
-        """Store a run of the task, now or at the commit, and return its result as it is before it starts."""
+        """Submit a run of the task, now or when the transaction commits, and return its initial `TaskResult`."""
         _refuse_in_flow(task)
         if test_client() is not None and not is_debugging() and _in_async_step():
             raise RuntimeError(f"enqueue blocks the event loop of this async step: write await {task.name}.aenqueue()")
@@ -85,7 +85,10 @@ class Backend(api.DEFAULT.BaseTaskBackend):  # type: ignore[misc,name-defined]
         return submission.result
 
     async def aenqueue(self, task: Any, args: Iterable[Any], kwargs: Mapping[str, Any]) -> Any:
-        """Like `enqueue`. It waits in another thread than the one that Django keeps for synchronous code."""
+        """The asynchronous version of `enqueue`.
+
+        It waits for DIDA in a separate thread, so it does not block the one that Django reserves for synchronous code.
+        """
         _refuse_in_flow(task)
         if self._uses_outbox():  # that thread has the transaction, and an insert does not hold it for long
             return await sync_to_async(self._enqueue_in_outbox)(task, args, kwargs)
@@ -102,7 +105,7 @@ class Backend(api.DEFAULT.BaseTaskBackend):  # type: ignore[misc,name-defined]
         return unsent or self._get_result(self._library, result_id, monotonic())
 
     async def aget_result(self, result_id: str) -> Any:
-        """Like `get_result`."""
+        """The asynchronous version of `get_result`."""
         if is_outbox_run(own_run(str(result_id))):
             unsent = await sync_to_async(self._result_in_outbox)(result_id)
             if unsent is not None:
@@ -116,7 +119,7 @@ class Backend(api.DEFAULT.BaseTaskBackend):  # type: ignore[misc,name-defined]
             return uncommitted
 
     def check(self, **kwargs: Any) -> Iterator[Any]:
-        """Yield what is wrong with the settings. It does not need a running system."""
+        """Yield a Django system check error for each invalid setting. DIDA need not be running."""
         try:
             self.configured_outbox()
         except ImproperlyConfigured as problem:
@@ -143,7 +146,10 @@ class Backend(api.DEFAULT.BaseTaskBackend):  # type: ignore[misc,name-defined]
         return sql_body.get() is not None or bool(self._options().outbox)
 
     def _enqueue_in_outbox(self, task: Any, args: Iterable[Any], kwargs: Mapping[str, Any]) -> Any:
-        """`enqueue_on_commit` only matters if another database than the outbox's has the transaction."""
+        """Enqueue a task by inserting a row into a database's outbox, and return its `TaskResult`.
+
+        `enqueue_on_commit` only matters if the open transaction is in a database other than the outbox's.
+        """
         from dida.sql.django.outbox import is_in_transaction
 
         self.validate_task(task)
@@ -164,7 +170,10 @@ class Backend(api.DEFAULT.BaseTaskBackend):  # type: ignore[misc,name-defined]
         return submission.result
 
     def _result_in_outbox(self, id: str) -> Any | None:
-        """Return the result of a task whose row is not sent yet. Look here first, since rows only move to DIDA."""
+        """Return the result of a task whose row is still unsent in the outbox, or None.
+
+        Check this before asking DIDA: rows only move from the outbox to DIDA, so the other order could miss one.
+        """
         run = own_run(str(id))
         if not is_outbox_run(run):
             return None
@@ -231,7 +240,10 @@ class Backend(api.DEFAULT.BaseTaskBackend):  # type: ignore[misc,name-defined]
 
 
 def _run_of_result(client: Client, id: str) -> RunStatus | None:
-    """Return the status of a result's own run, or of the one that its task has joined."""
+    """Return the status of the run behind a result id, or None if there is none.
+
+    That is the task's own run, or the existing run that a `unique` task was merged into.
+    """
     name = own_run(id)
     run = _status(client, name)
     if run is None and (joined := joined_run(client, id)):
@@ -240,7 +252,10 @@ def _run_of_result(client: Client, id: str) -> RunStatus | None:
 
 
 def _with_large_values(client: Client, run: RunStatus) -> RunStatus:
-    """Return a status with its whole input. Raises DidaError if that or its output is no longer in the blob store."""
+    """Return a run's status with its full input, loaded from the blob store if it is large.
+
+    Raises DidaError if the input or the output is no longer in that store.
+    """
     if "output_problem" in run:
         raise UserError(run["output_problem"])
     return RunStatus(run, input=load_value(client, run.input))
@@ -265,5 +280,8 @@ def _refuse_in_flow(task: Any) -> None:
 
 
 def _in_async_step() -> bool:
-    """Under `dida_client` the task would run on that step's event loop, where Django refuses queries."""
+    """Return True if the caller is in a step and on a running event loop.
+
+    Under the `dida_client` test fixture, an enqueued task would run on that loop, where Django refuses queries.
+    """
     return asyncio._get_running_loop() is not None and collector.get() is not None

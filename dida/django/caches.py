@@ -19,7 +19,7 @@ from dida.base.platforms import after_fork
 
 _borrowed: ContextVar[SimpleNamespace | None] = ContextVar("caches", default=None)
 _spare: list[SimpleNamespace] = []
-"""The sets that no step is using. There are never more than the most steps that have run at once."""
+"""The idle sets of cache backends. Their number is bounded by the most steps that have run at once."""
 _of_thread = local()
 """The backends of code that runs outside of any step."""
 
@@ -27,7 +27,7 @@ after_fork(_spare.clear)
 
 
 class _Backends:
-    """Takes the place of the `Local` in which Django keeps each backend as an attribute."""
+    """Replaces the `Local` in which Django stores its cache backends, and uses the set that the step has borrowed."""
 
     def __getattr__(self, alias: str) -> Any:
         return getattr(_borrowed.get() or _of_thread, alias)
@@ -40,12 +40,12 @@ class _Backends:
 
 
 def keep_between_steps() -> None:
-    """Change where Django keeps its cache backends. Call this after the imports."""
+    """Make Django reuse its cache backends from step to step. Call this after the project has been imported."""
     caches._connections = _Backends()
 
 
 def borrow() -> Iterator[None]:
-    """The middleware that gives a step its backends."""
+    """Middleware that lends a step a set of cache backends, and takes it back afterwards."""
     try:
         backends = _spare.pop()
     except IndexError:

@@ -12,7 +12,7 @@ from dida.django import api
 
 
 def body_of(task: Any) -> Callable[..., Any]:
-    """Return what runs the task. It is asynchronous if the task's function is."""
+    """Return the callable that runs a Django task. It is asynchronous if the task's function is."""
     body: Callable[..., Any] = task.func
     if not iscoroutinefunction(body):
         body = task.call if _is_overridden(task, "call") else body
@@ -24,6 +24,9 @@ def body_of(task: Any) -> Callable[..., Any]:
 
 
 def _is_overridden(task: Any, method: str) -> bool:
-    """A patch of Django's own class counts too. It may have copied the original's `__module__`."""
+    """Return True if the task's method is not Django's own, because of a subclass or a monkeypatch.
+
+    It checks the method's globals, since a patch may have copied the original's `__module__`.
+    """
     namespace = getattr(getattr(task, method), "__globals__", {})
     return bool(namespace.get("__name__") != api.library_of(task).Task.__module__)

@@ -1,4 +1,4 @@
-"""The backend's options, and the client that they describe."""
+"""Parses the `OPTIONS` of the Django Tasks backend, and provides the DIDA client that they configure."""
 
 from __future__ import annotations
 
@@ -31,14 +31,17 @@ class Options(msgspec.Struct, frozen=True):
     tls: str = ""
     token: str = ""
     enqueue_on_commit: bool | None = None
-    """None, the default, is like False, but warns about tasks that are enqueued in a transaction."""
+    """Whether a task that is enqueued in a transaction is sent only when that commits.
+
+    None, the default, is like False, but warns about such tasks.
+    """
     outbox: str = ""
     """The alias of the database through whose outbox tasks are sent."""
     has_timeout: bool = False
 
 
 def read_options(given: Mapping[str, Any]) -> Options:
-    """Return the options, in upper or lower case. Raises UserError."""
+    """Parse and validate a backend's `OPTIONS`, whose keys may be in upper or lower case. Raises UserError."""
     table = {str(key).lower(): value for key, value in given.items() if value not in (None, "")}
     names = [name.replace("_", "-") for name in Options.__struct_fields__ if name != "has_timeout"]
     try:
@@ -64,7 +67,10 @@ def read_options(given: Mapping[str, Any]) -> Options:
 
 
 def connected(options: Options, ends: float, action: str) -> AbstractContextManager[Client]:
-    """See `shared_client`."""
+    """Return a context manager that yields the shared DIDA client for these options.
+
+    `ends` is the deadline on the monotonic clock, and `action` describes the call in errors. See `shared_client`.
+    """
     directory = str(getattr(settings, "BASE_DIR", None) or "")
     setting = "the url in the OPTIONS of TASKS"
     destination = Destination(options.url, options.timeout, options.tls, options.token, setting, directory)

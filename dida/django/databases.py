@@ -1,7 +1,8 @@
-"""Treats each step as Django treats a request: it begins with working connections and an empty query log.
+"""Manages Django's database connections around each step as around a request, so that it starts with working
+connections and an empty query log.
 
-Django's connections belong to threads, so every thread that a step's queries may run in is looked after: its own, the
-one for `sync_to_async`, and those of the event loop's default executor.
+Django's connections belong to threads, so this covers every thread in which a step's queries may run: its own, the one
+for `sync_to_async`, and those of the event loop's default executor.
 """
 
 from __future__ import annotations
@@ -21,11 +22,14 @@ from dida.worker.runner.executor import SharedExecutor
 T = TypeVar("T")
 
 _loops: WeakSet[asyncio.AbstractEventLoop] = WeakSet()
-"""Those that have got an `_Executor`."""
+"""The event loops whose default executor has been replaced with an `_Executor`."""
 
 
 def enable_health_checks() -> None:
-    """Have a connection tested before a step reuses it, whatever the settings say. Call it after the imports."""
+    """Make Django test each database connection before a step reuses it, whatever the settings say.
+
+    It also closes the open connections and pools. Call it after the project has been imported.
+    """
     for connection in connections.all(initialized_only=True):  # what the imports have opened
         connection.close()
     for alias, settings in connections.settings.items():
@@ -41,7 +45,10 @@ def _has_own_check(options: object) -> bool:
 
 
 def _check_all_after_a_failure(pool: Any) -> None:
-    """psycopg's pool doubles its pause after each dead connection, so ten of them would outlast a step's timeout."""
+    """Make a psycopg pool check all its connections as soon as one is found dead.
+
+    The pool doubles its pause after each dead connection, so ten of them would otherwise outlast a step's timeout.
+    """
 
     def check(connection: Any) -> None:
         try:
@@ -54,7 +61,7 @@ def _check_all_after_a_failure(pool: Any) -> None:
 
 
 def in_thread() -> Iterator[None]:
-    """The middleware for a step that has its thread to itself."""
+    """Middleware that cleans up database connections before and after a step that has its thread to itself."""
     close_old_connections()
     try:
         yield
@@ -68,9 +75,9 @@ def in_thread() -> Iterator[None]:
 
 
 def own_sync_thread() -> Iterator[None]:
-    """The middleware for a `def` step that may call `asyncio.run`.
+    """Middleware that gives a `def` step its own `sync_to_async` thread, in case it calls `asyncio.run`.
 
-    Its `sync_to_async` would use one thread for the whole process, whose connections nobody ever checks.
+    Otherwise `sync_to_async` would use one thread for the whole process, whose connections are never checked.
     """
     scope = ThreadSensitiveContext()
     SyncToAsync.thread_sensitive_context.set(scope)
@@ -83,7 +90,10 @@ def own_sync_thread() -> Iterator[None]:
 
 
 def on_reactor() -> Iterator[None]:
-    """The middleware for steps that share a thread. One of the others may be in a transaction."""
+    """Middleware that closes broken or expired connections around a step that shares the reactor's thread.
+
+    It skips those in a transaction, which may belong to another step.
+    """
 
     def close_idle() -> None:
         reset_queries()
@@ -99,7 +109,10 @@ def on_reactor() -> Iterator[None]:
 
 
 async def on_loop() -> AsyncIterator[None]:
-    """The middleware for asyncio. As under ASGI, `sync_to_async` gets a thread for this step alone."""
+    """Middleware that gives an asyncio step its own `sync_to_async` thread, as ASGI does for a request.
+
+    That thread's connections are closed afterwards.
+    """
     if (loop := asyncio.get_running_loop()) not in _loops:
         _loops.add(loop)
         shared = getattr(loop, "_default_executor", None)
@@ -112,7 +125,10 @@ async def on_loop() -> AsyncIterator[None]:
 
 
 class _Executor(SharedExecutor):
-    """Runs `asyncio.to_thread`, and `sync_to_async` with `thread_sensitive=False`."""
+    """An event loop's default executor, which cleans up database connections around each call.
+
+    It runs `asyncio.to_thread`, and `sync_to_async` with `thread_sensitive=False`.
+    """
 
     def submit(self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
         def call() -> T:

@@ -1,4 +1,4 @@
-"""Decides whether a project can do without a module under an app's `tasks` that cannot be imported.
+"""Decides whether a module in a Django app's `tasks` package can be skipped when it fails to import.
 
 Only DIDA imports all of those modules, so one may have been broken for years without harm. If the project imports it
 too, that import fails by itself.
@@ -22,7 +22,7 @@ _FOREIGN_DECORATOR = re.compile(r"^\s*from (celery|huey)\b.* import\b.*\btask\b"
 
 
 def is_dead(name: str, problem: BaseException) -> bool:
-    """Return True if no Django or DIDA task is lost with a module whose import has raised this."""
+    """Return True if a module whose import raised `problem` can be skipped without losing a Django or DIDA task."""
     if not isinstance(problem, Exception | SystemExit):
         return False
     try:
@@ -33,7 +33,11 @@ def is_dead(name: str, problem: BaseException) -> bool:
 
 
 def _may_declare_tasks(text: str) -> bool:
-    """The text may not parse. A project may also take the decorator from a module of its own."""
+    """Return True if a module's source looks as if it declares Django or DIDA tasks.
+
+    It uses regular expressions, since the source may not parse. A bare decorator counts, since a project may import it
+    from a module of its own.
+    """
     if _DECLARATION.search(text):
         return True
     return bool(_BARE_DECORATOR.search(text)) and not _FOREIGN_DECORATOR.search(text)
@@ -54,7 +58,10 @@ def _own_files(name: str) -> list[Path]:
 
 
 def _interrupted_files(problem: BaseException) -> list[Path]:
-    """Return the files whose imports an exception has ended, since a module may only re-export their tasks."""
+    """Return the files that were being imported when the exception was raised.
+
+    They matter because the failed module may merely re-export their tasks.
+    """
     codes = [frame.f_code for frame, _ in walk_tb(problem.__traceback__)]
     names = [code.co_filename for code in codes if code.co_name == "<module>"]
     if isinstance(problem, SyntaxError) and problem.filename:

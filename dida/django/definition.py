@@ -1,4 +1,4 @@
-"""A Django task as an operator."""
+"""Wraps a Django task as a DIDA operator, so that a worker can run it and send Django's task signals."""
 
 from __future__ import annotations
 
@@ -33,7 +33,11 @@ from dida.protocols.wire.defaults import Defaults
 
 
 class TaskDefinition(Definition):
-    """It takes the place, and the options, of a `@dida.operator` beneath `@task`. `worker` is this worker's id."""
+    """The operator definition for a Django task.
+
+    If the function also has `@dida.operator` beneath `@task`, this replaces that definition and inherits its options.
+    `worker` is this worker's id.
+    """
 
     is_task = True
     tolerates_invalid_hook = True
@@ -64,7 +68,10 @@ class TaskDefinition(Definition):
 
 
 class _TaskSignature:
-    """What `FunctionCall` needs of a `Signature`. It sends `task_started` before it calls the task."""
+    """Adapts a Django task to the `Signature` interface that `FunctionCall` uses to decode arguments and call it.
+
+    It sends `task_started` before it calls the task.
+    """
 
     has_context = True
 
@@ -129,7 +136,10 @@ class _TaskSignature:
         return running.value
 
     def _checked(self, returned: Any) -> Any:
-        """Return the value as JSON has it. One that a run cannot keep fails with Django's usual exceptions."""
+        """Return a task's return value, normalized to JSON types.
+
+        If a run cannot store it, raise TypeError or ValueError, as is usual in Django.
+        """
         try:
             value = self._library.normalize_json(returned)
         except TypeError as problem:
@@ -144,12 +154,12 @@ class _TaskSignature:
 
 @define
 class _Running:
-    """The task that an attempt has called, if it has got that far."""
+    """The state of the Django task in the current attempt. `result` is None until the task is called."""
 
     result: Any = None
     value: Any = None
     is_postponed: bool = False
-    """True if it has raised `dida.Retry`, and so has not finished."""
+    """True if the task has raised `dida.Retry`, and so has not finished."""
     is_sensitive: bool = False
 
 
@@ -157,13 +167,13 @@ _running: ContextVar[_Running] = ContextVar("task")
 
 
 class _Signals:
-    """Sends `task_finished` once for each attempt, with the way in which it has really ended."""
+    """The hooks that send Django's `task_finished` signal once for each attempt, with its actual outcome."""
 
     def __init__(self, signature: _TaskSignature) -> None:
         self._signature = signature
 
     def around(self, context: BaseContext) -> Iterator[None]:
-        """The innermost middleware of a `def` task."""
+        """Send `task_finished` after an attempt at a `def` task. This is its innermost middleware."""
         _running.set(running := _Running())
         try:
             yield
@@ -174,7 +184,7 @@ class _Signals:
         _finished(running, None)
 
     async def around_async(self, context: BaseContext) -> AsyncIterator[None]:
-        """The innermost middleware of an `async def` task."""
+        """Send `task_finished` after an attempt at an `async def` task. This is its innermost middleware."""
         _running.set(running := _Running())
         try:
             yield
@@ -185,7 +195,7 @@ class _Signals:
         await sync_to_async(_finished)(running, None)
 
     def on_abort(self, context: BaseContext, error: Exception) -> None:
-        """The hook for an attempt that hangs or has lost its process."""
+        """Send `task_finished` for an attempt that hangs or has lost its process, unless its SQL may have committed."""
         link = link_of_context(context)
         if link.is_unsettled:  # the attempt that settles the step reports its ending
             return
@@ -198,7 +208,10 @@ class _Signals:
 
 
 def _is_reported_later(context: BaseContext) -> bool:
-    """Return True if a failure is left to the abort hook, or to the attempt that looks for the task's SQL receipt."""
+    """Return True if this attempt must not report its own failure.
+
+    The abort hook reports it instead, or a later attempt that checks whether the task's SQL has committed.
+    """
     link = link_of_context(context)
     sql = link.sql_attempt
     return link.aborted or (link.identity is not None and sql is not None and sql.may_have_committed)
@@ -209,7 +222,10 @@ def _started(result: Any) -> None:
 
 
 def _finished(running: _Running, problem: BaseException | None) -> None:
-    """Call it inside the `except` block: Django's receiver logs the current exception."""
+    """Record the outcome in the `TaskResult` and send `task_finished`, unless the task has asked for a retry.
+
+    For a failure, call this inside the `except` block, because Django's receiver logs the current exception.
+    """
     if problem is None and running.is_postponed:
         return
     result = running.result

@@ -1,6 +1,7 @@
-"""The ids of results whose run is not known yet, because the task is stored later and may then join another run.
+"""Resolves the ids of Django task results whose run was unknown when they were enqueued.
 
-Such an id stands for the idempotency key of the task's request. The ledger knows which run has answered that key.
+A `unique` task that is sent later, after a commit, may be merged into ("join") an existing run. Its result id therefore
+stands for the idempotency key of its request, and the scheduler's ledger knows which run has answered that key.
 """
 
 from __future__ import annotations
@@ -16,9 +17,9 @@ __all__ = ["handle_for", "joined_run", "own_run"]
 
 
 def joined_run(client: Client, id: str) -> str | None:
-    """Return the id of the run that a result's task has joined, as a scheduler of release 0.6 finds it.
+    """Return the id of the existing run that a result's task was merged into, or None. Raises DidaError.
 
-    Raises DidaError.
+    It looks the run up by its idempotency key, in the way that a scheduler of release 0.6 supports.
     """
     key = key_of_handle(id)
     runs = client.runs(key=key).runs if key else []

@@ -1,4 +1,4 @@
-"""Where the installed apps keep their tasks."""
+"""Finds the `tasks` modules of a Django project's installed apps."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What `[app] django` does in a process that loads the application."""
+"""Sets up a Django project, and finds its tasks, in a process that loads an application with `[app] django`."""
 
 from __future__ import annotations
 
@@ -36,7 +36,8 @@ _FOR_THREADS = (caches.borrow, databases.in_thread, databases.own_sync_thread)
 
 
 class Project(Integration):
-    """Runs the tasks of a Django project, and manages its connections unless a test does."""
+    """The worker's integration with a Django project: it runs its tasks and, except in tests, manages its
+    connections."""
 
     def __init__(self, name: str, worker: tuple[str, str], is_forking: bool = False, testing: bool = False) -> None:
         super().__init__(name, worker, is_forking, testing)
@@ -50,7 +51,7 @@ class Project(Integration):
         raise UserError(f'{task.name} is a Django task: give its name, "{task.name}", or call its enqueue method')
 
     def destinations(self) -> list[tuple[str, list[str], str]]:
-        """Return the `url` of each backend in `TASKS`."""
+        """Return each `url` option in `TASKS` as (the setting's name, its URLs, advice on making it local)."""
         return [
             (f"the url of TASKS[{alias!r}]", [value] if isinstance(value, str) else list(value), "leave it empty")
             for alias, given in getattr(settings, "TASKS", {}).items()
@@ -59,7 +60,7 @@ class Project(Integration):
         ]
 
     def deployment_problem(self, directory: str) -> str:
-        """Return why a deployment in that directory would lose data; empty if it would not."""
+        """Return an error text if an SQLite database would lie inside the deployment and be lost, or else ""."""
         temporary = Path(directory).resolve().parent
         for alias, database in settings.DATABASES.items():
             name = str(database.get("NAME", ""))
@@ -117,7 +118,11 @@ class Project(Integration):
         return sorted({str(name) for task in tasks for name in (task.queue_name, *task.get_backend().queues)})
 
     def with_tasks(self, found: list[object]) -> list[object]:
-        """Add the operators for the tasks, and note hints for the names that several tasks share."""
+        """Return the declarations in `found`, plus an operator for each Django task.
+
+        It also records hints for the names that several tasks share and, except in tests, prepares the database and
+        cache connections.
+        """
         if not self._testing:
             databases.enable_health_checks()
             caches.keep_between_steps()
@@ -137,7 +142,7 @@ class Project(Integration):
         return [each for each in found if id(each) not in replaced] + list[Definition](tasks)
 
     def prepare_debugging(self, say: Callable[[str], None]) -> None:
-        """Leave the traceback of a failed task to the command."""
+        """Silence Django's task loggers, since `dida debug` prints a failed task's traceback itself."""
         for name in ("django.tasks", "django_tasks"):
             logging.getLogger(name).disabled = True
 
@@ -147,7 +152,10 @@ class Project(Integration):
         close_caches()
 
     def hooks(self, target: Target, declared: Hooks) -> Hooks:
-        """Return the application's hooks, inside those for Django's connections and around those for its signals."""
+        """Return the application's hooks for an operator, combined with those for Django.
+
+        The middleware that manages connections is outermost, and the one that sends task signals is innermost.
+        """
         policy = policy_of(target, DEFAULT_TIMEOUT)
         middleware, on_abort = declared.middleware, declared.on_abort
         if isinstance(target, Definition) and (signals := getattr(target, "signals", None)):  # it is a task
@@ -166,7 +174,7 @@ class Project(Integration):
 
 
 def _register_outboxes() -> bool:
-    """Tell the relay about the databases that the backends in `TASKS` name. Return True if there are any."""
+    """Register the outbox databases of the backends in `TASKS` with the outbox relay. Return True if there are any."""
     outboxes = []
     for alias, given in getattr(settings, "TASKS", {}).items():
         if any(str(option).lower() == "outbox" for option in given.get("OPTIONS") or ()):

@@ -1,4 +1,4 @@
-"""Finds the declared tasks, and names their operators. Web processes and workers must agree on those names.
+"""Finds a project's Django tasks, and gives each an operator name. Web processes and workers must agree on those names.
 
 Nothing here imports a name that came with a run: tasks are only ever looked up in modules that are already imported.
 """
@@ -31,7 +31,7 @@ def tasks_in(modules: Iterable[object]) -> list[Any]:
 
 
 def imported_tasks() -> list[Any]:
-    """Return the tasks of all imported modules but tests."""
+    """Return the Django tasks in all imported modules, except test modules."""
     from dida.worker.runner.code.modules import is_imported  # slow to import, and a sender does without
 
     names = (name for name in sys.modules.copy() if all(map(is_imported, name.split("."))))
@@ -77,18 +77,24 @@ def given_name(task: Any) -> str:
 
 
 def operator_name(task: Any) -> str:
-    """Return the function's name or, if several apps have a task of that name, its path with underscores."""
+    """Return a task's operator name: the one from `@dida.operator(name=...)`, or else its function's name.
+
+    If several apps have a task with that function name, its dotted path is used, with underscores for the dots.
+    """
     is_shared = task.name in _shared_names() and task.module_path in _app_tasks()
     return given_name(task) or (full_name(task) if is_shared else str(task.name))
 
 
 def full_name(task: Any) -> str:
-    """Return the name that a task gets if another has its function's name; empty if it has a given one."""
+    """Return a task's dotted path with underscores, which is its operator name if its function name is ambiguous.
+
+    Returns an empty string if `@dida.operator(name=...)` has named the task.
+    """
     return "" if given_name(task) else str(task.module_path.replace(".", "_"))
 
 
 def find_task(operator: str, path: str) -> Any | None:
-    """Return the task of a run: the one with that path, if the run has one, or else with that operator name."""
+    """Return the Django task that a run executes, or None. It is looked up by dotted `path`, then by operator name."""
     for task in tasks_in([sys.modules.get(path.rpartition(".")[0])]) if path else ():
         if task.module_path == path:
             return task

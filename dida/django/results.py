@@ -1,4 +1,4 @@
-"""Django's `TaskResult` for a run."""
+"""Builds Django's `TaskResult` objects from the status of DIDA runs."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from dida.django.arguments import TaskCall
 from dida.protocols.wire.tracebacks import CLASS_NOTE
 
 UNKNOWN_WORKER = "unknown"
-"""In `worker_ids`, for an attempt before the last one."""
+"""The placeholder in `TaskResult.worker_ids` for an unknown worker, such as that of any attempt before the last."""
 _NOTED = re.compile(rf"\n{CLASS_NOTE}(\S+)\Z")
 
 
@@ -46,18 +46,18 @@ def new_result(task: Any, call: TaskCall, id: str, workers: list[str]) -> Any:
 
 
 def update(result: Any, **members: Any) -> None:
-    """Change a result, which is frozen to everybody but its backend."""
+    """Set attributes on a `TaskResult`, which is a frozen dataclass that only its backend may change."""
     for name, value in members.items():
         object.__setattr__(result, name, value)
 
 
 def worker_ids(last: str, attempts: int) -> list[str]:
-    """Return a worker for each attempt. Django counts the attempts by them."""
+    """Return one worker id for each attempt, since Django counts attempts that way. Only the last id is known."""
     return [UNKNOWN_WORKER] * (attempts - 1) + [last or UNKNOWN_WORKER]
 
 
 def local_time(moment: datetime) -> datetime:
-    """Return an aware time as `timezone.now` would have."""
+    """Return an aware datetime in the form that `timezone.now` uses: naive local time unless `USE_TZ` is set."""
     return moment if settings.USE_TZ else timezone.make_naive(moment)
 
 
@@ -66,7 +66,7 @@ def _time(seconds: float) -> datetime:
 
 
 def result_of(task: Any, call: TaskCall, run: Mapping[str, Any]) -> Any:
-    """Return the result for the status of a run of one step."""
+    """Build the `TaskResult` of a Django task from the status of its one-step run."""
     library = api.library_of(task)
     result = new_result(task, call, run["run"], [])
     update(result, enqueued_at=call.enqueued_at or _time(run["start"]))
@@ -94,7 +94,10 @@ def task_error(library: api.Library, problem: BaseException) -> Any:
 
 
 def note_class(problem: BaseException) -> None:
-    """Note an exception's class where the run's traceback will keep it. A run has only its bare name otherwise."""
+    """Add a note with the exception's full class path, so that the run's stored traceback contains it.
+
+    Otherwise a run records only the bare class name.
+    """
     if isinstance(problem, BaseExceptionGroup):  # the note would come before its members, where nobody reads it
         return
     with suppress(AttributeError):  # it is a frozen dataclass
@@ -106,7 +109,10 @@ def _class_path(problem: BaseException) -> str:
 
 
 def _error_in(library: api.Library, run: Mapping[str, Any]) -> Any:
-    """A run that timed out, was cancelled or lost its process has a reason, but no exception."""
+    """Return the `TaskError` for a failed run.
+
+    A run that timed out, was cancelled or lost its process has no exception, so its reason becomes a `dida.RunFailed`.
+    """
     trace = run.get("traceback", "")
     if noted := _NOTED.search(trace):
         return library.TaskError(exception_class_path=noted[1], traceback=f"{trace[: noted.start()]}\n")

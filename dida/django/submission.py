@@ -1,4 +1,5 @@
-"""One call of a task on its way to the system. Its result has an id before it is sent."""
+"""Sends one call of a Django task to DIDA, directly or through an outbox. Its `TaskResult` has an id before it is
+sent."""
 
 from __future__ import annotations
 
@@ -75,9 +76,10 @@ class OutboxSubmission:
 
 
 class Submission:
-    """Creating it validates the arguments, and stores them in the blob store if they are large.
+    """A call of a Django task that is sent directly to DIDA, and not through an outbox.
 
-    `began` is the time on the monotonic clock from which the timeout in `options` counts.
+    Creating it validates the arguments, and stores them in the blob store if they are large. `began` is the time on the
+    monotonic clock from which the timeout in `options` counts.
     """
 
     def __init__(self, task: Any, args: Any, kwargs: Any, backend: str, options: Options, began: float) -> None:
@@ -97,7 +99,11 @@ class Submission:
         self.result = new_result(task, self._call, computed(self._request_id, self._input, [self._operator], ""), [])
 
     def on_deferred(self) -> None:
-        """Note that it waits for a commit. The caller may store the result's id before its run is known."""
+        """Prepare for sending to be postponed until a transaction commits.
+
+        The caller may store the result's id meanwhile. A `unique` task's run is not known yet, so its result gets an id
+        that is resolved to the run later.
+        """
         if "unique" in self._task_options:
             from dida.sql.sender import new_key
 
@@ -106,7 +112,7 @@ class Submission:
             update(self.result, id=handle_for(self._request_id))
 
     def send(self, began: float) -> None:
-        """Store the run, or give it to the caller's bulk. A missing queue is created. Raises DidaError."""
+        """Submit the run, or add it to the caller's open bulk send. A missing queue is created. Raises DidaError."""
         bulk = bulk_for_send()
         if bulk is not None and "unique" in self._task_options:  # only the scheduler knows the result's id
             bulk.flush()

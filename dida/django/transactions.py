@@ -1,4 +1,5 @@
-"""Enqueueing inside database transactions, which a worker's own connection cannot see into."""
+"""Defers Django tasks that are enqueued in a database transaction until it commits, since a worker cannot see
+uncommitted rows."""
 
 from __future__ import annotations
 
@@ -41,7 +42,7 @@ def defer_until_commit(result: Any, send: Callable[[], object]) -> bool:
 
 
 def uncommitted_result(id: str) -> Any | None:
-    """Return the result with that id if its task waits for a transaction of this thread."""
+    """Return the `TaskResult` with that id if its task is waiting for this thread's transaction to commit, or None."""
     for connection in connections_in_transaction():
         for _, hook, _ in connection.run_on_commit:
             if isinstance(hook, _AfterCommit) and hook.uncommitted and hook.result.id == id:
@@ -50,6 +51,6 @@ def uncommitted_result(id: str) -> Any | None:
 
 
 def warn_if_in_transaction(task: Any) -> None:
-    """Warn once for each line that enqueues in a transaction. The one that wraps a `TestCase` does not count."""
+    """Warn, once for each source line, if a task is enqueued in a transaction other than that of a `TestCase`."""
     advice = 'add "OPTIONS": {"enqueue_on_commit": True} to the backend in TASKS'
     open_transactions.warn_if_in_transaction(task.module_path, advice)

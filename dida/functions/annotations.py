@@ -23,13 +23,14 @@ class Field(NamedTuple):
 
     name: str
     paths: tuple[Path, ...]
-    """Where the field may stand in JSON, in order of precedence. It is written to the last one."""
+    """The JSON paths from which the field may be read, in order of precedence. It is written to the last one."""
     generated: bool = False
-    """True if its default comes from a factory, and so may differ each time."""
+    """True if the field's default comes from a factory, and so may differ each time."""
     local: bool = False
-    """True if its author has declared that it does not travel."""
+    """True if the field is declared as not being sent, as with pydantic's `exclude`, or a private `init=False`
+    field."""
     computed: bool = False
-    """True if it has `init=False`, so that its class may set it again in the receiver."""
+    """True if the field has `init=False`, so that its class may recompute it on the receiving side."""
 
 
 def unwrap(annotation: Any) -> tuple[Any, tuple[Any, ...]]:
@@ -59,7 +60,10 @@ def _substitute(annotation: Any, arguments: dict[Any, Any]) -> Any:
 
 
 def field_annotations(annotation: Any) -> dict[str, Any] | None:
-    """Return the annotations of a class's fields by JSON key. Models, which pydantic reads, and others give None."""
+    """Return the annotations of a class's fields, by JSON key.
+
+    Returns None for a type without fields, and for a pydantic model, which pydantic decodes itself.
+    """
     kind = get_origin(annotation) or annotation
     if not isinstance(kind, type) or is_model(kind):
         return None
@@ -72,7 +76,10 @@ def field_annotations(annotation: Any) -> dict[str, Any] | None:
 
 
 def reachable(annotation: Any) -> Iterator[tuple[Any, tuple[Any, ...]]]:
-    """Yield an annotation and all those inside it, each as `unwrap` returns it. It does not enter models."""
+    """Yield an annotation and all annotations nested in it, each as `unwrap` returns it.
+
+    The fields of pydantic models are skipped.
+    """
     waiting, seen = [annotation], []
     while waiting:
         base, metadata = unwrap(waiting.pop())

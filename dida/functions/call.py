@@ -29,7 +29,7 @@ from dida.functions.storage import Storage
 from dida.functions.transactions import AsyncTransaction, Caller, StepCommit, transact
 
 MAX_ATOMIC_OUTPUT = 128 * 1024
-"""The most bytes of an atomic step's output, which shares a line with its writes."""
+"""The most bytes in an atomic step's output, which must fit into one protocol message with the step's writes."""
 NOT_ATOMIC = "only an atomic step can raise dida.Wait: add atomic=True"
 PLAIN_WRAPPER = (
     "the task is an async def inside a plain def, so it did not run:"
@@ -38,7 +38,7 @@ PLAIN_WRAPPER = (
 
 
 class FunctionCall:
-    """An attempt at a plain `def`. `input` is that of the run, which `ctx.input` shows."""
+    """Executes one attempt at a synchronous (`def`) operator. `input` is the run's input, which `ctx.input` shows."""
 
     _guard: Callable[[Any], object] = GuardedStorage
     _blocking = staticmethod(at_once)
@@ -55,7 +55,7 @@ class FunctionCall:
         self._input = input
 
     def execute(self, text: str) -> Any:
-        """Call the function with the arguments in a text, and return its encoded result."""
+        """Decode the arguments from `text`, call the function, and return its encoded result."""
         arguments = finish(self._arguments(awaitable(self._storage.call), text))
         call = partial(self._call_plain, arguments)
         if self._definition.atomic:
@@ -87,7 +87,10 @@ class FunctionCall:
         return step
 
     async def _arguments(self, storage: Caller, text: str) -> Iterator[Bound]:
-        """Return the arguments for each run of the body. Generated defaults are the same in every attempt."""
+        """Return an iterator of freshly decoded arguments, one set for each execution of the body.
+
+        Defaults that come from factories are recorded, so that they are the same in every attempt.
+        """
         rule = CallRule(self._link.shape, self._definition.defaults.calls_arrive_as_written)
         bind = partial(self._signature.bind, text, self._link.form, rule=rule)
         first = await self._blocking(bind) if type(text) is Packed else bind()
@@ -96,7 +99,11 @@ class FunctionCall:
         return chain([first], again) if kept == first.defaults else again
 
     async def _encoded(self, result: object, limit: int = MAX_INLINE) -> str:
-        """Large bytes are hashed off the event loop. Other values stay on it, so that no task changes them."""
+        """Encode the function's result.
+
+        Large bytes are hashed off the event loop. Other values are encoded on it, so that no other task mutates them
+        meanwhile.
+        """
         encode = partial(self._signature.result.encode_large, result, "result", limit)
         return await self._blocking(encode) if type(result) is bytes and len(result) > MAX_INLINE else encode()
 
@@ -160,7 +167,7 @@ class FunctionCall:
 
 
 class AsyncFunctionCall(FunctionCall):
-    """An attempt at an `async def`."""
+    """Executes one attempt at an `async def` operator."""
 
     _guard = GuardedAsyncStorage
     _blocking = staticmethod(in_thread)

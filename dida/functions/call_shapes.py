@@ -37,21 +37,30 @@ TOO_MANY_WARNING = (
 
 
 class Shape(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
-    """What a call's text leaves out. It has no values, so it need not be hidden for a sensitive task."""
+    """How a call was written: its number of positional arguments, its keywords, and its unset Pydantic fields.
+
+    It contains no values, so it need not be hidden for a sensitive task.
+    """
 
     positional: int
     keywords: tuple[str, ...] = ()
     unset: str = ""
-    """The result of `describe_unset` for the arguments, in the order in which they were written."""
+    """Which fields of the Pydantic models in the arguments are unset, as `describe_unset` encodes that.
+
+    The arguments are in the order in which they were written.
+    """
 
 
 class CallRule(NamedTuple):
-    """How a worker passes the arguments of one input."""
+    """Tells a worker how to pass one input's arguments to the function: as they were written, or all by position."""
 
     shape: str
     """The encoded shape. It is empty unless the input comes from a Python call in release 0.8 or later."""
     as_written: bool
-    """If False, all arguments go by position and all fields are set, with a warning where that may matter."""
+    """Whether the arguments are passed as the caller wrote them.
+
+    If False, all go by position and all Pydantic fields count as set, with a warning where that may matter.
+    """
 
 
 class Arguments(NamedTuple):
@@ -65,14 +74,14 @@ _decode = msgspec.json.Decoder(Shape).decode
 
 
 def shape_of(args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
-    """Return the encoded shape of a call. It is empty for thousands of keywords, which no signature names."""
+    """Return the encoded shape of a call, or an empty string if it is too long, as with thousands of keywords."""
     shape = Shape(len(args), tuple(map(str.__str__, kwargs)), describe_unset([*args, *kwargs.values()]))
     encoded = msgspec.json.encode(shape)
     return encoded.decode() if len(encoded) <= MAX_SHAPE else ""
 
 
 def whole_input(value: Any, what: str, legacy: bool = False) -> Input:
-    """Return the input of a chain or a schedule, which is one value without a form. Raises InvalidValue."""
+    """Encode a single value, and not an argument list, as the input of a chain or a schedule. Raises InvalidValue."""
     text = encode(value, what, legacy)
     unset = "" if legacy or "{" not in text else describe_unset([value])
     return Input(text, shape=msgspec.json.encode(Shape(1, unset=unset)).decode() if unset else "")

@@ -1,7 +1,8 @@
-"""Checks a large value by columns, such as one field of all records in a list, so that a slower walk can be skipped.
+"""Fast checks of large values that let the encoder skip its slower, item-by-item walk. They work on columns, such as
+one field of all records in a list.
 
-A column is examined in C, where a walk runs Python for each part. Any doubt gives False, and leaves it to that walk.
-Both checks expect a value that has been written as JSON, and so does not contain itself.
+A column is examined in C, whereas a walk runs Python for each part. In case of doubt a check returns False, and leaves
+the decision to that walk. Both checks expect a value that has been written as JSON, and so does not contain itself.
 """
 
 from __future__ import annotations
@@ -19,11 +20,14 @@ from dida.functions.leaves import JSON_LEAVES, is_leaf
 
 Column = list[Any]
 _WRITTEN_AS_BASE = (Collection, Enum)
-"""A dataclass that is also one of these may be written as that, and not by its fields."""
+"""Base classes that may make a dataclass encode as a collection or an enum, instead of by its fields."""
 
 
 def is_written_as_is(value: Any) -> bool:
-    """Return True if a value has no set, secret or float that JSON lacks, and no class that could hide one."""
+    """Return True if a value's JSON needs no sorting or further checks.
+
+    That is so if the value contains no set, secret, NaN or infinity, and no instance of a class that could hide one.
+    """
     columns = [[value]]
     try:
         while columns:
@@ -66,7 +70,7 @@ def are_identical(sent: Any, received: Any, is_same_leaf: Callable[[Any, Any], b
 
 
 def _by_class(column: Column) -> Iterator[tuple[type, Column]]:
-    """Yield each class of a column with its parts, in the order of their first appearance."""
+    """Group a column's values by class, and yield each class with its values, in order of first appearance."""
     kinds = dict.fromkeys(map(type, column))
     for kind in kinds:
         yield kind, column if len(kinds) == 1 else list(compress(column, map(is_, map(type, column), repeat(kind))))
@@ -93,7 +97,8 @@ def _inner_columns(kind: type, parts: Column) -> list[Column]:
 
 
 def _outline(kind: type, parts: Column) -> list[Any]:
-    """Return what the inner columns leave out: the lengths of containers, and the keys of dictionaries."""
+    """Return the structure of containers without their values: the keys of dicts, or the lengths of lists and
+    tuples."""
     if kind is dict:
         return list(map(list, parts))
     return list(map(len, parts)) if kind in (list, tuple) else []

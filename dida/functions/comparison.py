@@ -15,18 +15,18 @@ from dida.functions.json_text import SCALARS, builtin, dump, is_plain
 from dida.functions.leaves import JSON_LEAVES, is_leaf
 
 MIN_ROWS = 10
-"""The items of a container from which a comparison by columns is tried first."""
+"""The container length from which the fast column-wise comparison is tried before the item-by-item one."""
 _SEQUENCES = (list, tuple, deque)
 _BINARY = (bytes, bytearray, memoryview)
 _JSON_TYPES = (str, int, float, list, dict)
 _MISSING = object()
 _Place = tuple[Any, str]
-"""A record class and the name of a field, or the whole annotation and no name."""
+"""Identifies the annotation of a part of a value: (record class, field name), or (the top-level annotation, "")."""
 _Path = tuple[Any, Any, Any] | None
-"""The path to the enclosing part, that part as it was received, and the field, key or index within it."""
+"""The location of a part in a value, as a linked list: (parent's path, parent as received, field, key or index)."""
 _Parts = Iterable[tuple[Any, Any, Any]]
 _Pair = tuple[_Path, _Place, Any, Any]
-"""A part as it was sent and as it was received, after its path and its place."""
+"""One part of a value to compare: (its path, where it is annotated, the part as sent, the part as received)."""
 
 
 class Difference(NamedTuple):
@@ -38,7 +38,7 @@ class Difference(NamedTuple):
     is_computed: bool = False
     """True if the part is, or is inside, a field with `init=False`."""
     is_omitted: bool = False
-    """True if the part is a field that was not written, so that it would arrive as its default."""
+    """True if the part is a field that was left out of the JSON, so that it would arrive as its default."""
 
     @property
     def is_adjustment(self) -> bool:
@@ -61,7 +61,11 @@ class Difference(NamedTuple):
 
 
 def differences(sent: Any, received: Any, annotation: Any, classes: Container[type]) -> Iterator[Difference]:
-    """Yield the parts that differ. `classes` are those of the annotation: none may turn into an unrelated one."""
+    """Yield each part of a value that differs between what was sent and what would be received.
+
+    `classes` are the record classes in the annotation. An instance of one of them must not turn into an unrelated
+    class.
+    """
     # One iterator for each level, since an entry for each item of a long list would keep the garbage collector busy.
     levels: list[Iterator[_Pair]] = [iter([(None, (annotation, ""), sent, received)])]
     while levels:
@@ -91,7 +95,7 @@ def _is_long(value: Any) -> bool:
 
 
 def _in_doubt(parts: _Parts, path: _Path, place: _Place, owner: Any) -> Iterator[_Pair]:
-    """Yield the parts of a received container or record, except for those that are plainly unchanged."""
+    """Yield the parts of a container or record that need a closer comparison, skipping the plainly unchanged ones."""
     for key, sent, received in parts:
         kind = type(sent)
         if kind is type(received):
@@ -103,7 +107,10 @@ def _in_doubt(parts: _Parts, path: _Path, place: _Place, owner: Any) -> Iterator
 
 
 def _is_unchanged(sent: Any, received: Any) -> bool:
-    """Return True if two values of one class are equal leaves or lists of them. Any others need a closer look."""
+    """Return True if two values of the same class are equal scalars, or equal lists of JSON scalars.
+
+    False only means that they need a closer comparison.
+    """
     kind = type(sent)
     if kind is list:
         return JSON_LEAVES.issuperset(map(type, sent + received)) and bool(sent == received)
@@ -113,9 +120,10 @@ def _is_unchanged(sent: Any, received: Any) -> bool:
 
 
 def _parts(sent: Any, received: Any, place: _Place, classes: Container[type]) -> _Parts | None:
-    """Return the corresponding parts of two containers or records, or None if they are to be compared whole.
+    """Pair up the parts of two containers or records, or return None if they must be compared as a whole.
 
-    Each comes after its field's name, or after its key or index in a list.
+    Each item is (key, sent part, received part). The key is a field's name, or else a list that holds the dict key or
+    index.
     """
     if fields_of(type(sent)) is not None:
         if fields_of(type(received)) is None:
@@ -152,7 +160,8 @@ def _compared(sent: Any, received: Any) -> list[str]:
 
 
 def _declared(place: _Place) -> list[Any]:
-    """Return the annotation at a place and those inside it; none if they cannot be found."""
+    """Return the annotation that `place` identifies and those nested in it, or an empty list if it cannot be
+    resolved."""
     try:
         return _declared_at(*place)
     except (NameError, KeyError, TypeError):  # a class in a function, an extra field, or unhashable metadata
@@ -165,7 +174,7 @@ def _declared_at(owner: Any, name: str) -> list[Any]:
 
 
 def _is_other_member(place: _Place, sent: Any, received: Any) -> bool:
-    """Return True if a value would arrive as another member of its union, and so not be equal."""
+    """Return True if a value would arrive as a different type from its annotated union, and be unequal."""
     for union in _declared(place):
         if get_origin(union) in (Union, UnionType):
             members = [get_origin(base) or base for base, _ in map(unwrap, get_args(union))]
@@ -175,7 +184,7 @@ def _is_other_member(place: _Place, sent: Any, received: Any) -> bool:
 
 
 def _drops_keys(place: _Place) -> bool:
-    """Return True for a TypedDict, which drops the keys that it does not declare."""
+    """Return True if the annotation at `place` includes a TypedDict, which drops the keys that it does not declare."""
     return any(hasattr(get_origin(each) or each, "__required_keys__") for each in _declared(place))
 
 
@@ -198,7 +207,8 @@ def _are_related(sent: type, received: type) -> bool:
 
 
 def _same_key(sent: Any, received: Any) -> bool:
-    """A key may turn into its JSON form, or the reverse."""
+    """Return True if two dict keys are equal, or if just one is a string, since JSON converts keys to and from
+    strings."""
     return isinstance(sent, str) != isinstance(received, str) or bool(sent == received)
 
 
@@ -258,7 +268,7 @@ def _difference(path: _Path, sent: Any, received: Any) -> Difference:
 
 
 def records_in(value: Any) -> Iterator[Any]:
-    """Yield the outermost records in a value, and the mappings whose keys are not all of one type."""
+    """Yield the outermost dataclass-like instances in a value, and the mappings whose keys have mixed types."""
     waiting = [value]
     while waiting:
         if type(value := waiting.pop()) in SCALARS:

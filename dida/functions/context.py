@@ -1,4 +1,5 @@
-"""What a function learns about its step through its first parameter, `ctx`."""
+"""The context object, `ctx`, which an operator can take as its first parameter to access its step, its run and the
+storage."""
 
 from __future__ import annotations
 
@@ -25,7 +26,7 @@ EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 class BaseContext:
-    """What `Context` and `AsyncContext` share."""
+    """The attributes and methods that `Context` and `AsyncContext` have in common."""
 
     def __init__(
         self,
@@ -44,14 +45,14 @@ class BaseContext:
         self.operator = link.operator
         """The name of the step's operator."""
         self.position = position
-        """The step's place in its chain, from 0."""
+        """The index of the step in its chain, from 0."""
         self.attempt = link.attempt
         """The number of this execution of the step, from 1."""
         self.caller = link.caller or None
         """The id of the flow that has called this step, or None."""
         self._input = input
         self.storage = storage
-        """The records as text, with their versions."""
+        """Low-level access to the stored records: their values as text, with their versions."""
         self._link = link
         self._uuids = 0
 
@@ -78,7 +79,7 @@ class BaseContext:
 
     @property
     def scheduled_at(self) -> datetime | None:
-        """The time of the schedule that this run stands for, in UTC, however late it runs; None without a schedule."""
+        """The time for which a schedule planned this run, in UTC, however late it runs. None if it has no schedule."""
         return EPOCH + timedelta(seconds=self._link.scheduled) if self._link.scheduled else None
 
     def uuid(self) -> UUID:
@@ -106,7 +107,10 @@ class BaseContext:
 
 
 def link_of_context(context: BaseContext) -> StepLink:
-    """Return the link of a context's attempt. It is for adapters, and is no part of `ctx`."""
+    """Return the `StepLink` that connects a context's attempt with its worker.
+
+    It is meant for framework adapters, and is not part of the public `ctx`.
+    """
     return context._link
 
 
@@ -121,12 +125,15 @@ class Context(BaseContext):
 
     @property
     def state(self) -> State:
-        """The records as typed values."""
+        """Reads and writes the stored records as typed values."""
         return State(self._state or AsyncState(awaitable(self.storage.call)))
 
     @cached_property
     def blobs(self) -> Blobs:
-        """Stores files of any size: `put(source, keep=False)` returns a `Blob`, and `delete(blob)` ends `keep`."""
+        """The blob store, for files of any size.
+
+        `put(source, keep=False)` returns a `Blob`, and `delete(blob)` releases one that was stored with `keep`.
+        """
         return Blobs(self._link.blobs, self.idempotency_key, self._live.check_not_atomic)
 
     def emit(self, value: object) -> None:
@@ -163,16 +170,16 @@ class AsyncContext(BaseContext):
 
     @property
     def state(self) -> AsyncState:
-        """The records as typed values."""
+        """Reads and writes the stored records as typed values. Its calls are awaited."""
         return self._state or AsyncState(self.storage.call)
 
     @cached_property
     def blobs(self) -> AsyncBlobs:
-        """See `Context.blobs`. Its calls are awaited."""
+        """The blob store, for files of any size. It is like `Context.blobs`, but its calls are awaited."""
         return AsyncBlobs(self._link.blobs, self.idempotency_key, self._live.check_not_atomic, self.state)
 
     def emit(self, value: object) -> Emitted:
-        """See `Context.emit`. It need not be awaited."""
+        """Add an item to the stream of the outermost run, like `Context.emit`. It need not be awaited."""
         self._live.emit(value)
         return Emitted()
 
@@ -181,7 +188,10 @@ class AsyncContext(BaseContext):
     @overload
     async def once(self, name: str, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
     async def once(self, name: str, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        """See `Context.once`. The function may be a coroutine function."""
+        """Call a function and record its result for later attempts, like `Context.once`.
+
+        The function may be a coroutine function.
+        """
 
         async def call() -> Any:
             return await result if inspect.isawaitable(result := fn(*args, **kwargs)) else result

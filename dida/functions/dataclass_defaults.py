@@ -17,9 +17,9 @@ _MISSING = object()
 
 
 def with_defaults(root: Any) -> Any:
-    """Complete every dataclass in a value in place, and return the value.
+    """Copy the class-level defaults of every dataclass in a value onto the instance, and return the value.
 
-    It goes by columns, such as one field of all records in a list, and so examines a class once for all its instances.
+    It works on columns, such as one field of all records in a list, and so examines a class once for all its instances.
     """
     columns = [[root]]
     seen: dict[int, Any] = {}  # a __post_init__ may have linked records in a cycle
@@ -40,7 +40,8 @@ def with_defaults(root: Any) -> Any:
 
 
 def _complete(kind: type, records: list[Any]) -> Iterator[list[Any]]:
-    """Complete the records of one class, and yield the column of each field."""
+    """Copy the defaults onto instances of one class, and yield for each field the list of its values in all
+    instances."""
     namespaces = []
     if hasattr(kind, "__dataclass_fields__") and hasattr(records[0], "__dict__"):
         namespaces = [record.__dict__ for record in records]

@@ -1,8 +1,9 @@
-"""Lets an adapter's step begin at most once, and end in exactly one way.
+"""Lets the step of a framework adapter, such as Celery's, start at most once, and have exactly one outcome.
 
-Both are first-wins records, like those of `once`. A step whose ending has effects elsewhere, such as a callback, first
-records that ending as its decision, and only then acts on it. An attempt that finds a decision completes it in place of
-the step's work. A retry of the run, or a `Continuation`, clears both records.
+The start and the outcome are records in which the first write wins, like those of `ctx.once`. A step whose outcome has
+effects elsewhere, such as a callback, first records that outcome as its *decision*, and only then acts on it. An
+attempt that finds a decision carries it out instead of doing the step's work. A retry of the run, or a `Continuation`,
+clears both records.
 """
 
 from __future__ import annotations
@@ -25,22 +26,25 @@ from dida.protocols.wire.live import BEGUN, DECISION, DELIVERED
 from dida.protocols.wire.messages import FIRST
 
 MAX_TRIES = 360
-"""How many storage deadlines a step waits for a leader. Giving up fails it if its record was stored after all."""
+"""How often a step tries to reach the leading scheduler with a record, each time for up to one storage deadline.
+
+Giving up makes the step fail if its record was stored after all.
+"""
 
 
 class Decision(NamedTuple):
-    """How a step ends."""
+    """The outcome of a step, which is recorded before the step acts on it."""
 
     summary: str
-    """One short line, which is always stored. It must differ between attempts."""
+    """A short one-line description of the outcome, which is always stored. It must differ between attempts."""
     details: str = ""
-    """They come back empty if there was no room for them."""
+    """Further data about the outcome. It is read back as empty if there was no room to store it."""
 
 
 def begin(context: Context, timeout: float | None, is_repeatable: bool) -> bool:
-    """Call this just before the step's real work. Return False if that has begun before, and is not repeatable.
+    """Record that the step's real work is about to start. Return False if it has started before, and is not repeatable.
 
-    From here on, a worker tells the next attempt how this one was lost (`StepLink.ending`). Raises DidaError.
+    From here on, if this attempt is lost, the worker tells the next one how (`StepLink.ending`). Raises DidaError.
     """
     link = link_of_context(context)
     if not is_repeatable and link.durability == Durability.LIVE:
@@ -52,7 +56,10 @@ def begin(context: Context, timeout: float | None, is_repeatable: bool) -> bool:
 
 
 def earlier_decision(context: Context) -> Decision | None:
-    """Return what an earlier attempt has decided. If it has not, it no longer can. Raises DidaError."""
+    """Return the outcome that an earlier attempt has recorded, or None. Raises DidaError.
+
+    After a result of None, no earlier attempt can record one any more.
+    """
     link = link_of_context(context)
     identity = link.identity
     if identity is None or (identity.epoch == FIRST and identity.number == 1 and link.ending is None):
@@ -83,7 +90,7 @@ def check_current(context: Context) -> None:
 
 
 def mark_delivered(context: Context) -> None:
-    """Record that the decided ending has had all the effects that must not be lost. Raises DidaError."""
+    """Record that all essential effects of the step's decided outcome have been carried out. Raises DidaError."""
     _record(context, DELIVERED, "yes")
 
 
@@ -93,7 +100,7 @@ def is_delivered(context: Context) -> bool:
 
 
 def sql_attempt(link: StepLink, call: Caller) -> SqlAttempt:
-    """Return the rules for this attempt at an SQL step."""
+    """Return the `SqlAttempt` that guards this attempt's SQL transaction, and create it on first use."""
     attempt = link.sql_attempt or SqlAttempt(link, partial(_ask_leader, link, call), lambda: os.urandom(8).hex())
     link.sql_attempt = attempt
     return attempt

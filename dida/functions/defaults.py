@@ -1,4 +1,4 @@
-"""The defaults that factories generate while a value is decoded, such as ids and times.
+"""Keeps the field defaults that factories generate during decoding, such as ids and times, the same in every attempt.
 
 Decoding the same text twice would give two values. So the first decoding lists what was generated. That list is
 recorded, and every attempt or replay adds it to the text before it decodes.
@@ -21,21 +21,27 @@ from dida.functions.warnings import warn
 from dida.protocols.wire.messages import Request
 
 MAX_BYTES = 256 * 1024
-"""The most that is recorded for one value. It must fit on a line."""
+"""The most bytes of generated defaults that are recorded for one value. They must fit into one protocol message."""
 
 
 class KeepDefaults(Request, frozen=True):
-    """Never sent to the storage: a step's worker records these defaults, and returns the first that were recorded."""
+    """Asks a step's worker to record generated defaults. The reply has the defaults that were recorded first.
+
+    The worker handles this request itself, and never sends it to the storage.
+    """
 
     text: str
 
 
 Generated = list[tuple[Path, Any]]
-"""JSON data, each with the place where the text lacks it."""
+"""The generated defaults of a value, as pairs of a path that its JSON text lacks and the JSON data to put there."""
 
 
 class _Missing(NamedTuple):
-    """A field with a factory that a text lacks. `path` is where it would stand, and `key` its key in the record."""
+    """A field that has a default factory and is absent from the JSON text.
+
+    `path` is where it would be in the JSON, and `key` is its JSON key in the record.
+    """
 
     path: Path
     record: Any
@@ -50,9 +56,11 @@ class _Missing(NamedTuple):
 def stabilized(
     value: Any, text: str, recorded: Generated | None, decode: Callable[[str], Any]
 ) -> tuple[Any, Generated]:
-    """Return a decoded value with the defaults that were `recorded` for its text, or else with those to record.
+    """Make a decoded value's generated defaults repeatable, and return the value and those defaults.
 
-    Only defaults that JSON keeps exactly are recorded. The others, such as secrets, come from their factories.
+    If defaults were `recorded` earlier, `text` is decoded again with them. Otherwise the value is unchanged, and its
+    defaults are returned for recording. Only those that survive JSON exactly are recorded. The others, such as secrets,
+    come from their factories.
     """
     data = read_exactly(text)
     if recorded:
@@ -78,7 +86,7 @@ def stabilized(
 
 
 def _kept(fields: list[_Missing], text: str, decode: Callable[[str], Any]) -> Generated | None:
-    """Return the JSON data of generated fields; None unless all of them decode to what they are."""
+    """Return the paths and JSON data of generated fields, or None unless all survive a JSON round trip unchanged."""
     fields = [each for each in fields if each.value is not None and not _is_empty(each.value)]
     generated = [(each.path, _to_data(each)) for each in fields]
     with suppress(InvalidValue):  # a default need not be valid
@@ -129,7 +137,7 @@ def _to_data(field: _Missing) -> Any:
 
 
 def _completed(text: str, generated: Generated) -> str:
-    """Return a JSON text with the generated fields that it lacks."""
+    """Return a JSON text with the generated defaults inserted where it lacks them."""
     data = read_exactly(text)
     for path, value in generated:
         if has_path(data, path[:-1]) and not has_path(data, path):
@@ -138,7 +146,7 @@ def _completed(text: str, generated: Generated) -> str:
 
 
 def defaults_text(generated: object) -> str:
-    """Return generated defaults as they are recorded; empty if there are none, or too many."""
+    """Encode generated defaults for recording. Return an empty string if there are none, or if they are too large."""
     text = dump(generated) if generated else b""
     if len(text) > MAX_BYTES:
         warn(f"too many generated defaults to record (over {MAX_BYTES >> 10} KiB): they differ in each attempt")
@@ -147,7 +155,7 @@ def defaults_text(generated: object) -> str:
 
 
 def read_defaults(text: str) -> Any:
-    """Reverse `defaults_text`."""
+    """Decode the result of `defaults_text`. Return None if it is empty or invalid."""
     with suppress(msgspec.DecodeError):
         return read_exactly(text)
     return None

@@ -38,7 +38,7 @@ PATH_PARTS = 4
 DURATION_OPTIONS = ("timeout", "backoff", "max_backoff")
 
 registered: ContextVar[list[object] | None] = ContextVar("registered", default=None)
-"""Set while an application is imported. It collects what the decorators declare."""
+"""The list that collects the declared operators, flows and hooks while an application is imported, or else None."""
 
 
 def register(declared: object) -> None:
@@ -120,7 +120,7 @@ def check_option_names(options: Mapping[str, Any], kind: type[Definition]) -> No
 
 
 def declare(definition: Definition) -> Callable[..., Any]:
-    """Mark and register the definition's function, and return the one that takes its place in its module."""
+    """Attach a definition to its function and register it. Return the wrapper that the decorator should return."""
     function: Any = definition.function
     earlier = getattr(function, "__dida__", None)
     # `patient = task(send, name="patient", retries=9)` must not change what `send.enqueue` sends. An operator that is
@@ -140,7 +140,7 @@ def _note_direct_call(kind: str, name: str) -> None:
 
 
 def _watched(function: Callable[..., Any], kind: str, name: str) -> Callable[..., Any]:
-    """Return a function that does the same, and tells a flow that calls it directly."""
+    """Wrap an operator's function so that a flow is notified if it calls the function directly."""
 
     def call(*args: Any, **kwargs: Any) -> Any:
         _note_direct_call(kind, name)  # cloudpickle copies this function, and cannot copy a ContextVar
@@ -153,7 +153,7 @@ def _watched(function: Callable[..., Any], kind: str, name: str) -> Callable[...
 
 
 def _exceptions(given: Any, what: str) -> tuple[type[BaseException], ...]:
-    """Return the value of an option that names exceptions. Raises TypeError."""
+    """Validate an option that names exception classes, and return them as a tuple. Raises TypeError."""
     kinds = tuple(given) if isinstance(given, list | tuple | set) else (given,)
     if not all(isinstance(kind, type) and issubclass(kind, BaseException) for kind in kinds):
         raise TypeError(f"{what} must be an exception class or a tuple of them, not {given!r}")
@@ -161,7 +161,7 @@ def _exceptions(given: Any, what: str) -> tuple[type[BaseException], ...]:
 
 
 def _starts_per_second(rate: object, name: str) -> float:
-    """Return the value of the option `rate`. Raises TypeError."""
+    """Convert the `rate` option to starts per second. Raises TypeError if it is invalid."""
     number = rate
     if isinstance(rate, str):
         with suppress(BadRequest):
@@ -182,7 +182,10 @@ def _check_name(name: str) -> None:
 
 
 def _seconds(duration: Duration, option: str, name: str) -> Duration:
-    """Return the value of an option that is a duration. Raises TypeError, except for an invalid `timeout`."""
+    """Convert a duration option to seconds. Raises TypeError if it is invalid.
+
+    An invalid `timeout` only causes a warning, and is returned unchanged.
+    """
     try:
         return as_seconds(duration, f"{option} of {name}")
     except BadRequest as problem:
@@ -208,27 +211,43 @@ def _queue_options(queue: object, priority: object, name: str) -> dict[str, Any]
 
 
 class Definition:
-    """A decorated function. Its annotations are resolved on first use, when all that they name exists."""
+    """Describes a function that is decorated as an operator, task or flow: its name, options and signature.
+
+    Its annotations are resolved on first use, by which time the types that they name exist.
+    """
 
     decorator = "dida.operator"
-    """What errors call the decorator."""
+    """The decorator's name in error messages."""
     defaults = Defaults()
-    """The behaviour that its project has chosen. Loading the application sets it, so a sender does not know it."""
+    """The default behaviours that the project has chosen.
+
+    They are set when the application is loaded, so a process that only sends tasks does not know them.
+    """
     is_flow = False
     is_task = False
     """True for `@dida.task` and Django's `@task`."""
     is_submitted_durably = False
-    """True if `submit` makes its run durable unless the client's options say otherwise."""
+    """True if `submit` starts a durable run of this function, unless the client's options say otherwise."""
     has_default_timeout = True
-    """If False, only its own `timeout` or an explicit --operator-timeout limits an attempt."""
+    """Whether the worker's default timeout limits an attempt.
+
+    If False, only the function's own `timeout` or an explicit --operator-timeout does.
+    """
     is_checked_at_import = True
-    """False for a framework's task that takes any hint and has none of DIDA's options, so it cannot be invalid."""
+    """Whether the definition is validated when the application is loaded.
+
+    False for a framework's task that accepts any type hints and has no DIDA options, since it cannot be invalid.
+    """
     reads_ending = False
-    """True for an adapter's operator, which acts on `StepLink.ending` itself."""
+    """True for a framework adapter's operator that itself handles a lost attempt or finished run
+    (`StepLink.ending`)."""
     on_failure: Callable[..., Any] | None = None
     """The operator or flow that is queued when a step has failed for good."""
     tolerates_invalid_hook = False
-    """True beneath another decorator, where release 0.7 ran the task without checking its `on_failure`."""
+    """Whether an invalid `on_failure` hook is accepted when the definition is checked.
+
+    True if another decorator wraps the function, because release 0.7 ran such tasks without checking the hook.
+    """
     expected: tuple[type[BaseException], ...] = ()
     """The exceptions that mark a failure as expected."""
 
@@ -268,10 +287,11 @@ class Definition:
                 raise TypeError(f"on_failure of {self.name} must be a function with a name, not {hook!r}")
             self.on_failure = hook if hasattr(hook, "__dida__") else operator(hook)
         self.spec = self._take_spec()
-        """What the cluster must know of it. `dida.worker.runner.code.specs` validates that."""
+        """The options that the cluster needs to know, such as queue and rate. `dida.worker.runner.code.specs` validates
+        them."""
 
     def _take_spec(self) -> TaskSpec:
-        """Remove the options that only the cluster needs, and return them. Raises TypeError."""
+        """Move the options that only the cluster needs from `options` into a new `TaskSpec`. Raises TypeError."""
         take, name = self.options.pop, self.name
         label, rate, sensitive = take("on", None), take("rate", None), take("sensitive", False)
         if label is not None and (problem := label_problem(label)):
@@ -289,12 +309,12 @@ class Definition:
 
     @cached_property
     def path_end(self) -> str:
-        """See `file_of`."""
+        """The last components of the path of the function's source file. See `file_of`."""
         return _end_of(inspect.unwrap(self.function).__code__.co_filename)
 
     @cached_property
     def is_interactive(self) -> bool:
-        """True if it was defined in a notebook or a shell, so that no worker can have this very code."""
+        """True if the function was defined in a notebook or a shell, so that no worker can have the same code."""
         function = inspect.unwrap(self.function)
         if function.__module__ != "__main__":
             return False
@@ -303,13 +323,17 @@ class Definition:
 
     @cached_property
     def may_run_ahead(self) -> bool:
-        """True if it is atomic, and can run in the process of the flow that calls it. Only the leader keeps limits."""
+        """True if the function is atomic, and can be executed directly in the process of the flow that calls it.
+
+        A rate or a queue rules that out, since only the leading scheduler enforces limits.
+        """
         elsewhere = self.spec.label or self.options.get("engine") or self.options.get("isolation", "thread") != "thread"
         return self.atomic and not elsewhere and not self.spec.rate and not self.spec.queue
 
     @cached_property
     def signature(self) -> Signature:
-        """Raises UserError if it is not supported."""
+        """The function's signature, which encodes and decodes its arguments. Raises UserError if it is not
+        supported."""
         return self._signature(legacy=False)
 
     @cached_property
@@ -328,7 +352,8 @@ class Definition:
         return self
 
     def hook_problem(self) -> str:
-        """Return why its `on_failure` cannot be called, or an empty string."""
+        """Return why the `on_failure` hook cannot be called with a `Failure`, or an empty string if nothing is
+        wrong."""
         if self.on_failure is None:
             return ""
         hook = definition_of(self.on_failure)
@@ -341,7 +366,7 @@ class Definition:
         return ""
 
     def around(self, outer: Callable[..., Any]) -> Definition:
-        """Return the definition that calls `outer`, which further decorators have made of the function."""
+        """Return a definition like this one that calls `outer`, the function as wrapped by further decorators."""
         if outer is self.function or outer is self.watched:
             return self
 
@@ -412,7 +437,7 @@ def definition_of(function: object) -> Definition:
 
 
 def may_run_ahead(target: object) -> bool:
-    """Return True for an atomic function, or its definition, that can run in the process of its flow."""
+    """Return True if an atomic function, or its definition, can be executed directly in the calling flow's process."""
     found = getattr(target, "__dida__", target)
     return isinstance(found, Definition) and found.may_run_ahead
 
@@ -439,7 +464,10 @@ def name_of(target: object) -> str:
 
 
 def file_of(target: object) -> str:
-    """Return the end of the path of a function's or class's file, by which a worker tells two of one name apart."""
+    """Return the last components of the source path of a function or class, or an empty string for a name.
+
+    A worker uses them to distinguish two operators with the same name.
+    """
     if isinstance(target, type):
         return _end_of(getattr(sys.modules.get(target.__module__), "__file__", None) or "")
     return definition_of(target).path_end if callable(target) else ""
@@ -450,7 +478,8 @@ def _end_of(path: str) -> str:
 
 
 def call_info(targets: Sequence[object], form: str = "", shape: str = "") -> CallInfo | None:
-    """Return what the worker must know about a call of these functions, classes or names; None if nothing."""
+    """Return the metadata that a worker needs for a call of these functions, classes or names, or None if there is
+    none."""
     files = {name_of(each): file for each in targets if (file := file_of(each))}
     sensitive = any(map(is_sensitive, targets))
     return CallInfo(form, files, sensitive=sensitive, shape=shape) if form or shape or files or sensitive else None
@@ -459,7 +488,10 @@ def call_info(targets: Sequence[object], form: str = "", shape: str = "") -> Cal
 def encode_call(
     target: object, args: Sequence[Any], kwargs: Mapping[str, Any], legacy: bool = False
 ) -> tuple[Input, Codec]:
-    """Return the input of a call, and the codec of its result. Without a function, the types are not known."""
+    """Encode a call's arguments, and return them with the codec for its result.
+
+    If `target` is a name or a class instead of a function, the arguments' types are unknown.
+    """
     if not isinstance(target, str | type):
         definition = definition_of(target)
         signature = definition.legacy_signature if legacy else definition.signature

@@ -1,4 +1,5 @@
-"""Typed values as text. `str` passes through as it is; other types are JSON, validated by msgspec. Never pickle.
+"""Encodes typed values as text and decodes them. A `str` is unchanged, and other types are JSON that msgspec validates.
+Pickle is never used.
 
 The sender decodes what it has encoded, and refuses a value that would not arrive equal. A value that its own class
 changes only once, as by rounding, gets a warning instead.
@@ -62,10 +63,10 @@ def _is_mapping(kind: Any) -> bool:
 
 
 class Codec:
-    """Encodes and decodes the values of one annotation. Raises TypeError if it is not supported.
+    """Encodes and decodes the values of one annotation. Raises TypeError if the annotation is not supported.
 
-    A `legacy` codec works as in release 0.2, for the flows whose history began there. A codec that
-    `is_result` refuses less, because the work that has produced its values is already done.
+    A `legacy` codec works as in release 0.2, for the flows whose history began there. With `is_result` it rejects fewer
+    values, because the work that has produced them is already done.
     """
 
     def __init__(self, annotation: Any, legacy: bool = False, is_result: bool = False) -> None:
@@ -128,7 +129,8 @@ class Codec:
         return (lambda text: with_defaults(read(text))) if has_defaults else read
 
     def decode(self, text: str, what: str) -> Any:
-        """Return the value of a text. Raises InvalidValue, which names `what` and the field."""
+        """Decode a text into a value of this codec's type. Raises InvalidValue, which names `what` and the invalid
+        field."""
         if type(text) is Packed:
             if self.is_bytes and (content := raw_bytes(text)) is not None:
                 return content
@@ -171,7 +173,8 @@ class Codec:
         return InvalidValue(f"invalid {what}: {why}")
 
     def decode_string(self, text: str, what: str) -> Any:
-        """Return the value of a text that was sent as a `str`. It is parsed only if the type takes no strings."""
+        """Decode a text that the sender passed as a `str`. It is parsed as JSON only if the type does not accept that
+        string."""
         if self.is_text:
             return self.decode(text, what)
         with suppress(InvalidValue):
@@ -185,14 +188,18 @@ class Codec:
         return value
 
     def stabilize(self, value: Any, text: str, recorded: Generated | None) -> tuple[Any, Generated]:
-        """Return a decoded value with the defaults that were `recorded` for its text, or else with those to record."""
+        """Make the defaults that factories generated in a decoded value repeatable. Return the value and those
+        defaults.
+
+        Defaults that were `recorded` earlier are applied. Otherwise the value's own are returned for recording.
+        """
         if self.has_factories and not self._legacy:
             with suppress(InvalidValue, msgspec.DecodeError):  # a text need not be JSON
                 return stabilized(value, text, recorded, lambda text: self.decode_json(text, "default"))
         return value, []
 
     def encode(self, value: Any, what: str) -> str:
-        """Return a text that decodes to the value. Raises InvalidValue if there is none, or it has another type."""
+        """Encode a value as text. Raises InvalidValue if it has the wrong type, or would not survive the round trip."""
         if isinstance(value, str) and type(value) is not str and (self.is_text or self.is_untyped):
             value = as_base_type(value)
         if self.is_text:
@@ -213,7 +220,8 @@ class Codec:
         return self.encode_json(value, what)
 
     def encode_large(self, value: Any, what: str, limit: int = MAX_INLINE) -> str:
-        """Do the same for an argument or a result. Bytes over the limit become a packed reference."""
+        """Encode an argument or a result like `encode`, but turn bytes over `limit` into a blob reference with its
+        content."""
         return (self.is_bytes and pack_bytes(value, what, limit)) or self.encode(value, what)
 
     def encode_json(self, value: Any, what: str) -> str:
@@ -237,7 +245,8 @@ class Codec:
         return to_json(value, what) if self._to_data is None else self._dump_with_pydantic(self._to_data, value, what)
 
     def _dump_with_pydantic(self, to_data: Callable[[Any], Any], value: Any, what: str) -> str:
-        """Write a value as `to_json` does, which sorts sets, unless pydantic would not read that correctly."""
+        """Return a value's JSON from `to_json`, which sorts sets, or from pydantic if that would not be read back
+        correctly."""
         try:
             text = to_json(value, what)
         except InvalidValue as problem:
@@ -258,7 +267,10 @@ class Codec:
         return next(differences(value, received, self._type, self._classes), None) is None
 
     def _is_normal_form(self, found: Difference, received: Any) -> bool:
-        """Return True if the annotation's own rules, such as `to_lower`, have changed a value once and for all."""
+        """Return True if a difference is only a normalization by the annotation's own rules, such as `to_lower`.
+
+        A second round trip must leave the value unchanged.
+        """
         if self._classes or not self.by_pydantic or type(found.sent) is not type(found.received):
             return False
         with suppress(InvalidValue):
@@ -282,7 +294,8 @@ class Codec:
             raise InvalidValue(f"invalid {what}: {_described(refused)}")
 
     def _refused(self, changes: list[Difference], received: Any, what: str) -> Difference | None:
-        """Return the change for which a value is refused. If there is none, warn about the changes."""
+        """Return the round-trip difference that makes a value unacceptable. If there is none, warn about the
+        differences."""
         sent_fields = [each for each in changes if not each.is_computed]
         for found in sent_fields:
             if not (self._is_result or found.is_adjustment):
@@ -304,14 +317,18 @@ class Codec:
         return [each for each in found if not (each.is_time_zone or each.is_base64)]
 
     def change(self, value: Any, what: str, write: Writer = dump) -> str:
-        """Return the change for which a value would be refused; empty if there is none. Raises InvalidValue."""
+        """Describe how a round trip would change a value unacceptably, or return "" if it would not. Raises
+        InvalidValue."""
         received = self.decode_json(to_json(value, "the value", write), "the value")
         refused = self._refused(self._changes(value, received), received, what)
         return "" if refused is None else _described(refused)
 
 
 def _warning(found: Difference, what: str) -> str:
-    """The text has no values, keys or indexes, so that a long list or a repeated call gives one warning."""
+    """Return the warning for a part of a value that arrives changed.
+
+    It has no values, keys or indexes, so that a long list or a repeated call gives just one warning.
+    """
     path = re.sub(r"\[.*?\]", "[…]", found.path)
     where = f"{path} of {what}" if path else what
     if found.is_computed:
@@ -340,7 +357,10 @@ def _note_time_zone(where: str, zone: str) -> None:
 
 
 def _first_change(value: Any, what: str, write: Writer) -> str:
-    """Return how a record in a value would change if it were decoded as its own class; empty if none would."""
+    """Describe the first dataclass-like instance or mapping in a value that a round trip would change, or return "".
+
+    Each instance is decoded as its own class.
+    """
     for record in records_in(value):
         if isinstance(record, Mapping):
             if len({dump({key: 0}) for key in record}) < len(record):
@@ -374,7 +394,7 @@ _cached_codec = lru_cache(maxsize=1024)(Codec)
 
 
 def encode(value: Any, what: str, legacy: bool = False) -> str:
-    """Return the text of a value whose type is not declared. Raises InvalidValue if its own class would change it."""
+    """Encode a value that has no declared type. Raises InvalidValue if decoding it as its own class would change it."""
     if type(value) is str:
         return value
     if scalar_base(type(value)) is str:

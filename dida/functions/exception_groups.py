@@ -6,7 +6,10 @@ from dida.errors import InvalidValue, NonRetryable
 
 
 def leaves(problem: BaseException) -> list[BaseException]:
-    """Return the exceptions in a group, those that forbid a retry first; or the exception itself if it is no group."""
+    """Flatten an exception group into a list, with the non-retryable exceptions first.
+
+    An exception that is not a group gives a list of itself.
+    """
     found, waiting = [], [problem]
     while waiting:
         if isinstance(each := waiting.pop(), BaseExceptionGroup):
@@ -17,7 +20,10 @@ def leaves(problem: BaseException) -> list[BaseException]:
 
 
 def drop_tracebacks(problem: BaseException | None) -> None:
-    """Free the variables of the code that has failed. They may be large, and would wait for the garbage collector."""
+    """Remove the tracebacks of an exception and of those linked to it, to free the failed code's local variables.
+
+    They may be large, and would otherwise wait for the garbage collector.
+    """
     waiting = [problem]
     while waiting:
         if (each := waiting.pop()) is not None and each.__traceback__ is not None:

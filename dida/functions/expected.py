@@ -15,12 +15,16 @@ def is_expected(problem: BaseException, expected: Kinds) -> bool:
 
 
 def _counts_as(problem: BaseException, kind: type[BaseException]) -> bool:
-    """A broad class must not hide that the step's arguments or its result do not fit their types."""
+    """Return True if an exception matches an expected class. `Wait` never does.
+
+    InvalidValue does not match a broader class, which would hide that the step's arguments or result do not fit their
+    types.
+    """
     if isinstance(problem, InvalidValue) and not issubclass(kind, InvalidValue):
         return False
     return isinstance(problem, kind) and not isinstance(problem, Wait)
 
 
 def wants_retry(problem: BaseException, expected: Kinds, retry_on: Kinds) -> bool:
-    """Return True if `retry_on` names an expected error at least as precisely as `expected` does."""
+    """Return True if an expected error matches a `retry_on` class that is an `expected` class or a subclass of one."""
     return is_expected(problem, tuple(kind for kind in retry_on if issubclass(kind, expected)))

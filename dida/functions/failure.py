@@ -7,7 +7,10 @@ from dataclasses import asdict, dataclass
 import msgspec
 
 FAILURE_FORM = "json:dida.Failure"
-"""The form of a hook's input. It gives a parameter without an annotation a `Failure`, and not a dictionary."""
+"""The encoding tag ("form") of an `on_failure` hook's input.
+
+It makes a parameter without an annotation receive a `Failure` instead of a dictionary.
+"""
 
 
 @dataclass(frozen=True)
@@ -31,7 +34,10 @@ class Failure:
 
 
 def encode_failure(failure: Failure) -> str:
-    """Return the input for a hook. Release 0.5 does not know `expected`, so that is left out unless it is true."""
+    """Encode a failure as the input of an `on_failure` hook.
+
+    Release 0.5 does not know the field `expected`, so that is left out unless it is true.
+    """
     members = asdict(failure)
     if not failure.expected:
         del members["expected"]

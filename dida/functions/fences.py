@@ -21,26 +21,36 @@ from dida.protocols.wire.live import COMMITTED, IN_DOUBT, ROLLED_BACK
 from dida.protocols.wire.results import AttemptId
 
 NO_RANK = "0/0/0/"
-"""The rank of an attempt that the ledger does not know. Such a step has its receipt, but is never settled."""
+"""The rank (position in the order of attempts) of an attempt that the scheduler's ledger does not know.
+
+Such a step still stores its result in the database, but the outcome of its earlier attempts is never settled.
+"""
 
 Record = Callable[[str, str], Awaitable[str | None]]
-"""Stores a value under a name in the ledger, and returns the first one. Raises DidaError."""
+"""A function that stores a value under a name in the scheduler's ledger, and returns the first value stored there.
+
+It raises DidaError.
+"""
 Fence = Callable[[str], Awaitable[str | None]]
-"""Returns the result in the step's receipt, or else makes sure that there is a fence of at least the given rank."""
+"""A function that returns the step's committed result or, if there is none, blocks commits by lower-ranked attempts.
+
+It reads the result from the step's receipt, or else makes sure that there is a fence of at least the given rank.
+"""
 
 
 class Interrupted(NonRetryable):
-    """Ends an attempt that must not commit. Its run reports the interruption itself, and not this error."""
+    """Raised to abort an attempt that must not commit. The run reports the cause of the interruption, not this
+    error."""
 
 
 def rank_of(attempt: AttemptId) -> str:
-    """Return an attempt's generation, epoch and number, as a fence stores them."""
+    """Return an attempt's rank, a text that orders it among the step's attempts by generation, epoch and number."""
     generation = attempt.execution.rpartition("~")[2].partition(".")[0]
     return f"{generation}/{attempt.epoch.number}/{attempt.number}/{attempt.epoch.by}"
 
 
 def is_below(rank: str, other: str) -> bool:
-    """Return True if the first rank is that of an earlier attempt. The ledger orders attempts in the same way."""
+    """Return True if `rank` belongs to an earlier attempt than `other`. The scheduler's ledger uses the same order."""
     return _sort_key(rank) < _sort_key(other)
 
 
@@ -50,7 +60,10 @@ def _sort_key(rank: str) -> tuple[int, int, str, int]:
 
 
 class SqlAttempt:
-    """One attempt at an SQL step. `new_token` returns a different text at each call."""
+    """Guards the transaction of one attempt at an SQL step, and finds out whether an earlier attempt has committed.
+
+    `new_token` returns a different text at each call.
+    """
 
     def __init__(self, link: StepLink, record: Record, new_token: Callable[[], str]) -> None:
         self._rank = NO_RANK if link.identity is None else rank_of(link.identity)
@@ -58,15 +71,19 @@ class SqlAttempt:
         self._record = record
         self._new_token = new_token
         self._doubt: str | None = None
-        """The token under which the ledger has the step in doubt, once the earlier attempts are settled."""
+        """The token with which the ledger has marked the step as possibly committed ("in doubt").
+
+        It is None until the outcome of earlier attempts is known, and again after a rollback.
+        """
         self._result: str | None = None
         self.may_have_committed = False
         """True once this attempt has sent a COMMIT, unless that is known to have failed."""
 
     async def settle(self, fence: Fence) -> bool:
-        """Return True if an earlier attempt has committed. Otherwise none ever will.
+        """Return True if an earlier attempt has committed. If none has, make sure that none ever will.
 
-        Raises Interrupted if the step was launched only to learn that none has. Also raises Unsettled and DidaError.
+        Raises Interrupted if the step was launched only to find that out, and none has. Also raises Unsettled and
+        DidaError.
         """
         if self._doubt is None and self._rank != NO_RANK:
             token = self._new_token()
@@ -82,7 +99,11 @@ class SqlAttempt:
         return self._result is not None
 
     async def run(self, transact: Callable[[], Awaitable[str]], fence: Fence) -> str:
-        """Return the step's result. `transact` commits the body with a receipt, or returns the result in one."""
+        """Settle the earlier attempts, run the step's transaction, and return its result.
+
+        `transact` commits the body together with a receipt that holds the result, or returns the result of an existing
+        receipt.
+        """
         await self.settle(fence)
         try:
             self._result = await transact()
@@ -97,10 +118,10 @@ class SqlAttempt:
         return self._result
 
     def check_fence(self, rank: str) -> None:
-        """Raise Unsettled unless this attempt may replace a fence with its receipt.
+        """Raise Unsettled if a later attempt has left a fence of that `rank`, which forbids this attempt to commit.
 
-        Normally nobody hears that, because the attempt is superseded. But a ledger that was restored from a backup may
-        be behind the database. Its step then tries again, with a higher rank each time.
+        Normally the error is ignored, because this attempt is superseded. But a ledger that was restored from a backup
+        may be behind the database. Its step then tries again, with a higher rank each time.
         """
         if self._rank != NO_RANK and is_below(self._rank, rank):
             raise Unsettled("a later attempt has left a fence")

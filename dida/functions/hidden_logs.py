@@ -13,11 +13,14 @@ from dida.protocols.wire.hidden_errors import HIDDEN, hide_traceback
 
 _is_hiding: ContextVar[bool] = ContextVar("is_hiding", default=False)
 _TYPE = re.compile(r"(?:Retry (?:in|at) [^A-Z]+: )?[\w.]+(?=\()")
-"""The beginning of an exception's `repr`, on its own or in the text of Celery's `Retry`."""
+"""Matches the class name at the start of an exception's `repr`, also after the prefix that Celery's `Retry` adds."""
 
 
 def hiding_errors(loggers: Iterable[str], is_sensitive: bool) -> AbstractContextManager[object]:
-    """Return a block in which those loggers give only the types and frames of exceptions, if `is_sensitive`."""
+    """Return a context manager in which the named loggers omit exception messages, if `is_sensitive`.
+
+    They still log the exceptions' types and stack frames.
+    """
     block = ExitStack()
     if is_sensitive:
         for name in loggers:
@@ -33,7 +36,7 @@ def _filter(record: logging.LogRecord) -> bool:
 
 
 def hide_error(record: logging.LogRecord) -> None:
-    """Leave only the types and frames of the exceptions in a record."""
+    """Remove the exception messages from a log record, and leave only their types and stack frames."""
     if record.exc_info and record.exc_info[1] is not None:
         record.exc_text = hide_traceback("".join(format_exception(*record.exc_info)))
         record.exc_info = None  # or a handler could format it again

@@ -1,7 +1,8 @@
-"""Finds a `@db.transaction` whose mark a decorator without `functools.wraps` has hidden from the operator.
+"""Detects a decorator without `functools.wraps` that hides a function's `@db.transaction` marker, so that its SQL could
+commit twice.
 
-Most wrappers hold the function themselves, and are refused when the operator is defined. The others are found when a
-step calls the function, because its name then stands for a task that is no SQL step.
+Most wrappers hold a reference to the function, and are refused when the operator is defined. The others are detected
+when a step calls the function, because its name then refers to a task that is not an SQL step.
 """
 
 from __future__ import annotations
@@ -22,16 +23,19 @@ HIDDEN = (
     " add @functools.wraps to {}, or move that decorator below @db.transaction"
 )
 MAX_CALLABLES = 100
-"""The most objects that are searched for one operator."""
+"""The most callables that are searched for a hidden `@db.transaction` in one operator."""
 
 
 def mark_of(function: Any) -> Any:
-    """Return the mark of a function, or of one that it names in `__wrapped__`. It is None if they have none."""
+    """Return the `@db.transaction` marker of a function or of one in its `__wrapped__` chain, or None."""
     return getattr(inspect.unwrap(function, stop=lambda each: hasattr(each, MARK)), MARK, None)
 
 
 def refuse_hidden_mark(function: Any) -> None:
-    """Raise TypeError if an unmarked function wraps a marked one, which would then run without a receipt."""
+    """Raise TypeError if a function without the `@db.transaction` marker wraps a function that has it.
+
+    The inner one would run without the receipt that keeps it from committing twice.
+    """
     outer = inspect.unwrap(function)
     held = _callables_in(outer)
     for inner in filter(_is_marked, held):
@@ -61,7 +65,10 @@ def _looks_like_wrapper(outer: FunctionType, inner: FunctionType) -> bool:
 
 
 def _callables_in(function: FunctionType) -> list[Any]:
-    """Return the callables that a function holds, those that they hold, and so on. It runs none of their code."""
+    """Return the callables that a function references through its closure and defaults, recursively.
+
+    None of their code is run.
+    """
     found: list[Any] = [function]
     for holder in found:
         for value in () if _is_marked(holder) else _held_by(holder):
@@ -87,7 +94,10 @@ def _held_by(holder: Any) -> Iterator[Any]:
 
 
 def _may_wrap(value: Any) -> bool:
-    """Another task or operator does not count, since a call of it is a direct call."""
+    """Return True if a value is a callable that could be, or wrap, a `@db.transaction` function.
+
+    Another task or operator does not count, since calling it is a direct call and not wrapping.
+    """
     kind = type(value)
     if kind is FunctionType:
         return not hasattr(value, "__dida__")
@@ -105,7 +115,7 @@ def _is_marked(value: Any) -> bool:
 
 
 def _bound_to_name_of(function: Any) -> Any:
-    """Return what a function's module or class has under its name. It is None for a local function."""
+    """Return the object that a function's qualified name now refers to in its module, or None for a local function."""
     name, *members = function.__qualname__.split(".")
     found = getattr(inspect.unwrap(function), "__globals__", {}).get(name)
     for member in members:  # isinstance would evaluate a lazy proxy

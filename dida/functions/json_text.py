@@ -20,7 +20,7 @@ from dida.functions.annotations import is_model, type_name
 from dida.functions.columns import is_written_as_is
 
 MAX_DEPTH = 800
-"""The most levels of arrays and objects. Python's recursion limit leaves room for little more."""
+"""The maximum nesting depth of JSON arrays and objects. Python's recursion limit leaves room for little more."""
 TOO_DEEP = f"it is nested more than {MAX_DEPTH} levels deep: flatten it"
 BINARY_FIELD = (
     ': pydantic writes a field of bytes as text, unless its model has ConfigDict(ser_json_bytes="base64",'
@@ -28,11 +28,11 @@ BINARY_FIELD = (
 )
 NO_ARRAYS = "has no JSON form: send it as bytes or a dida.Blob"
 MASK = "**********"
-"""What pydantic writes in place of a secret."""
+"""The text that pydantic writes in place of a secret."""
 SCALARS = frozenset({str, int, bool, type(None)})
-"""The types whose values JSON always keeps."""
+"""The types whose values always survive a JSON round trip."""
 MIN_FOR_COLUMNS = 1000
-"""The characters of JSON from which a check by columns is quicker than a walk."""
+"""The JSON length, in characters, from which `is_written_as_is` is tried before the slower item-by-item check."""
 
 Writer = Callable[[Any], bytes]
 
@@ -41,7 +41,7 @@ _OTHER_BYTES = bytes(set(range(256)) - set(b'[]{}"'))
 
 
 class Number(float):
-    """A float that is written again with the digits from which it was read, since a `Decimal` may need them all."""
+    """A float that remembers its original digits and is written back with them, since a `Decimal` may need them all."""
 
     def __init__(self, text: str) -> None:
         self.text = text
@@ -52,14 +52,17 @@ read_exactly = msgspec.json.Decoder(float_hook=Number).decode
 
 
 def with_floats(settings: Any, but: str) -> Any:
-    """Return an object whose own members have plain floats, as typed fields need, except for the member `but`."""
+    """Return a copy of a dict in which each top-level `Number` is a plain float, except under the key `but`.
+
+    Typed fields need plain floats. Anything but a dict is returned unchanged.
+    """
     if not isinstance(settings, dict):
         return settings
     return {key: float(each) if isinstance(each, Number) and key != but else each for key, each in settings.items()}
 
 
 def read_float(text: str) -> float:
-    """Return a float of TOML, as a `Number` if JSON can spell it the same way."""
+    """Parse a TOML float. Return a `Number`, which retains its digits, unless it is `inf` or `nan`."""
     digits = text.replace("_", "").removeprefix("+")
     return Number(digits) if digits[-1].isdigit() else float(text)
 
@@ -104,7 +107,7 @@ def is_plain(value: Any, data: Any) -> bool:
 
 
 def unsupported(kind: Any) -> str:
-    """Return why the values of a type cannot travel."""
+    """Return the error message for a type that has no JSON form, with advice on what to send instead."""
     if hasattr(kind, "__await__"):
         return f"{type_name(kind)} has no JSON form: put await before the call"
     if hasattr(kind, "read") and hasattr(kind, "seek"):
@@ -119,7 +122,8 @@ def unsupported(kind: Any) -> str:
 
 
 def json_base(kind: Any) -> type:
-    """Return the type as which a path, or a subclass of a scalar, travels. Raises TypeError for any other class."""
+    """Return the built-in type as which a path or a scalar's subclass is encoded. Raises TypeError for any other
+    class."""
     base = str if isinstance(kind, type) and issubclass(kind, PurePath) else scalar_base(kind)
     if base is None:
         raise TypeError(unsupported(kind))
@@ -143,7 +147,7 @@ def model_data(model: Any, **options: bool) -> Any:
 
 
 def writer(data_of_model: Callable[[Any], Any]) -> Writer:
-    """Return a function like `dump` that writes Pydantic models in another way."""
+    """Return an encoder like `dump` that uses `data_of_model` to convert Pydantic models."""
     return msgspec.json.Encoder(enc_hook=partial(_convert, data_of_model)).encode
 
 
@@ -168,7 +172,10 @@ dump = writer(model_data)
 
 
 def _sort_sets(value: Any, data: Any) -> bool:
-    """Sort the sets in `data`, the value's JSON form; return True if it has any. Raises ValueError if it is lossy."""
+    """Sort, in place, the lists in a value's JSON `data` that came from sets. Return True if there are any.
+
+    Raises ValueError if the JSON has lost a NaN, an infinity or a secret.
+    """
     values, forms = [value], [data]  # a stack of pairs would keep the garbage collector busy
     sets = []
     while values:
@@ -213,7 +220,7 @@ def _members(value: Any, data: list[Any] | dict[str, Any]) -> Iterable[tuple[Any
 
 @lru_cache(maxsize=1024)
 def _names_by_key(kind: Any) -> dict[str, str]:
-    """Return the names of the fields that a class may write under other keys."""
+    """Map JSON keys to field names, for a msgspec struct or pydantic model that may rename its fields."""
     if issubclass(kind, msgspec.Struct):
         return dict(zip(kind.__struct_encode_fields__, kind.__struct_fields__, strict=True))
     if is_model(kind):

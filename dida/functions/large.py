@@ -1,4 +1,4 @@
-"""A step's use of the blob store: large inputs and outputs, and `ctx.blobs`."""
+"""Moves a step's large inputs and outputs to and from the blob store, and implements `ctx.blobs`."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ T = TypeVar("T")
 Members = Callable[[str], Iterable[Reference]]
 
 may_block: ContextVar[bool] = ContextVar("may_block", default=False)
-"""True in the steps of a test, which no event loop need be driving."""
+"""Whether `in_thread` calls its function directly. True in the steps of a test, which may have no event loop."""
 
 
 def store_at(location: str) -> BlobStore:
@@ -43,7 +43,10 @@ def has_store() -> bool:
 
 
 def any_deleted(location: str, references: Iterable[str]) -> bool:
-    """Answer `AnyDeleted` for a step. It blocks."""
+    """Return True if any of these kept blobs has been deleted from the store at `location`.
+
+    It blocks, and returns False if the store cannot be reached. This answers a step's `AnyDeleted` request.
+    """
     from dida.blobs import store  # slow to import, and few steps need it
 
     with suppress(DidaError):
@@ -74,26 +77,32 @@ async def at_once(work: Callable[[], T]) -> T:
 
 
 def no_members(text: str) -> Iterable[Reference]:
-    """For a text that has no arguments inside."""
+    """Return no blob references. This is the default `members` for a text that has no separate arguments inside."""
     return ()
 
 
 def loaded(location: str, text: str, members: Members = no_members) -> str:
-    """Return a text, packed with the contents of its references. It blocks, and raises DidaError."""
+    """Fetch the blobs that a text refers to, and return the text with their contents attached (`Packed`).
+
+    A text without references is returned unchanged. It blocks, and raises DidaError.
+    """
     if PREFIX in text and (value_reference(text) or any(members(text))):
         return store_at(location).load(text, members)
     return text
 
 
 def is_small(link: StepLink, output: object, limit: int = MAX_INLINE) -> bool:
-    """Return True if `stored` has nothing to do with an output."""
+    """Return True if an output can stay inline as it is, so that `stored` need not be called."""
     return not isinstance(output, str) or (
         len(output) <= min(limit, link.room or limit) // ESCAPED and not output.startswith(PREFIX)
     )
 
 
 def stored(link: StepLink, output: Any, limit: int = MAX_INLINE) -> Any:
-    """Return an output, or the reference to it once it is durable. Without a store it stays whole. It blocks."""
+    """Save a large output in the blob store and return its reference, or return a small output unchanged.
+
+    Without a store, the whole output is returned. It blocks until the blob is durable.
+    """
     if is_small(link, output, limit):
         return output
     if not link.room:
@@ -126,11 +135,17 @@ class Blobs(_StepBlobs):
     """`ctx.blobs` of a `def` operator."""
 
     def put(self, source: Source, *, keep: bool = False) -> Blob:
-        """Store bytes, or the rest of a binary file. With `keep`, it stays until it is deleted, as a record needs."""
+        """Store bytes, or the rest of a binary file, and return the `Blob`.
+
+        With `keep`, the blob stays until it is deleted, which is necessary if a record refers to it.
+        """
         return self._put(source, keep)()
 
     def delete(self, blob: Blob) -> None:
-        """Stop keeping a blob. Its content goes once no run names it and the grace period is over."""
+        """Release a blob that was stored with `keep`.
+
+        Its content is removed once no run refers to it and the grace period is over.
+        """
         self._delete(blob)()
 
 
@@ -142,9 +157,9 @@ class AsyncBlobs(_StepBlobs):
         self._state = state
 
     def put(self, source: Source, *, keep: bool = False) -> Awaitable[Blob]:
-        """See `Blobs.put`."""
+        """Store bytes or a binary file, like `Blobs.put`. Await the result."""
         return in_thread(self._put(source, keep))
 
     def delete(self, blob: Blob) -> Awaitable[None]:
-        """See `Blobs.delete`."""
+        """Release a blob that was stored with `keep`, like `Blobs.delete`. Await the result."""
         return self._state.expect_await("blobs.delete(…)", partial(in_thread, self._delete(blob)))

@@ -1,4 +1,4 @@
-"""Tells which parts of a value have no parts of their own, so that a walk need not visit them.
+"""Identifies leaf types, whose values contain no other values, so that a traversal need not look inside them.
 
 Most parts of a large value are leaves or lists of leaves. Only exact classes count: a subclass may behave in any way.
 """
@@ -15,7 +15,7 @@ from dida.functions.annotations import fields_of
 JSON_LEAVES = frozenset({str, int, float, bool, type(None)})
 """The most common leaves. Looking a class up here is quicker than calling `is_leaf`."""
 _BY_NAME = (("decimal", "Decimal"), ("uuid", "UUID"))
-"""These modules are slow to import."""
+"""The leaf classes that are recognized by module and class name, because their modules are slow to import."""
 
 
 def _is_leaf(kind: type) -> bool:

@@ -1,4 +1,4 @@
-"""What passes between a running attempt and its worker, besides storage calls."""
+"""The state and callbacks that a running attempt at a step shares with its worker, apart from storage calls."""
 
 from __future__ import annotations
 
@@ -17,28 +17,34 @@ LinkArguments = tuple[int, float, float, str, int, str, str, int]
 """The arguments of `StepLink`, as a worker sends them."""
 
 key_suffix: ContextVar[str] = ContextVar("key_suffix", default="")
-"""`dida debug` adds this to the idempotency key, so that no provider takes its calls for those of the real run."""
+"""A suffix for `ctx.idempotency_key`. `dida debug` sets it, so that no outside service mistakes its calls for the real
+run's."""
 on_task_error: ContextVar[Callable[[BaseException], None] | None] = ContextVar("on_task_error", default=None)
-"""The host of tests sets this to get a task's exception, which the task's framework would otherwise consume."""
+"""A callback with which `dida.testing` receives a task's exception, which the task's framework would otherwise
+swallow."""
 _entered: WeakValueDictionary[int, StepLink] = WeakValueDictionary()
 
 
 def running_steps() -> list[StepLink]:
-    """Return the attempts that are running in this process, for a thread that has none in its context."""
+    """Return the links of all attempts that are running in this process, for a thread that cannot tell which is its
+    own."""
     return [link for reference in _entered.valuerefs() if (link := reference()) is not None and not link.ended]
 
 
 def separate_decimal_context() -> None:
-    """Stop sharing the decimal precision: a copy of a `contextvars.Context` still has the same mutable object."""
+    """Give the current context its own copy of the `decimal` settings, such as the precision.
+
+    A copied `contextvars.Context` would otherwise share the same mutable object.
+    """
     decimal.setcontext(decimal.getcontext().copy())
 
 
 class Durability(IntEnum):
-    """What kind of run a step belongs to."""
+    """Whether a step's run is durable, and whether it supports `ctx.emit`, `ctx.once` and `Wait` (`LIVE`)."""
 
     PLAIN = 0
     DURABLE = 1
-    """Its leader is too old for `dida.functions.live`."""
+    """A durable run whose leading scheduler is too old for the features in `dida.functions.live`."""
     LIVE = 2
 
 
@@ -58,23 +64,26 @@ class StepLink:
         shape: str = "",
     ) -> None:
         self.room = room
-        """The bytes that are left for the step's output on its run's line; 0 if no output may go to the store."""
+        """The bytes that are left for the step's output in its run's protocol message. 0 if no output may go to the
+        blob store."""
         self.blobs = blobs
         """The location of the blob store; empty if there is none."""
         self.durability = durability
         self.caller = caller
         """The id of the flow that has called the step's run, if one has."""
         self.emit: Callable[[str, tuple[str, ...]], object] = lambda value, once: None
-        """Passes on an item, with the names of the calls of `once` that it is inside, and returns at once."""
+        """Sends an item of `ctx.emit` to the worker without waiting, with the names of the enclosing `ctx.once`
+        calls."""
         self.attempt = attempt
         self.started = started
         """The start of the run, in seconds since 1970."""
         self.scheduled = scheduled
-        """The time of a schedule that the run stands for; 0 if it has none."""
+        """The time for which a schedule planned the run, in seconds since 1970, or 0 if it has no schedule."""
         self.form = form
         """How the step's input was encoded (`dida.functions.signature`)."""
         self.shape = shape
-        """How its call was written (`dida.functions.call_shapes`)."""
+        """Which arguments were given by position or by keyword, and which fields were unset
+        (`dida.functions.call_shapes`)."""
         self.operator = ""
         self.key_suffix = ""
         self.previous_output = ""
@@ -89,35 +98,46 @@ class StepLink:
         self.is_unsettled = False
         """True in the abort hooks of an SQL step whose transaction may have committed. A later attempt finds out."""
         self.on_progress: Callable[[float, float | None], object] = lambda done, total: None
-        """Passes on the progress that the step reports, and returns at once."""
+        """Sends the progress that the step reports to the worker, without waiting."""
         self.on_begin: Callable[[float | None, bool], object] = lambda timeout, is_repeatable: None
         self.awaiting_run: Callable[[bool], AbstractContextManager[Any]] = lambda is_assumed: nullcontext()
-        """See `dida.worker.runner.sends.Sends.awaiting_run`."""
-        self.ending: tuple[str, str] | None = None
-        """The kind and the description of an ending that the step's code could not see.
+        """Returns a context manager that tells the worker that the attempt is waiting for other runs.
 
-        It is that of an attempt on this worker which had called `on_begin`, or in an epilogue that of the run.
+        See `dida.worker.runner.sends.Sends.awaiting_run`.
+        """
+        self.ending: tuple[str, str] | None = None
+        """The kind and description of an earlier failure or cancellation that the step's code could not observe, or
+        None.
+
+        It tells how an earlier attempt on this worker was lost after it had called `on_begin`. In an epilogue, which
+        cleans up after another run, it tells how that run ended.
         """
         self.identity: AttemptId | None = None
-        """How the ledger knows this attempt. It is None unless the step may record a decision."""
+        """This attempt's id in the scheduler's ledger. None unless the step may record its outcome
+        (`dida.functions.decisions`)."""
         self.is_sensitive = False
         """True if the run's arguments and results must not be shown."""
         self.retry_id = ""
         """Identifies the latest `dida retry` of the run. It is empty if there was none."""
         self.result: PutResult | None = None
-        """A framework's result, which is stored only if this attempt's success is. It needs an `identity`."""
+        """The task result for a framework such as Celery, stored only together with this attempt's success. It needs
+        `identity`."""
         self.sql_attempt: Any = None
-        """What `dida.functions.decisions.sql_attempt` has returned."""
+        """The `SqlAttempt` that guards this attempt's transaction, once `dida.functions.decisions.sql_attempt` has
+        created it."""
         self.awaited_mark: object = None
-        """The mark of an SQL step's function, until the step has called it."""
+        """The `@db.transaction` marker of the function that this SQL step has yet to call, or else None."""
 
     @property
     def is_settling(self) -> bool:
-        """True if the ledger has launched the step only to settle it (`dida.scheduler.ledger.steps.settlement`)."""
+        """True if the step was launched after a failure or cancellation, only to settle its outcome.
+
+        An SQL step then finds out whether it has committed. See `dida.scheduler.ledger.steps.settlement`.
+        """
         return self.ending is not None and self.ending[0] in ("cancelled", "failed")
 
     def enter(self, operator: str) -> None:
-        """Begin the attempt in the current context, which must be a copy that is its own."""
+        """Set up the attempt in the current `contextvars` context, which must be a copy that nothing else uses."""
         self.operator = operator
         self.key_suffix = key_suffix.get()
         collector.set(self.warn)
@@ -125,5 +145,5 @@ class StepLink:
         separate_decimal_context()
 
     def warn(self, text: str) -> None:
-        """Keep a warning for the run."""
+        """Add a warning to the run, prefixed with the operator's name."""
         add_warning(self.warnings, f"{self.operator}: {text}")

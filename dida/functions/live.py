@@ -25,9 +25,9 @@ from dida.protocols.wire.live import MAX_ONCE, MAX_VALUE, NEEDS_DURABLE, NEEDS_U
 from dida.protocols.wire.messages import Request
 
 LEADER_TRIES = 6
-"""How many storage deadlines `once` waits for a leader."""
+"""How often `ctx.once` tries to reach the leading scheduler, each time for up to one storage deadline."""
 _KNOWN_TYPES = {each.__name__: each for each in (UUID, datetime, date, time, timedelta, Decimal, bytes)}
-"""The types that `once` keeps without an annotation, besides those of JSON."""
+"""The non-JSON result types that `ctx.once` can record and restore without a return annotation, by name."""
 
 _inside: ContextVar[tuple[str, ...]] = ContextVar("inside_once", default=())
 
@@ -37,9 +37,10 @@ class Wait(Exception):
 
 
 class RecordOnce(Request, frozen=True):
-    """Gives the value that was recorded first under that name, or None. Without a value it only asks.
+    """A request to record a value under a name, unless one is already recorded. The reply is the first value, or None.
 
-    Like `AwaitChange`, it is never sent to a node: a step gives it to its worker in place of a storage call.
+    Without a value it only reads. Like `AwaitChange`, it is never sent to a node: a step gives it to its worker in
+    place of a storage call.
     """
 
     name: str
@@ -50,7 +51,7 @@ class RecordOnce(Request, frozen=True):
 
 
 class AwaitChange(Request, frozen=True):
-    """Says which versions a step had read when it raised `Wait`."""
+    """Tells the worker which record versions a step had read when it raised `Wait`, so that a change can wake it."""
 
     versions: dict[str, Version | None]
 
@@ -71,13 +72,13 @@ def _within(text: str, what: str, limit: int) -> str:
 
 
 def check_name(name: object, what: str) -> None:
-    """Raise InvalidValue unless a name is a short text."""
+    """Raise InvalidValue unless the name is a string of 1 to 200 printable characters."""
     if not (isinstance(name, str) and 0 < len(name) <= 200 and name.isprintable()):
         raise InvalidValue(f"the name of {what} must have 1 to 200 printable characters, not {name!r}")
 
 
 def check_durable(link: StepLink, feature: str) -> None:
-    """Raise InvalidValue unless the step's run supports a feature."""
+    """Raise InvalidValue, naming `feature`, unless the run is durable and its scheduler is recent enough."""
     if link.durability != Durability.LIVE:
         raise InvalidValue((NEEDS_UPGRADE if link.durability else NEEDS_DURABLE).format(feature))
 
@@ -90,7 +91,10 @@ class Emitted:
 
 
 class LiveStep:
-    """The `emit` and `once` of one attempt. `call` makes a storage call, and `blocking` one that blocks."""
+    """Implements `ctx.emit` and `ctx.once` for one attempt.
+
+    `call` makes a storage call, and `blocking` runs a function that blocks.
+    """
 
     def __init__(
         self,
@@ -105,7 +109,7 @@ class LiveStep:
         self._atomic = atomic
         self._names: set[str] = set()
         self._emitting: set[str] = set()
-        """The calls of `once` inside which something was emitted."""
+        """The names of the `ctx.once` calls whose functions have emitted an item."""
 
     def check_not_atomic(self, feature: str) -> None:
         """Raise InvalidValue in an atomic step, whose transaction could not take back what the feature does."""
@@ -117,13 +121,16 @@ class LiveStep:
         check_durable(self._link, feature)
 
     def emit(self, value: object) -> None:
-        """See `Context.emit`."""
+        """Add an item to the run's stream. This implements `Context.emit`."""
         self._check("ctx.emit")
         self._link.emit(to_json_text(value, "emitted item"), _inside.get())
         self._emitting.update(_inside.get())
 
     async def once(self, name: str, function: partial[Any], call: Callable[[], Awaitable[Any]]) -> Any:
-        """See `Context.once`. `function` has the arguments, and `call` calls it."""
+        """Return the result that is recorded under `name`, or else call the function and record its result.
+
+        This implements `Context.once`. `function` is the user's function with its arguments, and `call` invokes it.
+        """
         self._check("ctx.once")
         check_name(name, "ctx.once")
         if name in self._names:
@@ -176,7 +183,7 @@ def _result_codec(call: partial[Any]) -> Codec | None:
 
 
 def _record_of(value: object, annotated: Codec | None, what: str, limit: int) -> tuple[str, str]:
-    """Return the name of a value's type, if that is needed to read it, and its JSON."""
+    """Encode a `ctx.once` result as (type name, JSON). The name is empty unless decoding needs it."""
     kind = type(value).__name__ if annotated is None and type(value) in _KNOWN_TYPES.values() else ""
     text = _within(annotated.encode_json(value, what), what, limit) if annotated else to_json_text(value, what, limit)
     is_checked = annotated is not None and not isinstance(value, dict | list | tuple)  # the codec has compared it
@@ -205,7 +212,7 @@ class GuardedStorage(Storage):
 
 
 class GuardedAsyncStorage(AsyncStorage):
-    """The same for an `async def`."""
+    """The storage of an `async def` step, which refuses calls from inside `once`."""
 
     def __init__(self, storage: AsyncStorage) -> None:
         self.deadline, self._storage = storage.deadline, storage

@@ -1,4 +1,4 @@
-"""`@dida.middleware` and `@dida.on_abort`: the hooks by which an application hears of every attempt."""
+"""`@dida.middleware` and `@dida.on_abort`: the hooks with which an application observes every attempt at a step."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def middleware(function: M, /) -> M:
 
 
 class Middleware:
-    """A decorated generator function."""
+    """Wraps a generator function, such as one with `@dida.middleware`, as a context manager around each attempt."""
 
     def __init__(self, function: Callable[..., Any]) -> None:
         self.function = function
@@ -56,7 +56,7 @@ class Middleware:
 
 
 def on_abort(function: A, /) -> A:
-    """Call a function with ``(ctx, error)`` for each attempt whose middleware could not hear how it ended.
+    """Register a function to be called with ``(ctx, error)`` for each attempt whose outcome middleware cannot see.
 
     That is an attempt which hangs past its timeout or loses its process. The function is called in a healthy runner of
     the same worker, and needs ``[app]`` in ``dida.toml``.
@@ -110,7 +110,7 @@ async def run_inside_async(
 
 
 class _Result:
-    """How a step has ended. It raises the step's exception again at the end, whatever the middleware did with it."""
+    """Holds a step's output or exception. On exit it re-raises the exception, even if middleware has swallowed it."""
 
     def __init__(self) -> None:
         self.output: Any = None
@@ -135,7 +135,7 @@ class _Result:
 
 @contextmanager
 def _blocking(manager: Any) -> Iterator[None]:
-    """Run an asynchronous middleware around a `def` step, on a loop that stands still during the step."""
+    """Run an asynchronous middleware around a `def` step, on a private event loop that is paused during the step."""
     import asyncio
 
     context = copy_context()

@@ -1,7 +1,7 @@
-"""The console's client of the storage: made when first used, and what it has seen less what storage nodes have lost.
+"""The console's storage client, which is created on first use and remembers which updates the console has seen.
 
-Runs start from what the console has seen. If that named updates that no living node has any more, all of them would
-fail, for ever.
+Each run depends on those updates. Updates that no living storage node has any more are therefore forgotten, or else all
+runs would fail, for ever.
 """
 
 from __future__ import annotations
@@ -31,13 +31,16 @@ from dida.errors import LOST_UPDATE, DidaError, UserError, plain, shown
 from dida.protocols.wire.messages import ListRecords
 
 LOST_TIME = 2.0
-"""Time-out for the storage to say what is lost, in seconds."""
+"""The seconds that the storage gets to report which updates are lost."""
 _log = Logger("dida.puppetmaster.console_storage")
 _T = TypeVar("_T")
 
 
 async def going_on(call: Callable[[], Awaitable[_T]]) -> _T:
-    """Do a call, and again if it fails since what was seen before is lost: that is reported, and not needed."""
+    """Make a storage call, and retry it once if it fails because an update that was seen earlier is lost.
+
+    The loss is reported to the user, and the call does not need that update.
+    """
     try:
         return await call()
     except DidaError as problem:
@@ -47,11 +50,11 @@ async def going_on(call: Callable[[], Awaitable[_T]]) -> _T:
 
 
 class ConsoleStorage:
-    """One client for all commands, so that each sees what those before it have written."""
+    """The storage client that all commands share, so that each sees what earlier commands have written."""
 
     def __init__(self, cluster: Cluster, output: Output, lost_time: float = LOST_TIME) -> None:
         self.probing: Callable[[str], AbstractAsyncContextManager[object]] = nullcontext
-        """Keeps a request out of the diagram."""
+        """Returns a context manager that keeps one of the console's own requests out of the sequence diagram."""
         self._cluster = cluster
         self._output = output
         self._lost_time = lost_time
@@ -59,10 +62,10 @@ class ConsoleStorage:
         self._connections = Connections(cluster.reactor)
         self._watches: dict[str, Deferred[None]] = {}
         self._asked_of: Any = None
-        """The storage nodes and views when the storage was asked last for what is lost."""
+        """The storage nodes, their pids and their views at the last successful check for lost updates."""
 
     def client(self) -> StorageClient:
-        """Return the client; UserError when there is no storage node."""
+        """Return the storage client. Raises UserError if no storage node is ready."""
         nodes = [node for node in self._cluster.nodes.ready("storage") if node.replica]
         members = tuple(StorageAddress(node.replica, node.id, node.address) for node in nodes)
         if self._client is None:
@@ -80,7 +83,7 @@ class ConsoleStorage:
         return talk
 
     async def page(self, start: str, prefix: str) -> Page:
-        """Return the records under a prefix, from the key `start` on."""
+        """Return one page of the records under a prefix, starting at the key `start`."""
         request = ListRecords(from_=start, prefix=prefix)
         page: Page = await going_on(lambda: self._connections.drive(self._conversation().call(request)))
         return page
@@ -106,7 +109,7 @@ class ConsoleStorage:
             self._say(f"watch    {key} ended: {plain(problem)}")
 
     def unwatch(self, key: str) -> None:
-        """End a watch; UserError if there is none."""
+        """Stop watching a key or prefix. Raises UserError if it is not being watched."""
         if key not in self._watches:
             raise UserError(f"{shown(key)} is not being watched: give the key as it was given to watch")
         self._watches.pop(key).addErrback(lambda failure: failure.trap(CancelledError)).cancel()
@@ -115,22 +118,25 @@ class ConsoleStorage:
         self._output.say(printable(text))
 
     def add(self, node: Node) -> None:
-        """Use a storage node that is ready."""
+        """Let the client use a storage node that has become ready."""
         if self._client is not None:
             self._client.add(StorageAddress(node.replica, node.id, node.address))
 
     @property
     def after(self) -> Timestamp:
-        """What a run that starts now depends on: all that was seen here."""
+        """The timestamp of all updates that the console has seen, on which a run that starts now depends."""
         return dict(self._client.after) if self._client is not None else {}
 
     def on_result(self, result: RunResult) -> None:
-        """Drop what the result of a run reports as lost."""
+        """Stop depending on the updates that a run's result reports as lost."""
         if self._client is not None:
             self._client.seen.on_lost(result.members)
 
     async def drop_lost(self) -> None:
-        """Ask the storage for what is lost, unless the nodes are those that were asked last."""
+        """Ask the storage which of the seen updates are lost, and stop depending on them.
+
+        Does nothing if the storage nodes and their views are unchanged since the last successful check.
+        """
         client = self._client
         if client is None or not client.after:
             return

@@ -1,4 +1,4 @@
-"""What commands work on."""
+"""The objects that the console's commands use while they execute."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ from dida.console.syntax import Line
 
 @define
 class Context:
-    """The system, the console, and the work that goes on."""
+    """Gives a command access to the cluster, the console's output and the work in progress."""
 
     cluster: Cluster
     output: Output
     folders: Sequence[str]
-    """Where the files are that commands name."""
+    """The folders that are searched for the files that commands name."""
     work: LineWork
     storage: ConsoleStorage
     runs: ClientRuns
@@ -34,9 +34,9 @@ class Context:
     operators: Callable[[], Collection[str] | None] = tuple
     """Returns the names of the workers' operators, or None if they are unknown."""
     waits_until: float | None = None
-    """When the current wait ends."""
+    """The reactor time at which the current `wait` command finishes, or None if there is none."""
     _lines: dict[int, Line] = field(factory=dict)
-    """By `id` of a node command, as equal commands may stand on several lines."""
+    """The script line of each node command, keyed by `id()` because equal commands may be on several lines."""
 
     def say(self, *lines: str) -> None:
         """Print lines."""
@@ -44,9 +44,9 @@ class Context:
             self.output.say(text)
 
     def named_by(self, command: NodeSpec, line: Line) -> None:
-        """Remember the line that has named a node."""
+        """Remember which script line has started a node."""
         self._lines[id(command)] = line
 
     def line_of(self, command: NodeSpec) -> Line | None:
-        """Return the line that has named a node; None if the node ran before."""
+        """Return the script line that has started a node, or None if the node was running before the session."""
         return self._lines.get(id(command))

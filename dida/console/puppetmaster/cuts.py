@@ -1,7 +1,7 @@
-"""The cuts that a session has made in the network.
+"""Network partitions ("cuts") between nodes, as made by the console's `cut` command.
 
-Each node that is cut has a connection of its own, on which the console keeps renewing the cut. If a living node loses
-it, its cuts would work in one direction only. The console then heals all cuts, and fails the line.
+The console has a separate connection to each node that is cut, on which it keeps renewing the cut. If a living node
+lost that connection, its cuts would work in one direction only. The console then heals all cuts, and fails the line.
 """
 
 from __future__ import annotations
@@ -37,18 +37,21 @@ _log = Logger("dida.puppetmaster.cuts")
 
 
 class _End(LinkListener):
-    """The connection to one node. `on_forgotten` is called if the node lives, but no longer has its cut."""
+    """One node's side of the cuts, with the connection on which they are renewed.
+
+    `on_forgotten` is called if the node is alive, but has dropped its cut.
+    """
 
     def __init__(self, reactor: Any, node: Node, on_forgotten: Callable[[_End], None]) -> None:
         self.node = node
         self.others: frozenset[Node] = frozenset()
-        """The nodes from which it is cut."""
+        """The nodes from which this node is cut off."""
         self._link = ReconnectingClient(reactor, node.address.host, node.address.port, self)
         self._on_forgotten = on_forgotten
         self._was_lost = False
 
     async def confirm(self) -> Links:
-        """Return once the node is cut from `others`. Raises UserError."""
+        """Ask the node to cut itself off from `others`, and return its reply. Raises UserError."""
         try:
             reply = await self._link.ask_ok(self._request(), stretched(REPLY_TIME))
         except DidaError as problem:
@@ -63,7 +66,10 @@ class _End(LinkListener):
             self._link.send(self._request(), REPLY_TIME, lambda outcome: None)
 
     async def close(self) -> None:
-        """End the node's cut. One that does not answer finds the connection closed when it goes on."""
+        """Lift the node's cut, and close the connection.
+
+        A node that does not answer now finds the connection closed when it resumes.
+        """
         was_cut, self.others = bool(self.others), frozenset()
         if was_cut and self._link.client is not None and not self.node.paused:
             with suppress(UserError):
@@ -98,13 +104,13 @@ class NetworkCuts:
         self._monitors = monitors
         self._ends: dict[Node, _End] = {}
         self._lines: dict[Node, Line] = {}
-        """The latest line that has cut each node."""
+        """For each node, the latest script line that has cut it off."""
         self._changing = DeferredLock()
         self._renewing = LoopingCall(self._renew)
         self._renewing.clock = cluster.reactor
 
     def check_start(self, command: NodeSpec) -> None:
-        """Raise UserError if a new process would take the place of one that is cut."""
+        """Raise UserError if a new node would have the id or the address of a node that is cut off."""
         check_not_cut(command, [node.command for node in self._ends])
 
     def descriptions(self) -> list[str]:
@@ -127,7 +133,7 @@ class NetworkCuts:
                 await self._close([node for node, end in self._ends.items() if not end.others])
 
     async def heal(self) -> bool:
-        """End all cuts, and return whether there were any."""
+        """Remove all cuts, and return whether there were any."""
         async with self._changing:
             if not self._ends:
                 return False

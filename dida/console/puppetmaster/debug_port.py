@@ -1,4 +1,7 @@
-"""The debug ports, to which workers in debug mode report outputs: one per address of this machine that they use."""
+"""The console's debug ports, to which workers in debug mode report the outputs of their steps.
+
+There is one port for each of this machine's addresses that workers use.
+"""
 
 from __future__ import annotations
 
@@ -20,12 +23,12 @@ from dida.protocols.wire.whole import whole
 
 
 class DebugCommands(NodeCommands):
-    """The verbs of the debug port."""
+    """Handles the requests that arrive at a debug port."""
 
     vocabulary: Mapping[str, type[Request]] = {**NodeCommands.vocabulary, **vocabulary(Output)}
 
     def __init__(self, say: Callable[[str], None], known: Callable[[], Ok] = whole) -> None:
-        """`known` returns the reply to `system`."""
+        """`say` prints a line, and `known` returns the reply to a `system` request."""
         self._say = say
         self._known = known
 
@@ -57,10 +60,13 @@ class DebugPorts:
         self._port = port
         self._say = say
         self._open: dict[str, Any] = {}
-        """By the address of this machine that the workers use."""
+        """The listening ports, keyed by the host under which workers reach this machine."""
 
     def url(self, host: str, known: Callable[[], Ok] = whole) -> str:
-        """Open the port on an address of this machine, unless it is open; return its URL. UserError when it cannot."""
+        """Return the URL of the debug port on `host`, an address of this machine, and open the port if needed.
+
+        Raises UserError if it cannot be opened.
+        """
         address = Address(HERE if host in LOOPBACK else host, self._port)
         if address.host not in self._open:
             try:
@@ -71,7 +77,7 @@ class DebugPorts:
         return str(Address(address.host, self._open[address.host].getHost().port))
 
     def _opened(self, address: Address, known: Callable[[], Ok]) -> Any:
-        """Open the wanted port, or a free one if that is taken, mostly by another puppetmaster."""
+        """Listen on the wanted port, or on a free one if it is taken, usually by another puppetmaster."""
         factory = secured(self.reactor, LineServerFactory(DebugCommands(self._say, known), self.reactor))
         interface = "127.0.0.1" if address.host == HERE else address.host
         if is_exposed(interface):

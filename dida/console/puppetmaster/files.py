@@ -1,4 +1,4 @@
-"""The files that commands name: where they are sought, how they are read, which of them fit a command."""
+"""Finds and reads the files that console commands name, and lists suitable files for tab completion."""
 
 from __future__ import annotations
 
@@ -12,20 +12,20 @@ from dida.console.data_files import MAX_SIZE, RAW, parse_data, parse_inputs
 from dida.errors import UserError, shown
 
 MAX_FILES = 500
-"""Maximum number of files of a folder that completion reads."""
+"""The most files in one folder that tab completion reads."""
 MAX_BYTES = 65_536
 _FORMS: dict[str, Callable[[bytes, str], object]] = {
     "APP_FILE": Application.parse,
     "DATA_FILE": partial(parse_data, form=RAW),
     "FILE_OF_INPUTS": parse_inputs,
 }
-"""The parser of each form of file that commands name."""
+"""The parser for each kind of file, keyed by its placeholder in a command's usage."""
 
 
 def find_file(name: str, folders: Sequence[str]) -> str:
-    """Return the path of a file that a command names: in the current folder, else in `folders` and below them.
+    """Return the path of a file that a command names, searching the current folder and then the `folders` trees.
 
-    UserError names the folders, and a file with a similar name.
+    Raises UserError, which lists the folders and suggests a file with a similar name.
     """
     if os.path.isfile(name):
         return name
@@ -53,7 +53,7 @@ def find_file(name: str, folders: Sequence[str]) -> str:
 
 
 def _files_beside(path: str) -> list[str]:
-    """Return the names of the files in that path's folder."""
+    """Return the names of the files in the folder that contains `path`."""
     try:
         with os.scandir(os.path.dirname(path) or ".") as entries:
             return sorted(entry.name for entry in entries if entry.is_file())
@@ -75,9 +75,9 @@ def read_file(name: str, folders: Sequence[str]) -> tuple[str, bytes]:
 
 
 def usable_files(place: str, last: str, folders: Sequence[str]) -> list[str]:
-    """Return the files of that form that a command would find by a name that begins with `last`.
+    """Return the tab completions for a file argument: the files that start with `last` and parse correctly.
 
-    If there is none, return the subfolders of the current folder.
+    `place` is the argument's placeholder, such as `APP_FILE`. If no file fits, return the matching subfolders.
     """
     if place not in _FORMS:
         return []

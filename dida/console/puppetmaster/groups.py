@@ -1,9 +1,10 @@
-"""Chooses the `--storage` list of each storage node that the puppetmaster starts.
+"""Chooses the `--storage` list of each storage node that the puppetmaster starts, so that all nodes agree on the
+replica groups.
 
 With a replication factor, a node computes its group, and the group of every key, from that list. Groups exchange no
 messages, so a node with a different list is never corrected: it founds an empty group, and denies that records exist.
-The groups are therefore fixed by the first node's list, and a node is started only with a list that gives them again.
-They begin anew only when no record can be lost by that: after all nodes have ended, or while the storage is empty.
+The groups are therefore fixed by the first node's list, and a node is started only with a list that yields the same
+groups. They are reset only when that cannot lose a record: after all nodes have exited, or while the storage is empty.
 """
 
 from __future__ import annotations
@@ -16,27 +17,28 @@ from dida.errors import UserError
 
 
 class OtherGroups(UserError):
-    """No list would give a node the groups that the others have."""
+    """Raised when no `--storage` list would give a new node the same groups as the other nodes."""
 
 
 class StorageGroups:
-    """The groups of one system, and its first members."""
+    """The replica groups of one system, and the initial storage nodes from which they were computed."""
 
     def __init__(self) -> None:
         self._has_begun = False
         self._groups: Shards | None = None
-        """None until the first node starts, or if no node of an attached system has reported them."""
+        """The division into groups. None until the first node starts, or if no node of an attached system has reported
+        it."""
         self._first: dict[int, StorageAddress] = {}
-        """The first members by replica number, each with its latest address. Those that have ended stay."""
+        """The initial members by replica number, each with its latest address, including those that have exited."""
 
     def take_up(self, groups: Sequence[Sequence[int]], first: Iterable[StorageAddress]) -> None:
-        """Continue a running system. `groups` is empty if they are unknown."""
+        """Adopt the groups and initial members of a running system. `groups` is empty if they are unknown."""
         self._has_begun = True
         self._groups = Shards.told(groups) if groups else None
         self._first = {member.replica: member for member in first}
 
     def has_first_member(self, replica: int) -> bool:
-        """Return True if the groups were made with that replica."""
+        """Return True if the replica is one of the initial members, from which the groups were computed."""
         return replica in self._first
 
     def are_covered_by(self, replicas: Iterable[int]) -> bool:
@@ -47,9 +49,10 @@ class StorageGroups:
     def members_for(
         self, node: StorageAddress, running: Sequence[StorageAddress], factor: int | None
     ) -> list[StorageAddress]:
-        """Return the list to start a node with. Raises UserError if no list would keep the groups.
+        """Return the `--storage` list to start a node with. Raises UserError if no list would preserve the groups.
 
-        `running` includes the node. `factor` is the one that its PCS will give it: 0 for none, and None if unknown.
+        `running` includes the node. `factor` is the replication factor that its PCS (process creation service) will
+        give it: 0 for none, and None if unknown.
         """
         if not self._has_begun:
             self._has_begun = True
@@ -79,7 +82,10 @@ class StorageGroups:
 
 
 def _gives(groups: Shards, members: Iterable[StorageAddress], factor: int | None) -> bool:
-    """Return True if a node with this list has as many groups, and puts each first member into the same one."""
+    """Return True if a node started with `members` would compute `groups`.
+
+    That takes the same number of groups, with each initial member in the same group.
+    """
     computed = Shards((member.replica for member in members), factor)
     if len(computed) != len(groups):
         return False

@@ -1,4 +1,4 @@
-"""The work that goes on for the lines of a script, and which lines have failed."""
+"""Tracks the background work that the lines of a console script have started, and which lines have failed."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _log = Logger("dida.puppetmaster.line_work")
 
 
 class Output(Protocol):
-    """Where commands print."""
+    """The console on which commands print."""
 
     page: Page
 
@@ -32,19 +32,19 @@ class Output(Protocol):
 
 @define
 class Counts:
-    """What was executed so far."""
+    """Statistics of the commands and runs that have been executed so far."""
 
     commands: int = 0
     runs: int = 0
     done: int = 0
     failed: list[Line] = field(factory=list)
-    """The lines that failed, each once."""
+    """The script lines that have failed, without duplicates."""
     going_on: int = 0
-    """Runs that have not ended."""
+    """The number of runs that are still in progress."""
 
 
 class LineWork:
-    """What goes on for each line; a DidaError of that work makes its line fail."""
+    """Runs the background work of script lines. If the work raises DidaError, its line fails."""
 
     def __init__(self, output: Output) -> None:
         self.counts = Counts()
@@ -53,7 +53,7 @@ class LineWork:
         self._ended = False
 
     def begin(self, line: Line, work: Coroutine[Any, Any, None]) -> Deferred[None]:
-        """Start work for a line."""
+        """Start a coroutine on behalf of a script line, and return a Deferred that fires when it has finished."""
         going_on = Deferred.fromCoroutine(self._guarded(line, work))
         if not going_on.called:
             self._open[going_on] = line
@@ -72,7 +72,7 @@ class LineWork:
             self.fail(line, "a bug in the puppetmaster; its log has the details")
 
     def fail(self, line: Line, problem: str) -> None:
-        """Print that a line failed, and why."""
+        """Record that a script line has failed, and print why. Does nothing after `close`."""
         if self._ended:
             return
         if line not in self.counts.failed:
@@ -91,7 +91,7 @@ class LineWork:
             await DeferredList([copied(work) for work in self._open])
 
     def cancel(self, problem: str, fails: Callable[[Line], bool] = lambda line: True) -> None:
-        """Cancel all work; the lines that `fails` selects fail with that problem."""
+        """Cancel all work, and fail the lines for which `fails` returns True, with `problem` as the reason."""
         for work, line in list(self._open.items()):
             if fails(line):
                 self.fail(line, problem)
@@ -102,7 +102,7 @@ class LineWork:
         self._ended = True
 
     def summary(self) -> str:
-        """Return what was executed, in one line."""
+        """Return a one-line summary of the commands, runs and failures so far."""
         counts = self.counts
         text = f"{counted(counts.commands, 'command')}, {counted(counts.runs, 'run')}: {counts.done} done"
         failed = [line.number for line in counts.failed]

@@ -1,6 +1,8 @@
-"""The PCS that the puppetmaster starts when there is none for it on its machine: a process that ends with it.
+"""Runs a private PCS (process creation service, which starts nodes) when the puppetmaster finds none to use on its
+machine.
 
-It serves this puppetmaster alone. If its port is taken, mostly by the PCS of another puppetmaster, it gets a free one.
+The PCS serves this puppetmaster alone, and exits with it unless `--keep` is given. If its port is taken, usually by the
+PCS of another puppetmaster, it gets a free one.
 """
 
 from __future__ import annotations
@@ -27,20 +29,20 @@ from dida.protocols.wire.messages import DRAIN, Status
 PCS_DEADLINE = 15.0
 """Time-out for the start of the PCS, in seconds, unless it is making progress."""
 PORTS_TRIED = 3
-"""Attempts to get a free port, which another process may take first."""
+"""How many free ports are tried for the PCS, since another process may take a port first."""
 PROBE_INTERVAL = 0.03
 """Time between two attempts to connect to the PCS, in seconds."""
 PROBE_TIMEOUT = 2.0
-"""Time-out for one of them, in seconds."""
+"""The timeout of one attempt to connect to the PCS, in seconds."""
 STOP_DEADLINE = DRAIN + 8.0
-"""Time-out for the PCS to end its nodes and itself before it is killed, in seconds, unless they are making progress."""
+"""The seconds that the PCS gets to stop its nodes and exit before it is killed, unless they are making progress."""
 
 
 class LocalPcs:
-    """The PCS of the puppetmaster `name`: its processes, one after the other. `say` prints what happens.
+    """Starts the private PCS of the puppetmaster `name`, and restarts it if it exits.
 
-    `wanted` has the options `operators`, `data`, `metrics` and `logs` as the user gave them; None where the default
-    holds.
+    `say` prints what happens. `wanted` has the options `operators`, `data`, `metrics` and `logs` as the user gave them,
+    with None for a default.
     """
 
     def __init__(
@@ -65,18 +67,18 @@ class LocalPcs:
 
     @property
     def address(self) -> Address | None:
-        """Its address; None while there is none."""
+        """The address of the PCS, or None if none was started."""
         return None if self._process is None else self._process.address
 
     @property
     def pid(self) -> int:
-        """Its process id; 0 while there is none."""
+        """The process id of the PCS, or 0 if none was started."""
         return 0 if self._process is None else int(cast(Any, self._process.transport).pid)
 
     async def start(self, wanted: Address, taken: str) -> Address:
-        """Start it at `wanted`, or at a free port if that is taken (`taken` says by what, if known).
+        """Start the PCS at `wanted`, or at a free port if that address is in use, and return its address.
 
-        Return its address; UserError says why it cannot start.
+        `taken` says what occupies `wanted`, if that is already known. Raises UserError if the PCS cannot start.
         """
         if not taken:
             try:
@@ -126,7 +128,7 @@ class LocalPcs:
         return address
 
     def found(self, address: Address, status: Mapping[str, Any]) -> None:
-        """Note the options that have no effect, as another PCS is used, which has its own."""
+        """Warn about the user's options that have no effect because an existing PCS, with its own settings, is used."""
         for option, given in self._wanted.items():
             own = status.get(option)
             if given is not None and os.path.abspath(given) != own:
@@ -134,18 +136,18 @@ class LocalPcs:
                 self._say(f"note: --{option} has no effect: the PCS at {address} has {has}")
 
     def _ended(self, how: str) -> None:
-        """Start the next process, which takes over the nodes of the one that has ended."""
+        """Replace a PCS process that has exited, unless the session is stopping. The new one takes over its nodes."""
         if not self._stopping and self._process is not None:
             self._say(f"pcs      has ended ({how}): another one is started")
             again = Deferred.fromCoroutine(self._start_at(self._process.address, ""))
             again.addErrback(lambda failure: self._say(str(failure.value)))
 
     def end_watch(self) -> None:
-        """Start no further process."""
+        """Stop restarting the PCS, and refuse to start a new one."""
         self._stopping = True
 
     async def stop(self) -> None:
-        """End the PCS, and with it all nodes that it has started."""
+        """Stop the PCS, and with it all nodes that it has started."""
         if self._process is not None:
             await self._process.stop()
 
@@ -170,7 +172,7 @@ class PcsProcess(ProcessProtocol):
         self.address = address
         self.name = name
         self.nodes_log_in = ""
-        """Folder of its nodes' logs, known once it is ready."""
+        """The folder in which this PCS's nodes write their logs. It is known once the PCS is ready."""
         self.log = log
         self._begins = 0
         """Offset at which this PCS's part of the log begins."""
@@ -187,7 +189,7 @@ class PcsProcess(ProcessProtocol):
         self.running = True
 
     async def until_ready(self) -> None:
-        """Return when it answers; UserError when it ends before, or takes too long."""
+        """Wait until the PCS answers. Raises UserError if it exits first, or takes too long."""
         deadline = ProgressDeadline(self._activity, PCS_DEADLINE, self.reactor.seconds())
         while self.running and not deadline.passed(self.reactor.seconds()):
             await deferLater(self.reactor, PROBE_INTERVAL)
@@ -229,7 +231,7 @@ class PcsProcess(ProcessProtocol):
             self._on_end(how_it_ended(reason))
 
     async def stop(self) -> None:
-        """End the process."""
+        """Send SIGTERM and wait for the process to exit. Kill it if it stalls."""
         if self.running:
             send = cast(Any, self.transport).signalProcess
             send("TERM")

@@ -1,4 +1,5 @@
-"""Requests from the puppetmaster to nodes: through the PCS that started a node, or straight if none is known."""
+"""Sends the puppetmaster's requests to nodes: through the PCS (process creation service) that started a node, or
+directly if none is known."""
 
 from __future__ import annotations
 
@@ -18,27 +19,27 @@ from dida.protocols.wire import grammar
 from dida.protocols.wire.messages import Crash, ListRecords, Ok, Ping, Request
 
 CLOSE_TIME = 1.0
-"""Time-out for a last request to a node at the puppetmaster's end, in seconds."""
+"""The timeout in seconds for a final request to a node: to crash itself, or to leave debug mode at shutdown."""
 
 
 @frozen
 class _ListObject:
-    """The object of a `list` reply."""
+    """The JSON body of a `list` reply: one page of records."""
 
     records: dict[str, list[tuple[Version, str]]] = field(factory=dict)
     next: str | None = None
 
 
 class NodeCalls:
-    """The ways to the nodes of a cluster."""
+    """Sends requests to the nodes of a cluster."""
 
     def __init__(self, reactor: Any) -> None:
         self.reactor = reactor
         self._links: dict[str, ReconnectingClient] = {}
-        """By id, to nodes that were taken up without a PCS."""
+        """Direct connections by node id, for nodes that were found running without a known PCS."""
 
     async def tell(self, node: Node, request: Request) -> Ok:
-        """Return a node's `ok` to a request; DidaError otherwise."""
+        """Send a request to a node, and return its `ok` reply. Raises DidaError for any other outcome."""
         if node.pcs is None and not node.taken_up:
             raise UserError(f"{node.id} was never started: {node.problem}")
         if node.paused:
@@ -53,7 +54,7 @@ class NodeCalls:
         return self._links[node.id]
 
     async def records(self, node: Node, seconds: float) -> Records:
-        """Return all records of a storage node; each page of them may take that long."""
+        """Return all records of a storage node. `seconds` is the deadline for each page."""
         if node.role != "storage":
             raise no_records(node.id, node.role)
         records: dict[str, list[tuple[Version, str]]] = {}

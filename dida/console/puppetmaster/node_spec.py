@@ -1,4 +1,4 @@
-"""The description of a node that the cluster works with."""
+"""The id, role and address by which the puppetmaster describes a node."""
 
 from __future__ import annotations
 

@@ -1,7 +1,6 @@
-"""The PCSs of a system: one per machine, found by the host of a node's URL.
+"""Finds the PCS (process creation service, which starts nodes) of each machine, by the host in a node's URL.
 
-Where a PCS process comes from when there is none on this machine is not decided here
-(`dida.console.puppetmaster.local_pcs`).
+If this machine has none, `dida.console.puppetmaster.local_pcs` starts one.
 """
 
 from __future__ import annotations
@@ -27,10 +26,11 @@ PING_TIMEOUT = 3.0
 
 
 class PcsDirectory:
-    """The PCSs by host; `listener` hears what happens at each.
+    """The connections to the PCSs, by host. `listener` receives their events.
 
-    `name` is the puppetmaster's: the PCSs that it starts serve that name for as long as it sends `own` to them. `owner`
-    is the name that nodes end with, empty if they are left running. `private`: never use a shared PCS on this machine.
+    `name` is the puppetmaster's name: the PCSs that it starts serve that name for as long as it sends them `own`.
+    `owner` is the owner whose exit stops the nodes, or empty if they are left running. With `private`, a shared PCS on
+    this machine is never used.
     """
 
     def __init__(
@@ -54,9 +54,9 @@ class PcsDirectory:
         self._addresses.update((address.machine, address) for address in pcs)
         self._pcs: dict[str, Pcs] = {}
         self._more: list[Pcs] = []
-        """Further PCSs of machines that have one; the first starts the nodes."""
+        """Additional PCSs on machines that already have one. New nodes are started by a machine's first PCS."""
         self._asking: dict[str, list[Deferred[Pcs]]] = {}
-        """Callers that wait for a PCS that is being sought, in their order."""
+        """For each machine whose PCS is being looked up, the waiting callers in order of arrival."""
         self._seeking: dict[str, Deferred[None]] = {}
         self._nodes: list[Elsewhere] = []
         self._telling: IDelayedCall | None = None
@@ -78,7 +78,7 @@ class PcsDirectory:
         return await answer
 
     def take(self, address: Address, status: Mapping[str, Any]) -> Pcs:
-        """Add a PCS of a running system, with its status."""
+        """Register a PCS that was found in a running system, unless it is known already, and return its client."""
         pcs = next((pcs for pcs in (*self._pcs.values(), *self._more) if pcs.address == address), None)
         if pcs is None:
             pcs = self._watched(address, status)
@@ -119,7 +119,10 @@ class PcsDirectory:
             await pcs.close()
 
     async def _meet(self, address: Address, key: str) -> Address:
-        """Make sure that a PCS is there; return its address."""
+        """Return the address of a usable PCS: the one at `address`, or else a new one on this machine.
+
+        Raises UserError if there is neither.
+        """
         try:
             status = await self._status_of(address)
         except DidaError as problem:
@@ -145,7 +148,7 @@ class PcsDirectory:
             self._local_pcs.found(address, status)
 
     def tell(self, nodes: list[Elsewhere]) -> None:
-        """Tell each PCS which nodes the others have started, once for all changes in one turn of the reactor."""
+        """Tell each PCS which nodes the other PCSs have started. Calls within one reactor iteration are merged."""
         self._nodes = nodes
         if self._telling is None and self.owner and len(self._pcs) > 1:
             self._telling = self.reactor.callLater(0, self._tell)
@@ -158,7 +161,7 @@ class PcsDirectory:
             told.addErrback(lambda failure: failure.trap(DidaError) and None)  # it hears of them again when it is back
 
     def end_watch(self) -> None:
-        """Stop watching the PCSs, and seek no more of them."""
+        """Stop watching the PCSs, and cancel the lookups that are in progress."""
         for seeking in list(self._seeking.values()):
             seeking.cancel()
         for pcs in (*self._pcs.values(), *self._more):

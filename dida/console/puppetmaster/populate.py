@@ -1,4 +1,4 @@
-"""The records of a data file, written into the storage, many at a time, each to all living replicas of its group."""
+"""Writes the records of a data file into the storage concurrently, each to all living replicas of its group."""
 
 from __future__ import annotations
 
@@ -14,20 +14,20 @@ from dida.console.tables import numbered, printable
 from dida.errors import TIMED_OUT, UNAVAILABLE, UNKNOWN_OUTCOME, DidaError, UserError, plain
 
 AT_ONCE = 256
-"""Records written at a time."""
+"""The most records that are written concurrently."""
 TOLD = 20
-"""Lines of the file whose problem is shown; the others are only named."""
+"""The most failed lines of the file whose error is shown. For the rest, only the line numbers are listed."""
 NAMED = 500
-"""Length of those names, in characters."""
+"""The most characters in the error message's list of further line numbers that were not written."""
 OUT_OF_REACH = (UNAVAILABLE, UNKNOWN_OUTCOME, TIMED_OUT)
-"""Errors of a write that has timed out, as further writes would, too."""
+"""The error codes after which loading is abandoned: the write has timed out, and further ones would too."""
 
 
 async def populate(storage_client: StorageClient, path: str, rows: Sequence[Row]) -> None:
-    """Write the rows, those of one key in their order. UserError names file and lines that did not get there.
+    """Write the rows to the storage, in file order for each key. Raises UserError with the lines that were not written.
 
-    A record counts when all living replicas of its group have it, so that no crash behind it loses it. When one could
-    not be written in its time, no further ones are begun.
+    A record counts as written once all living replicas of its group have it, so that a later crash does not lose it.
+    After one write has timed out, no further ones are started.
     """
     rest = _by_key(rows)
     written: set[int] = set()
@@ -35,7 +35,7 @@ async def populate(storage_client: StorageClient, path: str, rows: Sequence[Row]
     given_up = False
 
     async def lane() -> None:
-        """Write the rows of one key, then those of the next key that is left."""
+        """Take one remaining key after another, and write its rows in sequence."""
         nonlocal given_up
         for row in chain.from_iterable(rest):
             if given_up:
@@ -61,7 +61,7 @@ def _by_key(rows: Sequence[Row]) -> Iterator[list[Row]]:
 
 
 def _told(path: str, rows: Sequence[Row], missing: Sequence[Row], problems: dict[int, str]) -> str:
-    """Return which lines are not written, and why."""
+    """Return an error message that lists the lines that were not written, and why."""
     text = [f"{len(missing)} of {len(rows)} records were not confirmed by every live replica of their group"]
     told = [row for row in missing if row.line in problems][:TOLD]
     text += [f"{path} line {row.line}: key {printable(row.key)}: {problems[row.line]}" for row in told]

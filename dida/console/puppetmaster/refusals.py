@@ -1,4 +1,4 @@
-"""Why a command cannot be executed, in the words that users read.
+"""The checks and error messages for console commands that cannot be executed.
 
 `--check` and the running system raise the same errors.
 """
@@ -15,12 +15,12 @@ from dida.protocols.barrier import place_of
 CRASHED = "crashed by command"
 STOPPED = "stopped by command"
 DELAYED = ("storage", "worker")
-"""The roles of the nodes that take `slow`."""
+"""The roles of the nodes that have a gossip delay, which the `slow` command sets."""
 CUTTABLE = ("storage", "worker", "scheduler")
 
 
 def clash(command: NodeSpec, there: Iterable[NodeSpec]) -> str | None:
-    """Return why a node cannot be started beside those that run; None if it can."""
+    """Return why a node cannot be started beside the nodes in `there`, or None if it can."""
     for node in there:
         if node.id == command.id:
             return f"already in use: the id {node.id}, by a {node.role} at {node.address}: choose another id"
@@ -33,7 +33,7 @@ def clash(command: NodeSpec, there: Iterable[NodeSpec]) -> str | None:
 
 
 def same(one: NodeSpec, other: NodeSpec) -> bool:
-    """Return True if both name one node."""
+    """Return True if two node descriptions have the same role, id, machine and port."""
     return _identity(one) == _identity(other)
 
 
@@ -68,37 +68,37 @@ def no_pcs(host: str) -> UserError:
 
 
 def no_operator(name: str, there: Collection[str]) -> UserError:
-    """Return the error for a class that no file in the operators folder has."""
+    """Return the error for an operator name that no file in the operators folder defines."""
     near = get_close_matches(name, there, n=1)
     hint = f"did you mean {near[0]}?" if near else f"there are {', '.join(sorted(there)) or 'none'}"
     return UserError(f"unknown operator {shown(name)}: {hint}")
 
 
 def no_client(number: int) -> UserError:
-    """Return the error for an expected run that no earlier command has started."""
+    """Return the error for an `expect-run` that refers to a run which no earlier command has started."""
     if number:
         return UserError(f"unknown run {number}: fewer client commands come before it, count them from 1 or write LAST")
     return UserError("unknown run: no client command comes before it, put it after the one that is meant")
 
 
 def no_delay(id: str, role: str) -> UserError:
-    """Return the error for the gossip delay of a node that asks no storage nodes."""
+    """Return the error for setting a gossip delay on a node that is neither a storage node nor a worker."""
     return UserError(f"{id} is a {_called(role)}: only storage nodes and workers have a gossip delay")
 
 
 def no_records(id: str, role: str) -> UserError:
-    """Return the error for the records of a node that is not a storage node."""
+    """Return the error for listing the records of a node that is not a storage node."""
     return UserError(f"{id} is a {_called(role)}: only storage nodes have records")
 
 
 def check_storage(node: NodeSpec) -> None:
-    """Raise UserError unless that is a storage node."""
+    """Raise UserError unless the node is a storage node."""
     if node.role != "storage":
         raise UserError(f"{node.id} is a {_called(node.role)}: name a storage node")
 
 
 def check_cut(nodes: Iterable[NodeSpec], is_allowed: bool) -> None:
-    """Raise UserError if this session may not cut these nodes."""
+    """Raise UserError if network cuts are not allowed, or if one of the nodes has a role that cannot be cut off."""
     if not is_allowed:
         raise UserError("a cut can make a running system discard updates: add --allow-cuts if you accept that")
     for node in nodes:
@@ -107,7 +107,7 @@ def check_cut(nodes: Iterable[NodeSpec], is_allowed: bool) -> None:
 
 
 def check_not_cut(command: NodeSpec, cut: Iterable[NodeSpec]) -> None:
-    """Raise UserError if a node would start under the id, or at the address, of one that is cut."""
+    """Raise UserError if a new node would have the id or the address of a node that a network cut has isolated."""
     for node in cut:
         if node.id == command.id or place_of(node.address) == place_of(command.address):
             raise UserError(f"{node.id} is cut, which a new process would forget: heal first")

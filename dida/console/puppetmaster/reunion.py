@@ -1,4 +1,5 @@
-"""Lets the sides of a healed cut meet before a session ends, so that discarded updates are saved and reported."""
+"""Waits for storage nodes to reconnect after a network partition is healed and before the session exits, so that the
+updates they discard are saved and reported."""
 
 from __future__ import annotations
 
@@ -18,7 +19,7 @@ POLL_INTERVAL = 0.1
 
 @frozen
 class _Report:
-    """The part of a storage node's status that matters here."""
+    """The fields of a storage node's status that show whom it sees alive and whether it has discarded updates."""
 
     id: str
     alive: tuple[str, ...] = ()
@@ -28,7 +29,7 @@ class _Report:
 
 
 async def await_reunion(cluster: Cluster) -> list[str]:
-    """Wait briefly until the running storage nodes of each group share a view, and return what users should know."""
+    """Wait briefly until the running storage nodes of each group see each other alive. Return notes for the user."""
     nodes = [node for node in cluster.nodes.named("storage") if node.state == READY]
     until = cluster.reactor.seconds() + MEETING_TIME
     while True:

@@ -1,7 +1,7 @@
-"""Scripts and typed lines: one command a line.
+"""Parses console scripts and typed input, which have one command on each line.
 
-Words are those of `dida.console.words`. A byte-order mark, CRLF, blank lines, a missing final newline and comments
-(`#` at the start of a line or after a blank) are all accepted. The files that commands name are parsed by
+`dida.console.words` splits a line into words. A byte-order mark, CRLF, blank lines, a missing final newline and
+comments (`#` at the start of a line or after a blank) are all accepted. The files that commands name are parsed by
 `dida.console.data_files` and `dida.console.application`.
 """
 
@@ -20,7 +20,7 @@ from dida.errors import UserError
 
 
 def parse_command(text: str) -> Command | None:
-    """Parse a line; None for a blank or a comment. UserError says what to write."""
+    """Return the command on a line, or None for a blank line or a comment. Raises UserError if it is invalid."""
     return _parsed(_words(text))
 
 
@@ -39,7 +39,7 @@ def _parsed(words: Sequence[Word]) -> Command | None:
 
 
 def parse_line(text: str, number: int = 0, file: str = SCRIPT) -> Line | None:
-    """Parse a line; None for a blank or a comment."""
+    """Return a `Line` with the parsed command or its syntax error, or None for a blank line or a comment."""
     words = _words(text)
     written = " ".join(word.written for word in words)
     try:
@@ -65,7 +65,7 @@ def parse_script(data: bytes, file: str = SCRIPT) -> tuple[Line, ...]:
 
 
 def first_members(lines: Iterable[Line]) -> tuple[NodeCommand, ...]:
-    """Return the node commands of the leading block."""
+    """Return the commands that start a script's initial nodes, which are those in its `leading_block`."""
     return tuple(line.command for line in leading_block(lines) if isinstance(line.command, NodeCommand))
 
 

@@ -1,11 +1,11 @@
-"""Executes commands: the next one does not wait for the effect of the one before, and yet none is lost.
+"""Executes the console's commands in order, while nodes start and runs proceed in the background.
 
-The order that is kept: node commands start at once, and only the commands that need a node wait for it. All others are
-executed one after the other, each when the nodes named before it are settled: a populate is executed when the data is
-written, a client when the scheduler has given a run id (so a client sees the data of the populates before it, and a
-crash comes after the runs before it have begun, not after they have ended), the others when they are answered. A wait
-holds everything after it, and begins when the commands before it are executed. The result of a run is shown when it
-ends. What each command does is in `dida.console.puppetmaster.commands`.
+Node commands start at once, and only the commands that need a node wait for it. All other commands are executed one
+after the other, each once the nodes named before it are ready or have failed. The next command may begin when
+`populate` has written its data, when `client` has a run id from the scheduler, and when any other command has its
+reply. So a run sees the data of earlier `populate` commands, and a `crash` comes after earlier runs have begun, not
+after they have finished. A `wait` begins when the commands before it are executed, and holds up everything after it.
+The result of a run is shown when it finishes. What each command does is in `dida.console.puppetmaster.commands`.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from dida.errors import UserError
 
 
 class ScriptRunner:
-    """Executes lines on a cluster, and prints what comes of them. It is the cluster's listener."""
+    """Executes script lines on a cluster and prints their results. It also listens to the cluster's node events."""
 
     def __init__(self, make_cluster: Callable[[ScriptRunner], Cluster], folders: Sequence[str], output: Output) -> None:
         """`make_cluster` makes the cluster, given its listener."""
@@ -54,11 +54,11 @@ class ScriptRunner:
         self._closed = False
 
     def plan(self, lines: Iterable[Line]) -> None:
-        """Announce a script: the nodes of its leading block know each other from the start."""
+        """Declare a script's initial nodes to the cluster in advance, so that they know each other from the start."""
         self.cluster.plan(first_members(lines))
 
     async def play(self, line: Line) -> None:
-        """Execute one line; return when the next one may be given."""
+        """Start or queue a line's command, and return when the caller may submit the next line."""
         self.work.counts.commands += 1
         command = command_of(line)
         try:
@@ -88,7 +88,7 @@ class ScriptRunner:
             raise CancelledError
 
     def begin_drawing(self, line: Line) -> None:
-        """Let the diagram begin before a line, once the nodes that have been named are ready."""
+        """Queue the start of the sequence diagram before a line. It waits for the nodes that were started so far."""
         self._queue(line, self.monitors.begin_drawing, lambda: True)
 
     def _queue(self, line: Line, execute: Execution, needs_nodes: Callable[[], bool]) -> Deferred[None]:
@@ -107,7 +107,7 @@ class ScriptRunner:
         return work
 
     async def finish(self) -> None:
-        """Wait for the commands, then for the runs; runs that go on at the deadline have failed."""
+        """Wait for the queued commands, and then for the runs. A run that outlasts the deadline fails its line."""
         for node in self.cluster.nodes.named():
             await node.settled.wait()
         await copied(self._queued)
@@ -121,7 +121,7 @@ class ScriptRunner:
         await self.context.crashes.finish()
 
     async def close(self) -> None:
-        """Cancel what still goes on; runs that are cut off have failed."""
+        """Cancel the remaining work, and heal all network cuts. Interrupted runs count as failed."""
         self._closed = True
         self.work.cancel("interrupted by the puppetmaster's shutdown", lambda line: command_of(line).starts_runs)
         self.work.close()

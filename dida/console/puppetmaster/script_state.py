@@ -1,4 +1,4 @@
-"""The nodes that a script has left running at one of its lines, as far as the lines before it tell."""
+"""Predicts which nodes are running at each line of a script, so that `--check` can find errors without starting any."""
 
 from __future__ import annotations
 
@@ -23,19 +23,19 @@ from dida.errors import UserError
 
 @define
 class ScriptState:
-    """The nodes after the commands so far."""
+    """The predicted state of the system after the commands that have been checked so far."""
 
     folders: Sequence[str]
     machines: Collection[str]
     operators: Collection[str] | None = None
-    """The workers' operators; None: unknown."""
+    """The names of the workers' operators, or None if they are unknown."""
     there: dict[str, NodeSpec] = field(factory=dict)
     gone: dict[str, str] = field(factory=dict)
-    """Nodes that have ended, and how."""
+    """How each stopped or crashed node has ended, by id."""
     ran: dict[str, NodeSpec] = field(factory=dict)
-    """Nodes that ran before the script and still do: a script may name them again."""
+    """The nodes that were running before the script and still are. A command that starts one again is no error."""
     doomed: set[str] = field(factory=set)
-    """Nodes with an armed crash, which may or may not have ended."""
+    """The ids of the nodes with a pending `crash … at`, which may or may not have died yet."""
     clients: int = 0
     allows_cuts: bool = True
     cut: list[NodeSpec] = field(factory=list)
@@ -43,7 +43,7 @@ class ScriptState:
     _ended: dict[str, NodeSpec] = field(factory=dict)
 
     def start(self, command: NodeSpec) -> None:
-        """Start a node; UserError if it cannot be in this system."""
+        """Record that a node starts. Raises UserError if it could not be started in this system."""
         for id in self.doomed & self.there.keys():
             if command.id == id or command.address == self.there[id].address:
                 self.end(id, CRASHED)
@@ -59,7 +59,7 @@ class ScriptState:
         self.there[command.id] = command
 
     def end(self, id: str, how: str) -> None:
-        """End a node."""
+        """Record that a node has stopped or crashed, as `how` describes."""
         self._ended[id] = self.node(id)
         del self.there[id]
         self.ran.pop(id, None)
@@ -67,7 +67,7 @@ class ScriptState:
         self.gone[id] = how
 
     def restart(self, id: str) -> None:
-        """Start a node again, whether or not it has ended."""
+        """Record that a node is restarted, whether or not it is still running."""
         command = self._ended[id] if id in self.gone else self.node(id)
         check_not_cut(command, self.cut)
         self.gone.pop(id, None)
@@ -82,13 +82,13 @@ class ScriptState:
         return self.there[id]
 
     def need(self, *roles: str) -> None:
-        """Require a node of each role."""
+        """Raise UserError unless a node of each role is running."""
         for role in roles:
             if not any(node.role == role for node in self.there.values()):
                 raise missing(role)
 
     def need_to_run(self, operators: Collection[str]) -> None:
-        """Require what a run of these operators needs."""
+        """Raise UserError if an operator does not exist, or if a storage node, worker or scheduler is missing."""
         if self.operators is not None:
             for name in operators:
                 if name not in self.operators:

@@ -44,7 +44,7 @@ from dida.errors import DidaError, UserError
 
 DEFAULT_LOGS = "logs"
 MAX_TYPED_AHEAD = 1000
-"""Typed commands that may wait for execution."""
+"""The most typed commands that may be queued for execution."""
 
 _log = Logger("dida.puppetmaster.session")
 
@@ -93,7 +93,7 @@ class Session(ConsoleListener):
         """Whether the session ended by itself rather than by a signal."""
         self._playing: Deferred[None] | None = None
         self._current: Deferred[None] | None = None
-        """The typed command for which those after it wait."""
+        """The typed command that is being submitted, which holds up the commands typed after it."""
         self._interrupted = False
 
     def _cluster(self, listener: ClusterListener) -> Cluster:
@@ -114,7 +114,7 @@ class Session(ConsoleListener):
     # --- start and end --------------------------------------------------------------------------
 
     def start(self) -> None:
-        """Begin once the reactor runs."""
+        """Start the session as soon as the reactor is running."""
         self.reactor.callWhenRunning(self._begin)
 
     def _begin(self) -> None:
@@ -148,7 +148,10 @@ class Session(ConsoleListener):
                 self.reactor.stop()
 
     def stop(self) -> Deferred[None]:
-        """End what the session has started; the result fires when all output is written."""
+        """Shut the session down, and stop its nodes unless `--keep` was given.
+
+        The Deferred fires when the output has been written, or that has timed out.
+        """
         self._stopping = True
         return Deferred.fromCoroutine(self._stop())
 
@@ -208,7 +211,7 @@ class Session(ConsoleListener):
             self.console.say(paint.word(ODD, text))
 
     def _say_kept(self, nodes: Sequence[Node]) -> None:
-        """Print what goes on, how to attach to it, and how to end it."""
+        """Print how many nodes are left running, how to attach to them, and how to stop them."""
         end = "the PCS's line `stop` ends them"
         if self.local_pcs.address is not None:
             end = f"they end with it: kill {self.local_pcs.pid}"
@@ -220,7 +223,8 @@ class Session(ConsoleListener):
         self._end(failed=True)
 
     async def _attach(self) -> bool:
-        """Take over the running system that --attach names, if any; return False when there is none there."""
+        """Attach to the running system that `--attach` names, if any. If that fails, end the session and return
+        False."""
         if not self.options["attach"]:
             return True
         found = RunningSystem(self.reactor, self.options["attach"], self.options["pcs"])
@@ -277,7 +281,7 @@ class Session(ConsoleListener):
             self._current = None
 
     def interrupted(self) -> None:
-        """Drop the commands that wait; with none, end the session at the second time."""
+        """Handle Ctrl-C: drop the waiting commands. If there are none, a second Ctrl-C ends the session."""
         if self._current is not None:
             while self._typed_lines.pending:
                 self._typed_lines.pending.pop()
@@ -372,7 +376,7 @@ class Session(ConsoleListener):
         return progress_line(starting, self.runner.work.counts.going_on, left, now, self.console.page.width)
 
     def read_keys(self, terminal: int) -> None:
-        """Read the keys of step mode from a terminal, as standard input is the script."""
+        """Read the Enter presses for `--step` from a terminal, since standard input is the script."""
         self.reactor.callWhenRunning(self.console.read_keys, terminal, lambda: self._keys.put(None))
 
 

@@ -25,20 +25,20 @@ from dida.protocols.shared_streams import (
 )
 
 OUTPUT_DEADLINE = 2.0
-"""Time-out for a slow reader of the last lines after a signal, in seconds."""
+"""The seconds to wait for a slow reader to consume the remaining output after a signal."""
 PAGER_DEADLINE = 600.0
-"""The same at the normal end of a script, when the reader may be a person with a pager."""
+"""The seconds to wait for the remaining output to be read at a normal exit, when a person may be using a pager."""
 MAX_UNREAD = 2**20
-"""The bytes of unread output from which on monitored messages are skipped."""
+"""The bytes of unread output above which the messages that `monitor` shows are skipped."""
 PROGRESS_INTERVAL = 0.2
 """Time between two updates of the progress line, in seconds."""
 
 
 class SessionConsole:
-    """The console that fits standard input and output. Commands print here
-    (`dida.console.puppetmaster.line_work.Output`).
+    """A session's input and output, adapted to whether they are a terminal, a pipe or a file.
 
-    `listener` receives the input; `history` is the file of typed lines.
+    Commands print here (`dida.console.puppetmaster.line_work.Output`). `listener` receives the input, and `history` is
+    the file of typed lines.
     """
 
     def __init__(self, reactor: Any, listener: ConsoleListener, history: str) -> None:
@@ -66,7 +66,10 @@ class SessionConsole:
         return isinstance(self.protocol, ScriptConsole)
 
     def open(self, stays: bool = False) -> None:
-        """Begin to read and write. A session that `stays` outlives its terminal until it has something to print."""
+        """Start reading standard input and writing standard output.
+
+        With `stays`, the session survives the loss of its terminal until it next prints something.
+        """
         if self._terminal is not None:
             self._handle_terminal_signals()
             self._terminal.raw()
@@ -140,7 +143,7 @@ class SessionConsole:
         self.protocol.progress("" if is_background_job(1) else text)  # it would overwrite the shell's prompt
 
     def show_waiting(self, line: Callable[[], str], on_bug: Callable[[Failure], None]) -> None:
-        """Keep a progress line up to date while a script is played on a terminal; `line` returns it."""
+        """Keep refreshing the progress line of a script, if the output is a terminal. `line` returns its text."""
         if self.page.width is not None and not is_dumb(os.environ):
             self._waiting = LoopingCall(lambda: self._draw_progress(self.page.paint(FAINT, self._bar or line())))
             self._waiting.clock = self.reactor

@@ -1,4 +1,4 @@
-"""The terminal of a console: its modes, width and colours; and the file of typed lines."""
+"""Terminal helpers for the console: raw mode, width, colours and the command history file."""
 
 from __future__ import annotations
 
@@ -20,7 +20,10 @@ KNOWN_WIDTHS = range(20, 10_000)
 
 
 def page_of(output: int, environment: Mapping[str, str]) -> Page:
-    """Return width and colours of an output: none but on a terminal, and no colours with NO_COLOR."""
+    """Return the width and colour style for an output file descriptor.
+
+    Only a terminal has either. `NO_COLOR` or a dumb terminal turns the colours off.
+    """
     if not os.isatty(output):
         return Page()
     colours = not environment.get("NO_COLOR") and not is_dumb(environment)
@@ -42,7 +45,7 @@ def width_of(output: int) -> int:
 
 
 class TerminalMode:
-    """The modes of a terminal: raw while a line is edited, restored at the end of the process."""
+    """Switches a terminal to raw mode for line editing, and restores its modes at the latest when the process exits."""
 
     def __init__(self, terminal: int) -> None:
         self._terminal = terminal
@@ -50,7 +53,8 @@ class TerminalMode:
         self._raw = False
 
     def raw(self) -> None:
-        """Receive each key at once and without echo, also Ctrl-C. Output stays as it is."""
+        """Switch to raw mode, in which each key, even Ctrl-C, arrives at once and without echo. Output is
+        unaffected."""
         if self._raw:
             return
         with suppress(termios.error):  # the terminal is gone, or a signal ends the job while it is stopped
@@ -65,7 +69,7 @@ class TerminalMode:
             atexit.register(self.restore)
 
     def restore(self) -> None:
-        """Restore the modes."""
+        """Leave raw mode, and restore the terminal's earlier settings."""
         if self._raw:
             self._raw = False
             atexit.unregister(self.restore)
@@ -73,7 +77,7 @@ class TerminalMode:
                 termios.tcsetattr(self._terminal, termios.TCSANOW, self._found)
 
     def suspend(self, pid: int) -> None:
-        """Restore the modes and stop a process, or with 0 the whole job; return when it is continued."""
+        """Leave raw mode and suspend the process `pid`, or the whole job if it is 0. Return when it is continued."""
         self.restore()
         handler = signal.getsignal(signal.SIGTSTP)
         if handler is not signal.SIG_IGN:
@@ -94,7 +98,7 @@ class HistoryFile:
         self._usable = True
 
     def lines(self) -> list[str]:
-        """Return the newest lines; cut a long file to them."""
+        """Return the most recent lines of the history, and truncate the file to them if it has grown too long."""
         try:
             return self._lines()
         except FileNotFoundError:

@@ -75,11 +75,11 @@ _IN_SHELL = (
     *("logs", "stream", "published", "ask", "upgrade", "debug", "failures", "outbox"),
     *("service", "invite", "join", "remove", "leave", "server", "secrets", "tasks"),
 )
-"""The commands of `dida` that the console lacks."""
+"""The subcommands of the `dida` program that the console lacks. An error points the user to the shell for them."""
 
 
 def command_class(name: str) -> type[Command]:
-    """Return the class of the command with that name; UserError suggests the nearest one."""
+    """Return the class of the command with that name. Raises UserError, which suggests a similar name."""
     if (word := name.lower()) in BY_NAME:
         return BY_NAME[word]
     near = " or ".join(BY_NAME[each].name() for each in _near(word))
@@ -92,7 +92,7 @@ def command_class(name: str) -> type[Command]:
 
 
 def _near(word: str) -> list[str]:
-    """Return the commands that may be meant by a word that is none."""
+    """Return the names of the commands that the user may have meant by an unknown word."""
     names = [kind.name().lower() for kind in COMMANDS]
     near = [name for name in names if word in BY_NAME[name].suggested_for]
     return near or [name for name in names if name.startswith(word)] or get_close_matches(word, names, n=1)

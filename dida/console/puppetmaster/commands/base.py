@@ -22,18 +22,21 @@ class Command(Syntax):
     """One command: its syntax, help, completion and behaviour. Its methods raise DidaError to fail the line."""
 
     requires: ClassVar[tuple[str, ...]] = ()
-    """The roles of the nodes that it needs."""
+    """The node roles that must be running for this command."""
     holds: ClassVar[bool] = False
     """Whether all later commands, even those that start nodes, wait until it has been executed."""
     holds_starts: ClassVar[bool] = False
-    """Whether they also wait for it, although it takes its turn like any other command."""
+    """Whether later commands, even those that start nodes, wait for this one.
+
+    Unlike with `holds`, the command itself goes through the queue like any other.
+    """
     starts_runs: ClassVar[bool] = False
     may_lead: ClassVar[bool] = False
-    """Whether it may stand in a script's leading block, whose nodes know each other from their start."""
+    """Whether the command may be in a script's opening lines, which start the nodes that know each other initially."""
 
     @classmethod
     def completions(cls, context: Context, place: str, prefix: str) -> Iterable[str]:
-        """Return the words that Tab offers for the argument that `usage` calls `place`."""
+        """Return the tab completions for an argument. `place` is its placeholder in `usage`, such as `ID`."""
         if place == "ID":
             return [node.id for node in context.cluster.nodes.named() if node.there]
         return usable_files(place, prefix, context.folders)
@@ -47,11 +50,15 @@ class Command(Syntax):
         return True
 
     def check(self, state: ScriptState) -> None:
-        """Predict, without a system, whether the command can succeed, and apply it to the state."""
+        """Check the command against a script's predicted state, and update that state. Raises UserError if it would
+        fail."""
         state.need(*self.requires)
 
     def prepare(self, context: Context, line: Line) -> Execution:
-        """Return what to call in the command's turn. Override it for work that comes earlier, such as reading files."""
+        """Return the function that executes the command when it reaches the front of the queue.
+
+        Override this for work that must happen before the command is queued, such as reading files.
+        """
         return partial(self.execute, context, line)
 
     async def execute(self, context: Context, line: Line) -> None:

@@ -1,7 +1,7 @@
 """Commands that wait: `wait`, and `expect` and `expect-run`, which make a script a test.
 
-An expectation is executed when it has come true, or never will; it waits for that, with a deadline, and the commands
-after it wait for it. A run whose failure is expected does not make its line fail.
+An expectation waits, up to a deadline, until it holds or no longer can. The commands after it wait too. A run whose
+failure is expected does not make its line fail.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from dida.errors import LOST_UPDATE, NO_SUCH_RECORD, DidaError, UserError, plain
 EXPECT_TIME = 10.0
 """Time-out for a record to get the expected value, in seconds."""
 POLL_INTERVAL = 0.1
-"""Time between two reads of that record, in seconds."""
+"""The seconds between two checks of an expectation."""
 
 
 class _Expectation(Command):
@@ -88,10 +88,10 @@ class ExpectRunCommand(_Expectation):
     )
     examples = ("expect-run LAST done 4", "expect-run 2 failed no-such-record")
     which: Annotated[int, fields.client_number]
-    """The number of the client command, from 1; 0: the last one before this."""
+    """Which `client` command's run is meant, counting from 1. 0 means the latest one before this command."""
     state: Annotated[str, fields.outcome]
     text: str = ""
-    """The output, or a part of the reason; empty: whatever."""
+    """The expected output, or a substring of the expected failure reason. If empty, anything matches."""
 
     def check(self, state: ScriptState) -> None:
         if self.which > state.clients or not state.clients:
@@ -135,7 +135,10 @@ class WaitCommand(Command):
 
 
 def difference(problem: str, expected: str, found: str) -> str:
-    """Return the problem with each text on a separate line, and a mark where they begin to differ."""
+    """Return an error message with the expected and the found text on separate lines.
+
+    A caret marks the first difference, unless that is near the start.
+    """
     same = next((at for at, (a, b) in enumerate(zip(expected, found, strict=False)) if a != b), None)
     at = min(len(expected), len(found)) if same is None else same
     mark = "" if at < 8 else "\n         " + " " * at + "^"

@@ -1,4 +1,4 @@
-"""Commands for experiments with faults: they trace, end, pause, slow and restart nodes."""
+"""Console commands for experiments with faults: they trace, crash, stop, pause, slow and restart nodes."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class DebugCommand(Command):
     may_lead = True
 
     def prepare(self, context: Context, line: Line) -> Execution:
-        """Note the workers that were named before the command. Later ones report once they are ready."""
+        """Turn debug mode on, and note the workers started so far. Later workers report once they are ready."""
         return partial(self._switch_on, context, [worker.id for worker in context.cluster.debug_on()])
 
     async def _switch_on(self, context: Context, ids: list[str]) -> None:
@@ -180,7 +180,10 @@ class RestartCommand(Command):
         state.restart(self.id)
 
     def needs_nodes(self, context: Context) -> bool:
-        """Return False for a node that is down: others may wait for it, when all have crashed."""
+        """Return whether to wait for other nodes to be ready first, which is skipped if this node is down.
+
+        After all nodes have crashed, the others may be waiting for this one.
+        """
         node = context.cluster.nodes.get(self.id)
         return node is None or node.there
 

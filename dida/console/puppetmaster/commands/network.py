@@ -93,7 +93,7 @@ class HealCommand(Command):
 
 @frozen
 class _View:
-    """What a storage node's status says about its view."""
+    """The fields of a storage node's status that describe its membership view: the nodes that it serves with."""
 
     ready: bool
     view: int
@@ -108,7 +108,7 @@ class _View:
 
 
 async def _view_of(context: Context, node: Node) -> _View | str:
-    """Return a node's view, or else why that is unknown."""
+    """Ask a storage node for its membership view. Return the view, or a text that says why it is unknown."""
     try:
         reply = await context.cluster.calls.tell(node, Status(deadline=STATUS_TIME))
         return grammar.structure(reply.object, _View)

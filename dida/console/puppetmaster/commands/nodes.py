@@ -19,7 +19,7 @@ from dida.console.syntax import Line
 
 
 def begin_start(context: Context, line: Line, command: NodeSpec) -> None:
-    """Start a node; the commands after it do not wait for that."""
+    """Start a node in the background, without holding up later commands."""
 
     async def start() -> None:
         context.named_by(command, line)
@@ -67,7 +67,8 @@ class SchedulerCommand(NodeCommand):
     details = "A system has one. Client commands wait for it."
     examples = ("scheduler sc1 http://localhost:2000",)
     mode: Annotated[str, fields.scheduler_mode] = ""
-    """`standby` allows it beside another scheduler. Scripts in the wild have a number here, which is ignored."""
+    """`standby` if the scheduler may run beside another one. Some existing scripts have a number here, which is
+    ignored."""
 
 
 @frozen

@@ -1,6 +1,7 @@
-"""Commands on the records of one storage node: `on` and `expect-error`.
+"""Console commands that access the records of one particular storage node: `on` and `expect-error`.
 
-Each line is a new client, as a telnet session would be. It has seen nothing, and turns to no other node.
+Each line acts as a new client, as a telnet session would. It depends on no earlier updates, and never fails over to
+another node.
 """
 
 from __future__ import annotations
@@ -43,11 +44,11 @@ _CHOICES = f"{', '.join(_NAMES[:-1])} or {_NAMES[-1]}"
 
 
 class _Prefix(Command):
-    """A command that ends in another one."""
+    """Base class of the commands whose last argument is another command."""
 
     @classmethod
     def split(cls, text: str) -> list[Word]:
-        """Leave the inner command's quotes to its own rules."""
+        """Split a line into words, using the inner command's own quoting rules for its part."""
         words, at = words_of(text), cls.usage.split().index("COMMAND")
         if len(words) <= at or words[at].text.lower() not in _BY_NAME:
             return words
@@ -87,7 +88,10 @@ class OnCommand(_Prefix):
         context.say(printable(f"on {self.id:<5} {outcome}"))
 
     async def outcome(self, context: Context) -> str | Error:
-        """Return what to print, or the node's error. Raises DidaError if the node gives no reply."""
+        """Send the inner command to the node, and return the text to print or the node's error reply.
+
+        Raises DidaError if the node gives no reply.
+        """
         node = context.cluster.nodes.running(self.id)
         check_storage(node.command)
         if node.paused:

@@ -1,4 +1,4 @@
-"""Commands on records."""
+"""Console commands that read, write, list and watch records in the storage."""
 
 from __future__ import annotations
 
@@ -46,13 +46,16 @@ class ReadCommand(Command):
 
 
 class UpdateCommand(Command):
-    """Any update. If its condition does not hold, the record is shown; that does not count as a failure."""
+    """Base class of the commands that change one record.
+
+    If the update's condition does not hold, the current record is shown, and the line does not fail.
+    """
 
     requires = ("storage",)
     request: ClassVar[Callable[..., messages.Request]]
     """The request to send, which has the same fields as the command."""
     done: ClassVar[str]
-    """The word that reports success."""
+    """The word that is printed when the update succeeds, such as `written`."""
 
     @classmethod
     def split(cls, text: str) -> list[Word]:

@@ -1,4 +1,4 @@
-"""Commands that start runs, show them and end them."""
+"""Console commands that start, show and cancel runs."""
 
 from __future__ import annotations
 

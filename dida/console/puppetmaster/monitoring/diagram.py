@@ -1,4 +1,4 @@
-"""What `--diagram` collects during a script, and the file that it writes."""
+"""Collects the events of a script for `--diagram`, and writes them to an SVG file as a sequence diagram."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from dida.errors import UserError
 from dida.protocols.wire.monitor import Event
 
 MAX_EVENTS = 1000
-"""The most events that a diagram shows. It counts the later ones."""
+"""The most events that a diagram shows. Later events are only counted."""
 
 
 def check_path(path: str) -> None:
-    """Raise UserError if a diagram cannot be written there, so that no script is played in vain."""
+    """Raise UserError if a diagram cannot be written to `path`, so that no script is played in vain."""
     folder = os.path.dirname(path) or os.curdir
     if not path.lower().endswith(".svg"):
         raise UserError(f"--diagram {path}: the diagram is an SVG image, so end its name with .svg")
@@ -53,7 +53,7 @@ class Diagram:
         self._counts[row] += 1
 
     def clear(self) -> None:
-        """Begin anew."""
+        """Discard all events and nodes that have been collected so far."""
         self.roles.clear()
         self.events.clear()
         self.left_out = 0

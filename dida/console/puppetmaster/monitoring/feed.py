@@ -1,4 +1,4 @@
-"""The console's connection to the monitor of one node."""
+"""The console's connection to one node's monitor, which records the messages that the node sends and receives."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from dida.protocols.wire.messages import Reply, expect_ok
 from dida.protocols.wire.monitor import CRASH, NOTE, VIEWS, Event, Events, Monitor
 
 POLL_TIME = 20.0
-"""The seconds for which a node holds a request while nothing happens."""
+"""The seconds for which a node holds a long-polling `monitor` request open if it has no events."""
 REPLY_TIMEOUT = 3600.0
 """The seconds to wait for a reply. A paused node sends it once it is resumed, and a late reply would be lost."""
 
@@ -44,16 +44,17 @@ class Feed(LinkListener):
         self._link = ReconnectingClient(reactor, node.address.host, node.address.port, self)
         self._is_open = True
         self._has_ended = False
-        """True if the node's end has been reported."""
+        """True if the node's crash or stop has already been reported as an event."""
         self._lost_at: float | None = None
-        """When the connection broke, unless there is a new one."""
+        """The time at which the connection broke, or None if it has not, or has been re-established."""
 
     def start(self) -> Deferred[None]:
         """Connect. The result fires once the node is recording, or has failed to."""
         return self._fetch()
 
     def fetch(self) -> Deferred[None]:
-        """Ask for what has happened until now. The result fires when that has been passed on."""
+        """Ask the node for its events up to now. The Deferred fires once they are passed on, or the request has
+        failed."""
         if self.is_refused or self._link.client is None:
             return succeed(None)
         return self._fetch()

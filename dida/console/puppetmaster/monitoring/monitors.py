@@ -29,15 +29,15 @@ from dida.protocols.monitor.text import line_of
 from dida.protocols.wire.monitor import CLIENT, DEFAULT_TOPICS, REPLY, REQUEST, VIEWS, Event
 
 ROUND_TIMEOUT = 1.0
-"""The seconds for which a round waits for a node. Its events are shown later, out of order, if it is slower."""
+"""The seconds to wait for a node's events when all nodes are polled. A slower node's are shown later, out of order."""
 START_TIMEOUT = 5.0
-"""The seconds for which a command waits until a node is recording."""
+"""The most seconds that a command waits for a node to start recording its messages."""
 
 _log = Logger("dida.puppetmaster.monitors")
 
 
 class Monitors:
-    """The feeds of all nodes. They are open while their events are printed, or a diagram needs them."""
+    """Collects the events of all nodes. It is connected to them while events are printed or a diagram needs them."""
 
     def __init__(self, cluster: Cluster, output: Output) -> None:
         self.diagram: Diagram | None = None
@@ -52,16 +52,16 @@ class Monitors:
         self._is_printing = False
         self._is_drawing = False
         self._has_chosen = False
-        """True once `monitor` or `unmonitor` has said which stretch the diagram covers."""
+        """True once `monitor` or `unmonitor` has determined which part of the script the diagram covers."""
         self._skipped = 0
         self._explained: set[tuple[str, str]] = set()
         self._forbidden: list[str] = []
         self._separated: set[tuple[str, str]] = set()
-        """The senders and receivers between which the network is cut."""
+        """The (sender, receiver) pairs of node ids between which the network is cut."""
         self._probe = ""
-        """The request that the console is sending for its own purposes."""
+        """The text of the request that the console is sending on its own behalf, which the diagram omits."""
         self._probed: set[str] = set()
-        """The nodes that have yet to reply to it."""
+        """The ids of the nodes that have received the console's own request (`_probe`) and not yet replied."""
         cluster.on_ready = self._on_ready
 
     # --- commands -------------------------------------------------------------------------------
@@ -95,7 +95,7 @@ class Monitors:
             await feed.close()
 
     async def begin_drawing(self) -> None:
-        """Add events to the diagram from now on, since the system has started."""
+        """Start adding events to the diagram. Call this once the initial nodes have started."""
         await self._round()
         self._is_drawing = True
         if not self._has_chosen:
@@ -110,18 +110,18 @@ class Monitors:
     # --- cuts and probes ------------------------------------------------------------------------
 
     async def on_cut(self, pairs: Iterable[tuple[str, str]], description: str) -> None:
-        """Mark that the network between these senders and receivers is about to be cut."""
+        """Record an event for a network cut that is about to separate these (sender, receiver) pairs."""
         self._separated.update(pairs)
         await self._round()
         self._mark(CUT, description)
 
     def on_failed_cut(self, remaining: Iterable[tuple[str, str]]) -> None:
-        """Mark that the last cut has been taken back, so that only the `remaining` pairs are separated."""
+        """Record an event for a cut that was rolled back, so that only the `remaining` pairs are separated."""
         self._separated = set(remaining)
         self._mark(HEALED, "is as before, since the cut has failed")
 
     async def on_heal(self) -> None:
-        """Mark that all cuts are about to end."""
+        """Record an event for the healing of all network cuts, which is about to happen."""
         await self._round()
         self._separated.clear()
         self._mark(HEALED, "is healed")
@@ -131,7 +131,10 @@ class Monitors:
             self._add("", [Event(time_of_day(), VIEWS, kind, "the network", "", text)])
 
     def _may_be_held(self, node: Node, event: Event) -> bool:
-        """A message may have been on its way when the cut began, so only its receiver knows that it has arrived."""
+        """Return True if the event is a sender's report of a message across a network cut, which may have blocked it.
+
+        The message may have been in flight when the cut began, so only its receiver knows whether it has arrived.
+        """
         is_sent = event.sender == node.id and event.kind in (REQUEST, REPLY)
         return is_sent and (event.sender, event.receiver) in self._separated
 
@@ -220,7 +223,7 @@ class Monitors:
                 self._release(due)
 
     async def _round(self) -> None:
-        """Show everything that has happened until now."""
+        """Poll the nodes for their events up to now, and show all that have arrived."""
         async with self._rounds:
             await self._fetch_all()
             self._release(self._timeline.waiting())

@@ -1,8 +1,8 @@
-"""Finds the events that only repeat an earlier row of a diagram.
+"""Detects events that repeat an earlier row of a sequence diagram, so that they can be folded into that row.
 
-Nodes repeat their joins and suspicions, and whatever a cut holds, for as long as the situation lasts. Those are folded
-until a view, a node or the network changes. Other events, such as the reads of `expect`, are folded until anything new
-happens.
+Nodes repeat their joins and suspicions, and the messages that a network cut blocks, for as long as the situation lasts.
+Those are folded until a view, a node or the network changes. Other events, such as the reads of `expect`, are folded
+until anything new happens.
 """
 
 from __future__ import annotations
@@ -24,7 +24,8 @@ class Repeats:
         self._since_change: dict[_Key, int] = {}
         self._since_news: dict[_Key, int] = {}
         self._requests: dict[_Key, str] = {}
-        """The latest request of each topic, sender and receiver. It tells one `ok` from another."""
+        """The text of the latest request for each topic, sender and receiver. It distinguishes identical `ok`
+        replies."""
 
     def row_for(self, event: Event, next_row: int) -> int:
         """Return the number of the row that an event repeats, or else `next_row`."""

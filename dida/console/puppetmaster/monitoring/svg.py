@@ -25,7 +25,7 @@ COLOURS = {
 }
 INK, FAINT, LINE, RED, GREEN, PAPER = "#1f2328", "#6e7781", "#c8ced4", "#cf222e", "#1a7f37", "#ffffff"
 ORDER = (CLIENT, "scheduler", "worker", "storage")
-"""The roles from left to right."""
+"""The order of the node roles in the diagram, from left to right."""
 
 CHARACTER = 7.25
 """The width of one character, in pixels."""
@@ -40,7 +40,7 @@ PAGE_WIDTH = 830
 """Labels wrap at this width, so that a page need not shrink a diagram of a few nodes."""
 LINE_HEIGHT = 14
 MIN_LINE = 40
-"""The characters that a label's line may have wherever it begins."""
+"""The minimum width at which a label wraps, in characters, however far to the right it starts."""
 MAX_LABEL = 140
 MAX_NAME = 24
 
@@ -97,7 +97,7 @@ class _Drawing:
         self._width: float = MARGIN + TIMES_WIDTH + len(names) * self._gap
         self._page_width = max(PAGE_WIDTH - MARGIN, self._width)
         self._alive_since: dict[str, int] = {}
-        """Where the current lifeline of each running node begins."""
+        """The y coordinate at which each running node's current lifeline begins."""
         self._has_begun = False
 
         self._svg = Element("svg", xmlns="http://www.w3.org/2000/svg", role="img")
@@ -236,7 +236,7 @@ class _Drawing:
             _add(row, "title", text)
 
     def _text(self, parent: Element, x: float, y: int, text: str, **style: object) -> float:
-        """Write a text, and return where it ends."""
+        """Draw a text, and return the x coordinate of its right edge."""
         _add(parent, "text", text, x=x, y=y, **style)
         right = x + columns(text) * CHARACTER
         self._width = max(self._width, right)

@@ -9,21 +9,21 @@ from heapq import heapify, heappop, heapreplace
 from dida.protocols.wire.monitor import Event
 
 STARTED, STOPPED, SKIPPED = "started", "stopped", "skipped"
-"""The kinds of events that only the console makes."""
+"""The kinds of events that the console generates itself, and that no node reports."""
 SIGNALLED = "signalled"
-"""The console has paused or resumed a node."""
+"""The kind of event for a node that the console has paused or resumed."""
 CUT, HEALED = "cut", "healed"
-"""The console has changed the network, which has no lifeline."""
+"""The kinds of events for the console's changes to the network. They belong to no node's lifeline."""
 
 MAX_REMEMBERED = 100_000
-"""The number of messages whose second report is still recognised."""
+"""How many recent messages are remembered, in order to drop the second report of each."""
 
 
 class Timeline:
-    """The events that have arrived and have not been shown, by the node that has reported them.
+    """Buffers the events that have not been shown yet, in one queue for each reporting node.
 
-    A node's events keep their order, and of two reports of a message the first is taken. Every node reports a request
-    before its reply, so no reply comes before its request, whatever the nodes' clocks say.
+    A node's events keep their order. If both sender and receiver report a message, the first report is used. Every node
+    reports a request before its reply, so no reply comes before its request, whatever the nodes' clocks say.
     """
 
     def __init__(self) -> None:
@@ -40,7 +40,10 @@ class Timeline:
         return {reporter: len(events) for reporter, events in self._waiting.items() if events}
 
     def take(self, due: dict[str, int]) -> Iterator[Event]:
-        """Remove and yield events in the order of their times, until those that `waiting` once counted are out."""
+        """Remove and yield events in time order, until each node's count in `due` has been removed.
+
+        `due` is an earlier result of `waiting`. The second report of a message is dropped.
+        """
         due = dict(due)
         heads = [(events[0].time, reporter) for reporter, events in self._waiting.items() if events]
         heapify(heads)
