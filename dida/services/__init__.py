@@ -1,4 +1,4 @@
-"""Each node and control process as a twistd service: options, the service, what runs the core.
+"""The twistd services of DIDA's nodes and control processes: their options, and the code that starts each.
 
 Read `node` first.
 """

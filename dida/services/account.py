@@ -1,4 +1,7 @@
-"""The account of `twistd --uid`. twistd switches to it only after a service is made, and has opened its files."""
+"""Supports `twistd --uid`, by acting as that account before twistd has switched to it.
+
+twistd switches only after a service is made, and has opened its files.
+"""
 
 from __future__ import annotations
 
@@ -50,7 +53,7 @@ def acting_as(account: Owner | None) -> Iterator[None]:
 
 
 def provide_directory(path: str, account: Owner, mode: int = PRIVATE_DIRECTORY) -> str:
-    """Create a directory for the account unless it exists. Return why the account cannot use it, or nothing."""
+    """Create a directory for the account unless it exists. Return why the account cannot use it, or ""."""
     with suppress(OSError):  # it is reported below
         make_directory(path, mode, parents=True, owner=account)
     path = os.path.realpath(path)
@@ -65,9 +68,10 @@ def provide_directory(path: str, account: Owner, mode: int = PRIVATE_DIRECTORY) 
 
 
 def python_problem(account: Owner) -> str:
-    """Return why the account cannot start DIDA's child processes, or nothing. Raises UserError.
+    """Return why the account cannot start DIDA's child processes, or an empty string. Raises UserError.
 
-    This starts one, since file modes alone do not tell: Python also needs its libraries, and capabilities may apply.
+    It starts a trial process, since file modes alone do not tell: Python also needs its libraries, and capabilities may
+    apply.
     """
     with acting_as(account):
         groups = os.getgroups()

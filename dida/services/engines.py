@@ -1,4 +1,4 @@
-"""The engines of a worker, as its options name them: `--engine dask=tcp://HOST:8786`."""
+"""Parses and sets up a worker's external compute engines (Dask, Ray), as in `--engine dask=tcp://HOST:8786`."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ if TYPE_CHECKING:
     from dida.worker.hosts.engine import EngineSteps
 
 KINDS = {"dask": ("distributed", "tcp://HOST:8786"), "ray": ("ray", "ray://HOST:10001")}
-"""By name: the package of the engine, and the form of its address."""
+"""Maps each engine's name to the package that it needs and to the form of its address."""
 
 
 def parsed(texts: Iterable[str]) -> dict[str, str]:
-    """Return the addresses by the names of the engines; UserError if one is invalid."""
+    """Parse `NAME=ADDRESS` options into a dict of addresses by engine. Raises UserError if one is invalid."""
     found = {}
     for text in texts:
         name, _, address = text.partition("=")
@@ -32,7 +32,10 @@ def parsed(texts: Iterable[str]) -> dict[str, str]:
 
 
 def check(engines: Mapping[str, str], secured: bool) -> None:
-    """UserError if a package is missing, or if tickets of steps would travel without TLS where nodes have it."""
+    """Raise UserError if an engine's package is missing, or if the nodes use TLS (`secured`) and an engine does not.
+
+    The steps' storage credentials would then be sent in plain text.
+    """
     for name, address in engines.items():
         if find_spec(KINDS[name][0]) is None:
             advice = f"pip install '.[{name}]' in DIDA's source directory"
@@ -47,7 +50,10 @@ def check(engines: Mapping[str, str], secured: bool) -> None:
 
 
 def connected(reactor: Any, me: NodeAddress, engines: Mapping[str, str]) -> EngineSteps | None:
-    """Return the engines, to be connected when the worker starts; None if there are none."""
+    """Return the object that executes steps on the engines, or None if there are no engines.
+
+    It connects to them when the worker starts.
+    """
     if not engines:
         return None
     from dida.worker.hosts.engine import EngineSteps

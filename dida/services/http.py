@@ -99,7 +99,7 @@ class _Port(Port):
         self.metrics = metrics_port(options, reactor, self.factory.metrics)
 
     def follow_servers(self, settings: ClusterSettings) -> None:
-        """Look for the system at the listed servers."""
+        """Update the addresses at which the gateway looks for nodes, from the cluster's list of servers."""
         self._servers.learn(settings.server_list, settings.ports.pcs)
 
     def startService(self) -> None:
@@ -146,7 +146,7 @@ def _use_public_certificate(options: Options) -> None:
 
 
 def _application(folder: Path, name: str) -> tuple[str, ...]:
-    """Return the operators of the application whose file has that name, in a folder or its subfolders."""
+    """Return the operators of the application file `name`, which is searched for in `folder` and its subfolders."""
     for path in sorted(folder.rglob("*")):
         if path.name == os.path.basename(name) and path.is_file():
             return Application.parse(path.read_bytes(), name).operators
@@ -154,7 +154,7 @@ def _application(folder: Path, name: str) -> tuple[str, ...]:
 
 
 def makeService(options: Options, reactor: Any = None) -> ProcessService:
-    """The service that the options describe; its port is bound already."""
+    """Create the gateway's service from its options, and bind its port."""
     reactor = default_reactor(reactor, options)
     port = _Port(reactor, options)
     return following_servers(ProcessService(options, port, port.metrics), reactor, port.follow_servers)

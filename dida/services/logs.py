@@ -42,14 +42,14 @@ _log = Logger()
 
 
 def log_format(text: str) -> str:
-    """Return the format in `--log-format`."""
+    """Validate and return the value of `--log-format`."""
     if text not in LOG_FORMATS:
         raise UserError(f"unknown format {text!r}: write {' or '.join(LOG_FORMATS)}")
     return text
 
 
 def observer(out: Any, node: str, form: str) -> ILogObserver:
-    """Return what writes events of the log of `node` to a file: as text, or as one JSON object a line."""
+    """Return a log observer that writes the events of `node` to `out`, as text or as one JSON object per line."""
     if form == "text":
         return FileLogObserver(out, lambda event: escape_controls(formatEventAsClassicLogText(event) or ""))
 
@@ -70,7 +70,7 @@ def observer(out: Any, node: str, form: str) -> ILogObserver:
 
 
 class NodeLog:
-    """The log in the file `path`; OSError when it cannot be opened. `write` may be called by any thread."""
+    """A rotating log file, to which any thread may write. Raises OSError if `path` cannot be opened."""
 
     def __init__(self, path: str, size: int = LOG_SIZE, kept: int = KEPT_LOGS, owner: Owner | None = None) -> None:
         self.path = os.path.abspath(path)
@@ -86,7 +86,7 @@ class NodeLog:
         return self._descriptor
 
     def write(self, text: str) -> None:
-        """Append a text, in a new file if the old one is full; cut a text that is larger than a file."""
+        """Append text, after rotating the file if it is full. Text that exceeds a whole file's size is truncated."""
         data = text.encode(errors="backslashreplace")
         if len(data) > self._size:
             data = data[: self._size] + b"\n(%d bytes left out)\n" % (len(data) - self._size)
@@ -157,7 +157,10 @@ class NodeLog:
             os.close(directory)
 
     def look(self) -> None:
-        """Rotate the file if other programs, started by operators, have made it too large."""
+        """Rotate the file if it has grown too large, as it can when subprocesses of tasks write to it.
+
+        Also truncate the previous file to twice the size limit.
+        """
         try:
             if os.fstat(self._descriptor).st_size > self._size:
                 self.rotate()
@@ -169,7 +172,7 @@ class NodeLog:
             return  # there is no older file
 
     def disown(self) -> None:
-        """Rotate no more: in a forked child, the log is the parent's."""
+        """Disable rotation in a forked child process, since the log belongs to the parent."""
         self._mine = False
 
 

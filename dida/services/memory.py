@@ -1,4 +1,4 @@
-"""The memory and the cores of the machine, and the limit of a node (`--max-memory`)."""
+"""Detects the available memory and cores, and works out a node's memory limit (`--max-memory`)."""
 
 from __future__ import annotations
 
@@ -19,7 +19,10 @@ MOST = 2**50
 BUFFERS = 8 * MIB
 """Memory for requests, replies and messages in flight, in bytes."""
 SHARE_OF_OWN = 0.75
-"""Largest share of the limit that a node's own memory counts for: so a small limit leaves room for some records."""
+"""The largest fraction of the memory limit that is charged to the process's own overhead.
+
+The cap leaves room for some records even under a small limit.
+"""
 _UNITS = {"": 1, "k": 2**10, "m": 2**20, "g": 2**30, "t": 2**40}
 
 _log = Logger()
@@ -70,7 +73,10 @@ def cores(root: str = CGROUPS, of_process: str = OWN_GROUPS) -> int:
 
 
 def own_memory(most: int) -> int:
-    """Return the memory that a node takes without records, in bytes: its present memory, and BUFFERS."""
+    """Estimate a node's memory overhead without records, in bytes: its current resident size plus `BUFFERS`.
+
+    The result is capped at `SHARE_OF_OWN` of the limit `most`.
+    """
     return min(_resident() + BUFFERS, int(SHARE_OF_OWN * most))
 
 

@@ -1,4 +1,4 @@
-"""The metrics of a node for Prometheus, on a port for them alone: `GET` of any path, one request a connection."""
+"""Serves a node's Prometheus metrics over HTTP, in reply to a `GET` of any path, with one request per connection."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from dida.protocols.tls import secured
 from dida.services.short_requests import ShortRequests
 
 OWN_PORT = "url"
-"""The value of --metrics with which a node serves them on its own port."""
+"""The value of `--metrics` that makes a node serve its metrics on its main port."""
 
 
 def metrics_address(text: str) -> Address | str:
@@ -39,7 +39,7 @@ def metrics_address(text: str) -> Address | str:
 
 
 class _Scrapes(ShortRequests):
-    """The port for metrics."""
+    """Answers HTTP requests for the metrics, after checking the caller's permission."""
 
     content_type = TEXT
 
@@ -74,7 +74,7 @@ class SharedPort(Service):
         lines.scrapes = _Scrapes(reactor, metrics)
 
     def address(self, node: Address) -> str:
-        """Return where others find it."""
+        """Return the address at which the metrics are served, which is the node's own."""
         return str(node)
 
     def startService(self) -> None:
@@ -87,7 +87,7 @@ class SharedPort(Service):
 
 
 class MetricsPort(Service):
-    """The port for the metrics of a node; UserError if it is taken."""
+    """A separate port for a node's metrics. Raises UserError if it cannot be bound."""
 
     def __init__(self, reactor: Any, where: Address, metrics: Exposition) -> None:
         self._reactor = reactor
@@ -106,7 +106,7 @@ class MetricsPort(Service):
         self._host, self._port_number = self._socket.getsockname()
 
     def address(self, node: Address) -> str:
-        """Return where others find it; `node` is the address of the node, which names the host when all are meant."""
+        """Return the metrics port's `HOST:PORT`. If it is bound to all interfaces, use the host of `node`."""
         return f"{node.host if ip_address(self._host).is_unspecified else self._host}:{self._port_number}"
 
     def startService(self) -> None:

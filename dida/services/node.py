@@ -1,4 +1,4 @@
-"""What the services of all nodes share: options, the one listening port, an end without a traceback."""
+"""The parts that all nodes' twistd services share: options, the listening port, and one-line startup errors."""
 
 from __future__ import annotations
 
@@ -43,13 +43,13 @@ from dida.services.rundir import RunDirectory
 _log = Logger()
 
 END_TIME = 10.0
-"""Seconds that an older process of this node may take to end, beside its `--drain`."""
+"""The seconds, in addition to `--drain`, for which a starting node waits for its previous process to exit."""
 READY_INTERVAL = 0.05
-"""Seconds between two looks at whether the node is ready, while somebody waits for it."""
+"""Seconds between two checks of the node's readiness, while the starting command waits for it."""
 
 
 def number(least: float, most: float, unit: str, kind: type[int] | type[float] = int) -> Callable[[str], float]:
-    """A coercion to a number in a range, for an option. Seconds may also be written as `5m`."""
+    """Return an option parser for a number from `least` to `most`. Seconds may also be written as `5m`."""
 
     def coerce(text: str) -> float:
         try:
@@ -67,7 +67,7 @@ def number(least: float, most: float, unit: str, kind: type[int] | type[float] =
 
 
 def choice(*values: str) -> Callable[[str], str]:
-    """A coercion for an option with fixed values."""
+    """Return an option parser that accepts only the given values."""
 
     def coerce(text: str) -> str:
         if text not in values:
@@ -102,13 +102,13 @@ milliseconds = number(0, 86_400_000, "milliseconds")
 
 
 def drain_option(what: str, default: float | None = DRAIN, remark: str = "") -> list[Any]:
-    """The option `--drain` of a node that has something to finish, for optParameters."""
+    """Return the `optParameters` entry for `--drain`: how long a node may finish its work after SIGTERM."""
     about = f"seconds to {what} after SIGTERM{remark}"
     return ["drain", None, default, about, number(0, 86_400, "seconds", float)]
 
 
 def check_distinct(members: Iterable[StorageAddress]) -> None:
-    """UsageError when two storage nodes have one number, id or URL."""
+    """Raise UsageError if two storage nodes have the same replica number, id or URL."""
     known = set(members)
     for part, what in (("replica", "replica number"), ("id", "id"), ("address", "URL")):
         if len({getattr(each, part) for each in known}) != len(known):
@@ -116,15 +116,15 @@ def check_distinct(members: Iterable[StorageAddress]) -> None:
 
 
 class Contradiction(Exception):
-    """Marks a refusal of options that contradict each other, so that no flag or other machine could make them valid."""
+    """The base of the errors for options that contradict each other, whatever the other flags or the machine."""
 
 
 class ContradictoryUsage(usage.UsageError, Contradiction):
-    """A contradiction whose message is followed by a pointer to `--help`."""
+    """An error for contradictory options, whose message is followed by a pointer to `--help`."""
 
 
 class ContradictoryOptions(UserError, Contradiction):
-    """A contradiction whose message already says what to do."""
+    """An error for contradictory options, whose message already says what to do."""
 
 
 class Options(usage.Options):
@@ -136,12 +136,12 @@ class Options(usage.Options):
     command = ""
     required: tuple[str, ...] = ()
     paths: tuple[str, ...] = ()
-    """The options whose relative paths start where the command was typed, even with --rundir."""
+    """The options whose relative paths are resolved against the shell's directory, even with `--rundir`."""
     account: Owner | None = None
     """The account of --uid, to which twistd switches once the service is made."""
 
     def __init_subclass__(cls) -> None:
-        """Name the option in errors about its value."""
+        """Wrap the subclass's option parsers, so that an error about a value names its option."""
         super().__init_subclass__()
         for name, method in list(vars(cls).items()):
             if name.startswith("opt_"):
@@ -209,7 +209,10 @@ class Options(usage.Options):
                 rundir.note_outside("pidfile", self.parent.get("pidfile"))
 
     def provide(self, option: str, mode: int = PRIVATE_DIRECTORY, *, is_required: bool = True) -> None:
-        """Create an option's directory for the account of --uid. If that cannot use it, end the process or warn."""
+        """With `--uid`, create the directory that an option names, owned by that account.
+
+        If the account cannot use it, exit with an error, or only warn unless `is_required`.
+        """
         if self.account is None or not self[option]:
             return
         try:
@@ -223,7 +226,7 @@ class Options(usage.Options):
 
     @contextmanager
     def opening(self, option: str) -> Iterator[None]:
-        """Open an option's directory in this block, as the account of --uid. A UserError ends the process."""
+        """Run a block that opens an option's directory, as the account of `--uid`. Exit on a UserError."""
         self.provide(option)
         try:
             with acting_as(self.account):
@@ -245,7 +248,10 @@ class Options(usage.Options):
         return self.parent is not None and is_daemon(self.parent)
 
     def _own_files(self) -> None:
-        """twistd keeps one twistd.pid and one twistd.log a folder; here several nodes in one folder are normal."""
+        """Name the default pid file and log after the node's id.
+
+        twistd's defaults, twistd.pid and twistd.log, would clash, since several nodes often share a directory.
+        """
         parent = self.parent
         if parent is None:
             return
@@ -258,7 +264,10 @@ class Options(usage.Options):
             parent["logfile"] = parent.get("logfile") or f"{name}.log"
 
     def _own_files_under_twist(self, twist: usage.Options, name: str) -> None:
-        """With `--wait` the node outlives its command, so it gets a daemon's files, for which twist has no options."""
+        """Give a node that is started with `twist ... --wait` a pid file and a log, like a daemon.
+
+        The node outlives its command, and twist has no options for these files.
+        """
         log = f"{name}.log"
         uses_log = twist["logFile"] is sys.stdout
         if problem := _directory_problem(log, uses_log):
@@ -270,7 +279,7 @@ class Options(usage.Options):
 
 
 def _directory_problem(log: str, uses_log: bool) -> str:
-    """Return why a node can keep no files in the current directory, or an empty string."""
+    """Return why a node cannot write its files in the current directory, or an empty string."""
     for path, what in ((os.curdir, "the current directory"), (log, log)):
         if os.path.exists(path) and not os.access(path, os.W_OK):
             return f"{what} is not writable"
@@ -330,9 +339,9 @@ class NodeOptions(Options):
     optParameters += security.PARAMETERS
     optFlags = [["debug", None, "enable debug logging"], *security.FLAGS]
     process: OwnProcess | None = None
-    """What twistd was started for; None in a process that is not the node's own."""
+    """The manager of the process's log, pid file and signals, or None if the node is embedded in another process."""
     listening: socket.socket | None = None
-    """The node's port, if the caller has bound it already."""
+    """The node's listening socket, if the caller has bound it already."""
 
     @property
     def address(self) -> Address:
@@ -392,12 +401,15 @@ class Listening(Port):
             self._reactor.callWhenRunning(self._announce, self._process)
 
     def _announce(self, process: OwnProcess) -> None:
-        """Let the command return. Before the reactor runs, the start can still fail."""
+        """Let the starting command return, or begin to poll for readiness if it has `--wait`.
+
+        This is called once the reactor runs, since the start can still fail before that.
+        """
         if process.on_begun():
             self._readiness.start(READY_INTERVAL, now=False)
 
     def _descriptors(self) -> list[int]:
-        """Those of the connections, also of those that are not read from now."""
+        """Return the file descriptors of all connections, including those on which reading is paused."""
         return [cast(Any, connection.transport).fileno() for connection in self.factory.connections]
 
     def _look_whether_ready(self) -> None:
@@ -422,7 +434,10 @@ class Listening(Port):
 
 
 def default_reactor(reactor: Any, options: NodeOptions) -> Any:
-    """`reactor`, or the one that twistd installed; then the process is this node's alone."""
+    """Set up TLS, and return `reactor` if it is given, or else the reactor that twistd has installed.
+
+    In the second case, also prepare the process as this node's own, if twistd started it. A UserError exits.
+    """
     try:
         security.protect(options, options["id"], options.warn)
         if reactor is not None or options.process is None:
@@ -433,7 +448,7 @@ def default_reactor(reactor: Any, options: NodeOptions) -> Any:
 
 
 class ProcessService(MultiService):
-    """The ports of a node or a gateway, and the log of its process, if that is its alone."""
+    """The top-level service of a node or gateway. It holds the ports, and sets up the log if it owns the process."""
 
     def __init__(self, options: NodeOptions, *ports: Service | None) -> None:
         super().__init__()
@@ -449,9 +464,9 @@ class ProcessService(MultiService):
 
 
 class NodeService(ProcessService):
-    """A node and its ports, which are bound already, or the process has ended.
+    """The service that runs a node and its ports. Creating it binds the ports, or exits if that fails.
 
-    A node that ends first leaves, while its port and all else still work, and then closes.
+    On shutdown, the node's `leave` runs first, while its port and everything else still work. Then the node stops.
     """
 
     def __init__(self, node: NodeCommands, options: NodeOptions, reactor: Any) -> None:
@@ -487,7 +502,7 @@ class NodeService(ProcessService):
 
 
 def metrics_port(options: NodeOptions, reactor: Any, metrics: Exposition) -> MetricsPort | None:
-    """The port of `--metrics`; None without that, and the end of the process in one line if it is taken."""
+    """Bind the separate port that `--metrics` names, or return None if it names none. Exit if that fails."""
     where = options["metrics"]
     try:
         if not isinstance(where, Address):

@@ -12,11 +12,14 @@ import signal
 from typing import NoReturn
 
 SENT_BY_KERNEL = 0x80
-"""Linux's SI_KERNEL, the origin of a signal from the keyboard."""
+"""Linux's `SI_KERNEL`: the `si_code` of a signal that was typed at the terminal, such as Ctrl-C."""
 
 
 def reap_orphans() -> None:
-    """As process 1, return only in a child, and exit with its status. Call this before any thread is started."""
+    """If this is process 1, fork and return in the child, while the parent reaps orphans and forwards signals.
+
+    The parent exits with the child's status. Call this before any thread is started.
+    """
     if os.getpid() != 1:
         return
     awaited = {signal.Signals[f"SIG{name}"] for name in ("CHLD", "TERM", "INT", "QUIT", "HUP", "USR1", "USR2")}

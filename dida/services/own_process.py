@@ -1,6 +1,6 @@
-"""The process that is a node's own, from its command line to its end: log, pid file, signals, who waits for it.
+"""Manages a process that runs a single node: its log, pid file and signals, and the command that awaits its start.
 
-twistd makes it a daemon; what twistd says about pid files and logs is taken over here.
+twistd still daemonizes it, but twistd's options for the pid file and the log are handled here.
 """
 
 from __future__ import annotations
@@ -30,12 +30,15 @@ from dida.services.signals import Signals, outlive_signals, postpone_ending
 from dida.services.waiting import fork_and_wait, say_failed, say_ready
 
 YOUNG = 20_000
-"""Objects made and not freed until the young ones are searched for cycles: some megabytes. With Python's own 700,
-what some hundred requests in flight consist of is searched again and again, which is a fifth of a worker's time."""
+"""The garbage collector's threshold for its youngest generation, in objects, which take a few megabytes.
+
+With Python's default of 700, the objects of a few hundred requests in flight are scanned again and again, which takes a
+fifth of a worker's time.
+"""
 BEGIN_TIME = 60.0
-"""Seconds for a node in the background to listen, which the command waits for in any case."""
+"""The seconds for which the starting command waits for a daemon to listen, if `--wait` is not given."""
 LOOK_INTERVAL = 1.0
-"""Seconds between two looks at the log's size."""
+"""Seconds between two checks of the log's size."""
 
 
 def is_twist(options: Mapping[str, Any]) -> bool:
@@ -49,10 +52,11 @@ def is_daemon(options: Mapping[str, Any]) -> bool:
 
 
 class OwnProcess:
-    """Of the node `name`, which `command` starts; `twistd` are twistd's own options.
+    """The process of the node `name`, with its log, pid file and signal handlers.
 
-    `wait`: seconds that the command waits for the node to be ready, if it does; `patience`: those for an older process
-    of the node to end.
+    `command` is the twistd subcommand, and `twistd` holds twistd's own options. `wait` is how many seconds the command
+    waits for the node to be ready, or None. `patience` is how many seconds to wait for the node's previous process to
+    exit.
     """
 
     def __init__(
@@ -79,22 +83,25 @@ class OwnProcess:
         if is_twist(twistd) and (log_format == "json" or twistd["logFormat"] == "text"):
             twistd["fileLogObserverFactory"] = lambda file: observer(file, name, log_format)
         self._twist = twistd if is_twist(twistd) and wait is not None and self.pid_file is not None else None
-        """The options of twist, if its command returns while the node goes on."""
+        """The options of `twist`, if its command returns while the node keeps running (`--wait`), or else None."""
         if self._in_background and twistd.get("umask") is None:
             twistd["umask"] = _current_umask()  # twistd would give a daemon 077, and users' code with it
         self.connections: Callable[[], Iterable[int]] = tuple
-        """The descriptors of the node's connections."""
+        """A function that returns the file descriptors of the node's connections."""
         self._log: NodeLog | None = None
         self._waiter: int | None = None
 
     def on_begun(self) -> bool:
-        """Note that the node listens; return True if a command also waits for it to be ready."""
+        """Note that the node is listening. Return True if the starting command still waits for it to be ready."""
         if self.wait is None:
             self.say_ready()
         return self._waiter is not None
 
     def begin(self) -> Any:
-        """Become the node's process; the reactor, which is installed now. UserError when that can't be."""
+        """Set up this process for the node, and return the reactor. Raises UserError.
+
+        It forks if a command has to wait for the node, opens the log, claims the pid file and installs signal handlers.
+        """
         outlive_signals()
         _replace_closed_streams()
         raise_descriptor_limit()
@@ -115,7 +122,7 @@ class OwnProcess:
         return reactor
 
     def log_to(self, application: Any) -> None:
-        """The log of a twistd application is this process's."""
+        """Make the twistd application log to the node's log file or to standard output, unless it logs elsewhere."""
         if self._log is not None or self._to_console:
             application.setComponent(ILogObserver, observer(self._log or sys.stdout, self.name, self.log_format))
 
@@ -126,7 +133,7 @@ class OwnProcess:
                 os.dup2(self._log.fileno(), stream)
 
     def write_pid(self, reactor: Any) -> None:
-        """This is the process that stays."""
+        """Write the pid file, if there is one. Call this after the last fork, in the process that keeps running."""
         postpone_ending(reactor)
         if self.pid_file is None:
             return
@@ -136,7 +143,7 @@ class OwnProcess:
             self._without_pid_file(refusal)
 
     def _without_pid_file(self, refusal: Unwritable) -> None:
-        """Go on with a warning under twist, and end the process under twistd."""
+        """Handle a pid file that cannot be written: warn and continue under twist, or exit under twistd."""
         if self._twist is not None:
             self.pid_file = None
             self._say(f"warning: {refusal.problem}, so this node has none: start it in another directory")
@@ -147,10 +154,11 @@ class OwnProcess:
             fail_while_starting(self.command, str(refusal))
 
     def outlive_twist(self, reactor: Any) -> None:
-        """Under `twist ... --wait`, do what twistd does for a daemon. Call this before any child process is started.
+        """Under `twist ... --wait`, write the pid file and detach from the standard streams, as a daemon does.
 
-        A script that captures the command's output would otherwise wait for the end of the node. Output that goes to
-        a file or to systemd's journal holds nobody up, so the log is still copied there.
+        Call this before any child process is started. A script that captures the command's output would otherwise wait
+        for the node to exit. Output that goes to a file or to systemd's journal blocks nobody, so the log is still
+        copied there.
         """
         twist = self._twist
         if twist is None:
@@ -172,13 +180,16 @@ class OwnProcess:
                 os.dup2(nowhere.fileno(), stream)
 
     def say_ready(self) -> None:
-        """Tell who waits for it that the node is ready."""
+        """Tell the starting command that the node is ready, if it is still waiting."""
         waiter, self._waiter = self._waiter, None
         if waiter is not None:
             say_ready(waiter)
 
     def _claim(self, pid_file: PidFile) -> None:
-        """Under twist, nobody can choose another pid file, so the node does without one that it cannot have."""
+        """Claim the pid file. Raises UserError if it is taken or unwritable, except under twist.
+
+        twist has no option for another pid file, so there the node warns and runs without one.
+        """
         try:
             pid_file.claim(self.patience, self._say)
         except UserError as refusal:
@@ -223,7 +234,10 @@ class OwnProcess:
 
 
 def _holds_command(stream: int) -> bool:
-    """Return True for a terminal, a pipe or a socket, whose other end expects the node to let go of it."""
+    """Return True if the stream is a terminal, a pipe or a socket, whose reader expects the node to close it.
+
+    The socket of systemd's journal does not count.
+    """
     file = os.fstat(stream)
     is_journal = os.environ.get("JOURNAL_STREAM") == f"{file.st_dev}:{file.st_ino}"
     return os.isatty(stream) or stat.S_ISFIFO(file.st_mode) or (stat.S_ISSOCK(file.st_mode) and not is_journal)
@@ -243,7 +257,10 @@ def _current_umask() -> int:
 
 
 def shared_reactor() -> Any:
-    """The reactor that twistd installed, with a clock that never steps, in a process that does nothing else."""
+    """Return twistd's reactor with a clock that never jumps, and tune the garbage collector.
+
+    It also makes SIGUSR1 harmless, so it is only for a process that does nothing else.
+    """
     signal.signal(signal.SIGUSR1, lambda number, frame: None)  # never kills
     from twisted.internet import reactor as installed
 

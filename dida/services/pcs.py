@@ -42,11 +42,14 @@ from dida.services.node import NodeOptions, NodeService, default_reactor, number
 from dida.services.ports import fail
 
 SUPERVISOR = "dida up"
-"""The `--serves` of a supervisor's PCS."""
+"""The value of `--serves` for a PCS that was started by the supervisor, `dida up`."""
 
 
 class _Attached(LineReceiver):
-    """Standard input of a PCS whose parent holds the other end. Each line is a JSON list of the parent's problems."""
+    """Reads the pipe from the PCS's parent process on standard input, and stops the PCS when it closes.
+
+    Each line is a JSON list of the parent's problems.
+    """
 
     delimiter = b"\n"
     MAX_LENGTH = 2**20
@@ -130,7 +133,10 @@ class Options(NodeOptions):
 
 
 def _shared(options: Options) -> list[str]:
-    """Return the options that this PCS has and all its nodes get; their ports for metrics are free ones."""
+    """Return the command-line options that this PCS passes on to all its nodes: for metrics and the log format.
+
+    If the PCS has a separate metrics port, each node picks a free one.
+    """
     metrics = options["metrics"]
     if isinstance(metrics, Address):
         metrics = f"{metrics.host}:0"
@@ -153,6 +159,7 @@ def makeService(options: Options, reactor: Any = None) -> NodeService:
         fail(options.command, f"cannot make the folder of --logs {logs}: {os.strerror(problem.errno or 0).lower()}")
     if not os.access(logs, os.W_OK | os.X_OK):
         fail(options.command, f"cannot write into the folder of --logs {logs}: permission denied")
+
     operators = options["operators"]
     if operators is not None:
         if not os.path.isdir(operators):
@@ -176,6 +183,7 @@ def makeService(options: Options, reactor: Any = None) -> NodeService:
         shared=_shared(options),
         node_options=options["node-option"],
     )
+
     cluster = None
     if options["cluster"] is not None:
         from dida.machine.pcs.cluster import ClusterPort  # it needs the packages for TLS
@@ -184,6 +192,7 @@ def makeService(options: Options, reactor: Any = None) -> NodeService:
             cluster = ClusterPort(reactor, Path(options["cluster"]))
         except UserError as problem:
             fail(options.command, str(problem))
+
     node = PcsNode(options["id"], processes, options["serves"], options.address, cluster)
     node.slow_nodes = processes.slow_nodes
     if options["attached"]:

@@ -1,8 +1,8 @@
-"""A node's pid file: the process that holds it locked is alive, whatever number the file names.
+"""A node's pid file. Its lock, rather than the number in it, shows whether the node is running.
 
-The node keeps the file open and locked (flock) as long as it is alive. So an empty file, a file of nonsense and one
-that names another process differ from the file of a living node. A node that shuts down shares its lock: its successor
-waits for its end.
+The node keeps the file open and locked (flock) as long as it runs. So a stale file is recognized even if it is empty,
+is garbled or names another process. A node that is shutting down downgrades to a shared lock, which tells its successor
+to wait for it to exit.
 """
 
 from __future__ import annotations
@@ -22,9 +22,12 @@ from dida.machine.pcs.processes import start_time
 from dida.protocols.clock import monotonic, sleep
 
 NOTICE = 1.0
-"""Time-out for a node that was sent a signal to begin its shutdown, in seconds."""
+"""The seconds for which a new process waits for the running node to begin its shutdown, before it refuses to start.
+
+That node may just have been sent a signal.
+"""
 INTERVAL = 0.05
-"""Seconds between two looks at whether the lock is free."""
+"""Seconds between two attempts to lock the pid file."""
 READABLE = 0o644
 
 _log = Logger()
@@ -39,7 +42,7 @@ class Unwritable(UserError):
 
 
 class PidFile:
-    """The file `path` of the node `name`, which will run as `account` if root starts it with --uid."""
+    """The pid file of the node `name`. `account` is the account of `--uid`, if root starts the node with one."""
 
     def __init__(self, path: str, name: str, notice: float = NOTICE, account: Owner | None = None) -> None:
         self._account = account
@@ -49,11 +52,11 @@ class PidFile:
         self._descriptor: int | None = None
 
     def fileno(self) -> int:
-        """The descriptor that holds the lock; -1 without one."""
+        """Return the descriptor that holds the lock, or -1 if there is none."""
         return -1 if self._descriptor is None else self._descriptor
 
     def claim(self, patience: float, say: Callable[[str], None]) -> None:
-        """Make sure that no other process is this node; one that is leaving may take so many seconds for it.
+        """Make sure that no other process runs this node. Wait up to `patience` seconds for one that is shutting down.
 
         `say` receives the reason for waiting. Raises UserError if the node is alive, or the file cannot be written.
         """
@@ -82,7 +85,7 @@ class PidFile:
             sleep(INTERVAL)
 
     def write(self) -> None:
-        """Name this process in it; the lock is held from now on. Raises Unwritable."""
+        """Write this process's pid to the file, and hold its lock from now on. Raises Unwritable."""
         with self._draft() as (new, descriptor):
             if self._account is not None or (is_root() and os.stat(os.path.dirname(new)).st_uid != 0):
                 os.fchmod(descriptor, READABLE)  # it stays root's, since init systems distrust any other pid file
@@ -94,12 +97,12 @@ class PidFile:
         self._descriptor = descriptor
 
     def leaving(self) -> None:
-        """From now on a successor waits for the end of this process."""
+        """Downgrade to a shared lock, which tells a successor to wait for this process to exit."""
         if self._descriptor is not None:
             _locked(self._descriptor, fcntl.LOCK_SH)
 
     def remove(self) -> None:
-        """The node has ended. A file that is another node's by now stays."""
+        """Delete the pid file, unless another process has replaced it."""
         if self._descriptor is not None and self._is_named(self._descriptor):
             try:
                 os.unlink(self.path)
@@ -107,7 +110,8 @@ class PidFile:
                 _log.warn("can't remove {path}: {problem}", path=self.path, problem=problem.strerror)
 
     def _check(self) -> None:
-        """Check now, while a command waits for the result, whether the file can be written."""
+        """Raise UserError if the file cannot be written. It is checked early, while the starting command still
+        waits."""
         if os.path.isdir(self.path):
             raise UserError(f"cannot write the pid file {self.path}: it is a folder")
         with self._draft() as (new, descriptor):
@@ -162,7 +166,10 @@ def _create(path: str) -> int:
 
 
 def _locked(descriptor: int, how: int) -> bool:
-    """Take a lock, or change it; whether that was possible. A file that can't be locked is nobody's."""
+    """Try to take or convert a lock without blocking, and return False if another process holds it.
+
+    If the file cannot be locked at all, log a warning and return True.
+    """
     try:
         fcntl.flock(descriptor, how | fcntl.LOCK_NB)
     except BlockingIOError:

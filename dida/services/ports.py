@@ -1,4 +1,4 @@
-"""The listening sockets of a process: bound before anything else, so that a failure is one line on standard error."""
+"""Binds a process's listening sockets early in its start, so that a failure is one line on standard error."""
 
 from __future__ import annotations
 
@@ -18,18 +18,18 @@ from dida.services import security
 
 
 def fail(command: str, text: str) -> NoReturn:
-    """End the process before it has begun: one line on standard error, exit status 1."""
+    """Abort the start of the process, with a one-line message on standard error and exit status 1."""
     raise SystemExit(f"twistd {command}: {text}")
 
 
 def fail_while_starting(command: str, text: str) -> NoReturn:
-    """End the process with one line and status 1, although twistd has already turned `sys.stderr` into its log."""
+    """Exit with a one-line message on the real standard error, after twistd has redirected `sys.stderr` to its log."""
     sys.stderr = sys.__stderr__
     fail(command, text)
 
 
 def bind(command: str, url: Address, listen: tuple[str, int | None] | None = None) -> socket.socket:
-    """A listening socket on the host of a URL, or where `--listen` says, or the end of the process in one line."""
+    """Return a socket that listens at `url`, or at `listen` if it is given. Exit with a message if that fails."""
     host, port = listen or (url.host, None)
     address = Address(host, port or url.port)
     option = "--url" if listen is None else "--listen"
@@ -67,16 +67,18 @@ _LISTEN_HINTS = {
 
 
 MAX_ACCEPTS = 20
-"""Connections that are accepted before others are looked at."""
+"""The most connections that a port accepts in one reactor iteration."""
 
 
 MAX_ACCEPTS_TLS = 1
-"""The same with TLS, where each takes half a millisecond."""
+"""The most connections that a TLS port accepts in one reactor iteration. Each takes half a millisecond."""
 
 
 def bound_accepts(port: Any) -> None:
-    """Have a listening port take `MAX_ACCEPTS` connections at a time. Twisted's takes twenty more each time, and so
-    stalls those that are there while thousands come."""
+    """Limit how many connections a listening port accepts in one reactor iteration.
+
+    Twisted raises its own limit by twenty each time, which stalls the existing connections while thousands arrive.
+    """
     accept, most = port.doRead, MAX_ACCEPTS if tls.mine() is None else MAX_ACCEPTS_TLS
 
     def accept_some() -> None:

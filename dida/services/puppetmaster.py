@@ -1,4 +1,4 @@
-"""The puppetmaster as a service: `twistd -n puppetmaster`."""
+"""The puppetmaster, DIDA's interactive and scriptable console, as a service: `twistd -n puppetmaster`."""
 
 from __future__ import annotations
 
@@ -119,7 +119,7 @@ class Options(CommonOptions):
 
 
 class PuppetMasterService(Service):
-    """A session, with its log file and its pid file, if it has them."""
+    """The service that runs a console session, with an optional log file and pid file."""
 
     def __init__(self, session: Session, log: NodeLog | None, pid_file: PidFile | None) -> None:
         self.session = session
@@ -170,6 +170,7 @@ def makeService(options: Options, reactor: Any = None) -> PuppetMasterService:
         security.protect(options, "puppetmaster", options.warn)
     except UserError as problem:
         fail(options.command, str(problem))
+
     options.provide("logs", is_required=False)  # only a PCS that it starts writes there as the account
     if not options["check"]:
         options.provide("data", 0o777, is_required=False)
@@ -181,6 +182,7 @@ def makeService(options: Options, reactor: Any = None) -> PuppetMasterService:
         fail(
             options.command, f"cannot write into the folder of --logs {logs}: {os.strerror(problem.errno or 0).lower()}"
         )
+
     operators = options["operators"]
     if operators is not None and not os.path.isdir(operators):
         fail(options.command, f"--operators {operators}: no such folder")
@@ -196,6 +198,7 @@ def makeService(options: Options, reactor: Any = None) -> PuppetMasterService:
             session.read_keys(os.open("/dev/tty", os.O_RDONLY))
         except OSError:
             fail(options.command, "--step needs a terminal to read key presses from")
+
     try:
         if options.pid_file is not None:
             options.pid_file.claim(0.0, options.warn)

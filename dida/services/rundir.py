@@ -1,7 +1,8 @@
 """Resolves relative paths under `twistd --rundir`.
 
-twistd changes the directory only after it has made the service. Most options therefore name a path from the directory
-of the command, and some one from `--rundir`. Existing data depends on which, so each keeps its meaning, with a warning.
+twistd changes the directory only after it has made the service. So most options' paths are relative to the directory
+where the command was typed, and only some to `--rundir`. Existing data depends on which, so each option keeps its
+meaning, with a warning.
 """
 
 from __future__ import annotations
@@ -28,12 +29,12 @@ class RunDirectory:
             self.is_elsewhere = not twistd.get("chroot") and os.path.realpath(self.path) != os.getcwd()
 
     def note_outside(self, option: str, path: str | None) -> None:
-        """Warn of a relative path that does not start at this directory."""
+        """Warn if an option's relative path is resolved against the shell's directory, despite `--rundir`."""
         if path and self._is_ambiguous(path):
             self._warn(f"--{option} {path} means {os.path.abspath(path)}, despite --rundir: give an absolute path")
 
     def resolve(self, option: str, path: str) -> str:
-        """Return a path that starts at this directory, with a warning if it was relative."""
+        """Resolve an option's relative path against `--rundir`, with a warning if that changes its meaning."""
         if not self._is_ambiguous(path):
             return path
         inside = str(self.path.resolve() / path)
@@ -41,14 +42,17 @@ class RunDirectory:
         return inside
 
     def find(self, option: str, folder: str) -> str:
-        """Return a folder to read: the one in this directory, or else the one where the command was typed."""
+        """Resolve an input folder against `--rundir`, or against the shell's directory if it exists only there."""
         if self._is_ambiguous(folder) and not os.path.isdir(self.path / folder) and os.path.isdir(folder):
             self.note_outside(option, folder)
             return os.path.abspath(folder)
         return self.resolve(option, folder)
 
     def default_folder(self, name: str) -> str:
-        """Return `operators` or `pmscripts`: in this directory, where the command was typed, or else in DIDA."""
+        """Return the path of the default `operators` or `pmscripts` folder.
+
+        It is looked for in `--rundir`, then in the shell's directory, and then among the folders bundled with DIDA.
+        """
         if not self.is_elsewhere:
             return stock_folder(name)
         inside = self.path.resolve() / name

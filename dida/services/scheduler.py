@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from dida.scheduler.server.keeping import Keeping
 
 LIFE = 6
-"""Length of the suffix of run ids that identifies one process of a scheduler, in characters: 62 ** 6 suffixes."""
+"""The length of the random suffix of run ids that identifies one scheduler process. There are 62 ** 6 suffixes."""
 
 
 _CHOICE = " or ".join(", ".join(POLICIES).rsplit(", ", 1))
@@ -114,7 +114,7 @@ class Options(NodeOptions):
 
 
 def makeService(options: Options, reactor: Any = None) -> NodeService:
-    """The service that the options describe; its port is bound already."""
+    """Create the scheduler's service from its options, and bind its port."""
     reactor = default_reactor(reactor, options)
     runs = Runs(
         options["policy"](),
@@ -180,7 +180,7 @@ def _blob_store(options: Options) -> str:
 
 
 def _keeping(options: Options, runs: Runs, reactor: Any) -> Keeping:
-    """What saves the runs; those that are on disk are in the table of runs then."""
+    """Load the runs saved in `--data` into `runs`, and return the object that saves runs there."""
     from dida.scheduler.server.keeping import open_folder  # a scheduler without --data starts without SQLite
 
     with options.opening("data"):

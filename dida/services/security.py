@@ -1,6 +1,7 @@
-"""The options that protect a node's ports, and the rule for where a port may be open without protection.
+"""A node's TLS and token options, and the check that refuses to open an unprotected port to the network.
 
-Child processes get them, too, by the environment: a PCS and its nodes use the folder of whoever has started them.
+Child processes inherit the options through the environment, so a PCS and its nodes use the certificate directory of the
+process that started them.
 """
 
 from __future__ import annotations
@@ -32,7 +33,10 @@ _log = Logger()
 
 
 def protect(options: Mapping[str, Any], name: str, warn: Callable[[str], None] = lambda text: None) -> None:
-    """Use the certificates of the node `name` from now on, if there are any; UserError if they are not all there."""
+    """Apply the security options: if TLS is configured, load the certificates of node `name` and the tokens.
+
+    Raises UserError if one of the files is missing.
+    """
     for option, variable in (("tls", TLS), ("tokens", TOKENS)):
         if options[option]:
             os.environ[variable] = os.path.abspath(options[option])
@@ -59,7 +63,7 @@ def protect(options: Mapping[str, Any], name: str, warn: Callable[[str], None] =
 
 
 def status() -> dict[str, object]:
-    """Return what `status` says of it."""
+    """Return the fields of the `status` reply that describe this node's authentication."""
     mine = tls.mine()
     if mine is not None:
         ends, tokens = mine.ends.date().isoformat(), tls.tokens()
@@ -79,6 +83,6 @@ def check_exposed(command: str, host: str, what: str) -> None:
 
 
 def warn_if_insecure() -> None:
-    """Repeat --insecure-network in the log."""
+    """Log a warning if `--insecure-network` is in effect."""
     if "insecure_network" in status():
         _log.warn("--insecure-network: anyone who can connect to this node has full access")

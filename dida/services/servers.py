@@ -20,13 +20,16 @@ if TYPE_CHECKING:
     from dida.protocols.wire.cluster import ClusterSettings
 
 INTERVAL = 0.25
-"""Seconds between two looks at the file."""
+"""Seconds between two checks of the cluster's files for changes."""
 S = TypeVar("S", bound=MultiService)
 T = TypeVar("T")
 
 
 def following_servers(service: S, reactor: Any, follow: Callable[[ClusterSettings], None]) -> S:
-    """Return the service. In a cluster, it calls `follow` as it starts, and after each change of the list."""
+    """Make `service` call `follow` at its start and whenever the cluster's list of servers changes, and return it.
+
+    Outside a cluster, `follow` is not called.
+    """
     folder = _machine_folder()
     if folder is not None:
         settings = _watch_settings(folder)
@@ -35,9 +38,10 @@ def following_servers(service: S, reactor: Any, follow: Callable[[ClusterSetting
 
 
 def following_roster(service: S, reactor: Any, follow: Callable[[list[NodeAddress], set[str]], None]) -> S:
-    """Return the service. In a cluster, it calls `follow` as it starts, and whenever a server joins or goes.
+    """Make `service` call `follow` at its start and whenever a server joins or leaves the cluster, and return it.
 
     `follow` gets the schedulers of the listed servers that have joined, and the former servers without valid keys.
+    Outside a cluster, it is not called.
     """
     folder = _machine_folder()
     if folder is None:

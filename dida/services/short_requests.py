@@ -54,7 +54,7 @@ class _ShortRequest(Protocol):
 
 
 class ShortRequests(Factory):
-    """The connections of one port. A subclass answers their requests."""
+    """The protocol factory of a minimal HTTP port. A subclass answers the requests in `respond`."""
 
     noisy = False
     protocol = _ShortRequest
@@ -66,5 +66,5 @@ class ShortRequests(Factory):
         """The connections, the oldest first."""
 
     def respond(self, request: bytes, transport: Any) -> tuple[bytes, bytes]:
-        """Return the status, followed by any further headers, and the body."""
+        """Return a response's head (its status, followed by any extra headers) and its body."""
         raise NotImplementedError

@@ -1,4 +1,4 @@
-"""What signals do to a node's process: TERM and INT end it in order, HUP begins a new log, USR1 never kills."""
+"""A node's signal handlers: TERM and INT stop it gracefully, HUP reopens its log, and USR1 rotates the log."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ ENDING = (signal.SIGTERM, signal.SIGINT)
 
 
 def outlive_signals() -> None:
-    """Survive HUP and USR1 from now on, and end on INT without a traceback, until `Signals` says what they do.
+    """Install the handlers for startup: ignore HUP and USR1, and exit on INT without a traceback.
 
-    Handlers, not SIG_IGN: a program that is started from here begins with the default.
+    They apply until `Signals` replaces them. SIG_IGN is not used, because child programs would inherit it.
     """
     for number in (signal.SIGHUP, signal.SIGUSR1):
         signal.signal(number, lambda number, frame: None)
@@ -32,9 +32,9 @@ def postpone_ending(reactor: Any) -> None:
 
 
 class Signals:
-    """The signals of a process that runs `reactor`.
+    """Installs the signal handlers of a node's process.
 
-    HUP reopens the log and USR1 rotates it. The pid file is removed right before a second TERM or INT ends the process.
+    HUP reopens the log and USR1 rotates it. A second TERM or INT removes the pid file and kills the process.
     """
 
     def __init__(self, reactor: Any, log: NodeLog | None, pid_file: PidFile | None) -> None:
@@ -47,7 +47,10 @@ class Signals:
         reactor.callWhenRunning(self._take_over)
 
     def _take_over(self) -> None:
-        """Twisted's own handlers are there by now: they stop the reactor, and keep the signal for the exit status."""
+        """Wrap Twisted's handlers of TERM and INT, so that a second signal kills the process.
+
+        Twisted has installed them by now. They stop the reactor, and record the signal for the exit status.
+        """
         for number in ENDING:
             first = signal.getsignal(number)
             if first is signal.SIG_DFL and number is signal.SIGINT:

@@ -1,4 +1,4 @@
-"""The stock operators and scripts: at the top of a source tree, within the package where it is installed."""
+"""Finds the operators and scripts that are bundled with DIDA, in the installed package or in a source tree."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Tracing in nodes, and the spans of a run that has ended. `dida.protocols.tracing` explains their ids."""
+"""Sets up OpenTelemetry tracing in a node, and exports the spans of finished runs.
+
+`dida.protocols.tracing` explains the spans' ids.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,7 @@ _log = Logger()
 
 
 class _PresetIds:
-    """An IdGenerator that returns what it was given."""
+    """An OpenTelemetry IdGenerator that returns the ids that were assigned to its `trace` and `span` attributes."""
 
     trace = span = 0
 

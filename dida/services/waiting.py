@@ -1,8 +1,8 @@
-"""The command that puts a node into the background returns when the node listens; with `--wait` when it is ready.
+"""Makes the command that starts a background node wait until the node listens, or with `--wait` until it is ready.
 
-Twisted's own wait for it never ends when the node dies too early to tell. So the command forks before anything else:
-its child becomes twistd, whose child becomes the node. All hold one end of a pipe, and the command waits at the other:
-for the word that the node is ready, or for the end of all who could say it.
+Twisted's own wait hangs forever if the node dies too early to report. So the command forks before anything else: its
+child becomes twistd, whose child becomes the node. Both hold the write end of a pipe, and the command reads the other
+end until the node reports, or until every writer has exited.
 
 `twist` makes no daemon, so under `twist ... --wait` the command's child is the node itself.
 """
@@ -19,15 +19,18 @@ from dida.protocols.clock import monotonic, sleep
 
 READY = b"r"
 FAILED = b"f"
-"""The reason follows it."""
+"""The byte that a node writes to the pipe if its start has failed. The error message follows."""
 END_TIME = 1.0
-"""Seconds for twistd to end, once the node is ready or has ended."""
+"""The seconds for which the command waits for twistd to exit, once the node is ready or has died."""
 INTERVAL = 0.02
-"""Seconds between two looks at whether it has."""
+"""Seconds between two checks of whether twistd has exited."""
 
 
 def fork_and_wait(command: str, name: str, seconds: float, log: str | None, is_daemon: bool = True) -> int:
-    """Fork; in the child, return the descriptor on which to say READY. The parent waits, and ends with the command."""
+    """Fork, and in the child return the pipe descriptor on which to report readiness.
+
+    The parent never returns: it waits up to `seconds` for the report, and exits with the command's status.
+    """
     ends = monotonic() + seconds
     hears, says = os.pipe()
     sys.stdout.flush()
@@ -48,7 +51,7 @@ def fork_and_wait(command: str, name: str, seconds: float, log: str | None, is_d
 
 
 def _outcome(hears: int, child: int, name: str, seconds: float, ends: float, is_daemon: bool) -> tuple[int, str]:
-    """The exit status, and what to say."""
+    """Wait for the node's report on the pipe `hears`, and return the command's exit status and error message."""
     readable, _, _ = select.select([hears], [], [], max(0.0, ends - monotonic()))
     if not readable:
         return 1, f"{name} is not ready after {seconds:g} s, and keeps running"
@@ -68,7 +71,10 @@ def _outcome(hears: int, child: int, name: str, seconds: float, ends: float, is_
 
 
 def _status(child: int) -> int:
-    """The exit status of twistd, which would wait for a node that is gone for ever: it holds the pipe that it reads."""
+    """Return the exit status of the twistd process, and kill it if it has not exited within `END_TIME`.
+
+    twistd would wait forever for a node that has died, because it holds the write end of the pipe that it reads.
+    """
     ends = monotonic() + END_TIME
     while not (ended := os.waitpid(child, os.WNOHANG))[0]:
         if monotonic() >= ends:
@@ -79,7 +85,7 @@ def _status(child: int) -> int:
 
 
 def _leave_to_children(says: int) -> None:
-    """From its first child on, the one that becomes the node, this process has nothing to say."""
+    """Arrange to close the pipe `says` in this process once it has forked the child that becomes the node."""
     me = os.getpid()
 
     def let_go() -> None:
@@ -90,13 +96,13 @@ def _leave_to_children(says: int) -> None:
 
 
 def say_failed(descriptor: int, problem: str) -> None:
-    """Let the command say why the node ends, since a daemon has no standard error."""
+    """Send the reason for a failed start to the waiting command, since a daemon has no standard error."""
     with suppress(BrokenPipeError):
         os.write(descriptor, FAILED + os.fsencode(problem))
 
 
 def say_ready(descriptor: int) -> None:
-    """The node is ready; who has waited for it may be gone."""
+    """Tell the waiting command that the node is ready, if it is still there, and close the pipe."""
     with suppress(BrokenPipeError):
         os.write(descriptor, READY)
     os.close(descriptor)

@@ -184,9 +184,9 @@ class Options(NodeOptions):
         self.roots: list[str] = []
         self.app: AppOrigin | None = None
         self.foreground = False
-        """True for `dida worker`."""
+        """True if the worker was started with the `dida worker` command."""
         self.declaration = Declaration()
-        """The queues and schedules that `dida worker` reports."""
+        """The queues and schedules that a `dida worker` reports to the scheduler."""
 
     def opt_modules(self, text: str) -> None:
         """modules or packages to import instead of an operators folder; repeatable, or with commas"""
@@ -240,11 +240,17 @@ class Options(NodeOptions):
             )
 
     def pool_size(self, wanted: int) -> int:
-        """Return the size of the pool, if the application wants so many processes on a machine, or 0."""
+        """Return the size of this worker's process pool: `--processes`, or else its share of the machine's total.
+
+        The total is `wanted`, which the application sets, or the number of cores if that is 0.
+        """
         return int(self["processes"] or ceil((wanted or cores()) / self["workers-per-machine"]))
 
     def pool_group(self) -> str:
-        """Return a name that the workers of one `dida up` have in common, unless this pool has a size of its own."""
+        """Return the name of the group of workers that share a process limit, such as those of one `dida up`.
+
+        It is empty if this worker's pool has a size of its own.
+        """
         if self["stands-in-for"]:
             return str(self["stands-in-for"])
         if self["processes"] or self.queues or self["workers-per-machine"] == 1:
@@ -252,7 +258,8 @@ class Options(NodeOptions):
         return f"{socket.gethostname()} {self.address.host} {os.getcwd()}"
 
     def _default_config(self) -> Path | None:
-        """Return the dida.toml to follow. Code where the command was typed takes precedence over that in --rundir."""
+        """Return the default dida.toml, if any. Code in the shell's directory takes precedence over code in
+        `--rundir`."""
         config = app_config(Path())
         if not self.rundir.is_elsewhere:
             return config
@@ -282,7 +289,7 @@ class Options(NodeOptions):
 
 
 def makeService(options: Options, reactor: Any = None) -> NodeService:
-    """The service that the options describe; its port is bound already."""
+    """Create the worker's service from its options, and bind its port."""
     reactor = default_reactor(reactor, options)
     if options.process is not None:
         reactor.callWhenRunning(options.process.log_standard_streams)

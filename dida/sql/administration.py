@@ -1,4 +1,7 @@
-"""The statements behind `dida outbox`: the owner row, the backlog and the commands. They raise the ORM's errors."""
+"""The SQL behind `dida outbox`: which DIDA system owns an outbox table, its unsent rows, and the admin commands.
+
+The functions raise the ORM's errors.
+"""
 
 from __future__ import annotations
 
@@ -18,9 +21,10 @@ _CLIENT_HOST = {"postgresql": "SELECT host(inet_client_addr())", "mysql": "SELEC
 
 
 def claim(db: Database, system: str) -> str:
-    """Return the outbox's owner. If it has none, `system` becomes the owner, unless that is empty.
+    """Return the name of the system that owns the outbox. If there is none, claim it for `system`, if not empty.
 
-    A local system leaves a database on another machine alone, since that may be production's before its first relay.
+    A system of `dida up --local` does not claim a database on another machine, which may be a production database that
+    no relay has claimed yet.
     """
     if system.startswith(LOCAL):
         owner = db.run(partial(_value, key=OWNER_KEY))
@@ -37,7 +41,7 @@ def _is_on_this_machine(db: Database) -> bool:
 
 
 def token_of(db: Database) -> str:
-    """Return the random text that identifies a database. The first call stores it."""
+    """Return the random token that identifies a database. The first call stores it there."""
     return _first_value(db, IDENTITY_KEY, token_hex(8))
 
 
@@ -60,7 +64,7 @@ def _value(connection: Connection, key: str) -> str:
 
 
 def read_backlog(db: Database, now: float) -> Backlog:
-    """Describe the unsent rows. The owner is left out."""
+    """Return the counts of the outbox's unsent rows, and a sample of them. The `owner` field is left empty."""
     ((unsent, refused, oldest),) = db.rows(f"SELECT COUNT(*), COUNT(NULLIF(error, '')), MIN(created_at) {_UNSENT}")
     if not unsent:
         return Backlog()
@@ -106,7 +110,7 @@ def _has_rows_for(connection: Connection, command: Command) -> bool:
 
 
 def _apply(connection: Connection, command: Command) -> int:
-    """Return the number of rows that the command concerns."""
+    """Apply an admin command to the outbox, and return the number of rows that it affected."""
     match command.action:
         case "drop":
             return connection.execute(f"DELETE {_UNSENT} AND run_id IN :ids", ids=list(command.runs))

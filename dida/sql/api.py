@@ -1,4 +1,4 @@
-"""The methods that an application calls on its `db`, with either ORM."""
+"""The methods that an application calls on its `dida.sql` database object, with Django or SQLAlchemy."""
 
 from __future__ import annotations
 
@@ -54,7 +54,10 @@ class ApplicationDatabase(Database):
     @overload
     def submit(self, fn: str, /, *args: Any, **kwargs: Any) -> Any: ...
     def submit(self, fn: Callable[..., Any] | str, /, *args: Any, **kwargs: Any) -> Any:
-        """Have a run start when the current transaction commits, and return its id. Await it if `db` is async."""
+        """Submit a run that starts when the current transaction commits, and return its id.
+
+        Await the call if the database is async.
+        """
         return self.options().submit(fn, *args, **kwargs)
 
     def using(self, session: Any) -> Sender:
@@ -62,7 +65,10 @@ class ApplicationDatabase(Database):
         return self.options().using(session)
 
     def options(self, **options: Unpack[SingleRunOptions]) -> Sender:
-        """Return a sender whose runs have a client's options, except for `key`, `unique` and `debounce`."""
+        """Return a sender whose `submit` applies these run options.
+
+        They are the same as for a client, except that `key`, `unique` and `debounce` are not supported.
+        """
         return Sender(self.send, None, {}).options(**options)
 
     def close(self) -> None:

@@ -1,6 +1,7 @@
-"""The statements with which a relay reads and marks the outbox. None of them gets slower as the table grows.
+"""The SQL with which a relay reads unsent rows from the outbox table, and marks them as sent or refused.
 
-There is no cursor, which would skip a row that commits late, and no lock is held while the scheduler is asked.
+None of it gets slower as the table grows. There is no cursor, which would skip a row that commits late, and no lock is
+held while the scheduler is asked.
 """
 
 from __future__ import annotations
@@ -15,13 +16,16 @@ from dida.sql.schema import OUTBOX
 
 PAGE_ROWS = 400
 BATCH_BYTES = 700_000
-"""The size of the requests in one batch, which must fit a line. A larger row is a batch of its own."""
+"""The most bytes of requests in one batch, which must fit into a protocol line. A larger row is sent alone."""
 MAX_BACKOFF = 60.0
-"""The longest wait of a refused row, in seconds."""
+"""The longest delay, in seconds, before a row that the scheduler has refused is sent again."""
 MAX_ERROR = 1000
 
 _SAME_ROWS = "id IN :ids AND request_key IN :keys"
-"""An id alone could name a new row, after a deletion in SQLite or a failover of the database."""
+"""The SQL condition that matches rows by both id and key.
+
+An id alone could name a new row, after a deletion in SQLite or a failover of the database.
+"""
 
 
 def due_rows(connection: Connection, now: float) -> list[int]:
@@ -35,7 +39,7 @@ def due_rows(connection: Connection, now: float) -> list[int]:
 
 
 def measure(connection: Connection, ids: list[int]) -> dict[int, int]:
-    """Return the size of each row's request. SQLite and MySQL read the whole text for that."""
+    """Return the size of each row's request, by id. SQLite and MySQL have to read the whole text to measure it."""
     size = "LENGTH" if connection.vendor == "sqlite" else "OCTET_LENGTH"
     return dict(connection.rows(f"SELECT id, {size}(request) FROM {OUTBOX} WHERE id IN :ids", ids=ids))
 
@@ -55,7 +59,10 @@ def split_by_size(sizes: Mapping[int, int]) -> Iterator[list[int]]:
 
 
 def read_unsent(connection: Connection, ids: list[int]) -> list[UnsentRow]:
-    """Return those of the rows that are still unsent. Testing that in SQL could make the planner scan the backlog."""
+    """Return the rows with these ids that are still unsent.
+
+    They are filtered in Python, because a condition in SQL could make the planner scan the whole backlog.
+    """
     rows = connection.rows(
         f"SELECT sent_at, id, request_key, request, created_at, attempts FROM {OUTBOX} WHERE id IN :ids", ids=ids
     )
@@ -83,7 +90,7 @@ def record(connection: Connection, outcomes: Outcomes, now: float) -> None:
 
 
 def sent_before(connection: Connection, time: float) -> list[int]:
-    """Return the ids of a page of the rows that were sent before that time."""
+    """Return the ids of up to `PAGE_ROWS` rows that were sent before `time`."""
     query = f"SELECT id FROM {OUTBOX} WHERE sent_at < :time ORDER BY sent_at LIMIT {PAGE_ROWS}"
     return [id for (id,) in connection.rows(query, time=time)]
 
@@ -98,7 +105,10 @@ def _same(rows: Sequence[UnsentRow]) -> dict[str, Any]:
 
 
 def _by_id(connection: Connection) -> str:
-    """MySQL would scan a small table, and then wait for every open transaction that has inserted a row."""
+    """Return the table expression for a statement that selects rows by id. On MySQL it forces the primary key.
+
+    MySQL would otherwise scan a small table, and then wait for every open transaction that has inserted a row.
+    """
     return f"{OUTBOX} FORCE INDEX (PRIMARY)" if connection.vendor == "mysql" else OUTBOX
 
 

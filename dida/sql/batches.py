@@ -1,4 +1,4 @@
-"""Submits rows of the outbox to the scheduler, many to a request, and says what has become of each."""
+"""Submits rows of the SQL outbox to the scheduler in batches, and reports the outcome for each row."""
 
 from __future__ import annotations
 
@@ -20,11 +20,14 @@ from dida.scheduler.ledger.ended.retention import KEY_AGE
 from dida.sql.envelope import Envelope
 
 RECHECK_AGE = KEY_AGE / 2
-"""The age in seconds from which a row's run is looked up in the history. The margin allows for clock skew."""
+"""The age of a row, in seconds, from which the scheduler also checks its history for an earlier run of the row.
+
+It is half the time for which the scheduler remembers a key, to allow for clock skew.
+"""
 
 
 class UnsentRow(NamedTuple):
-    """What a relay reads of a row."""
+    """The columns of an outbox row that a relay needs in order to send it."""
 
     id: int
     key: str
@@ -35,14 +38,14 @@ class UnsentRow(NamedTuple):
 
 @define
 class Outcomes:
-    """The fate of some rows. Those that it does not list stay as they are."""
+    """The rows of a batch, grouped by what happened to them. Rows that are not listed stay unchanged."""
 
     sent: list[UnsentRow] = Factory(list)
     refused: list[tuple[UnsentRow, str]] = Factory(list)
     deleted: list[UnsentRow] = Factory(list)
     """The rows whose runs a user has erased."""
     obstacle: str = ""
-    """Why the system takes no more runs at the moment."""
+    """Why the scheduler is not accepting more runs at the moment, or an empty string."""
 
 
 class _Item(NamedTuple):
@@ -53,7 +56,10 @@ class _Item(NamedTuple):
 
 
 class Batch:
-    """One submission, at the time of day `now`. `create_queue` raises DidaError if it fails."""
+    """Submits one batch of outbox rows to the scheduler.
+
+    `now` is the Unix time. `create_queue` creates a missing queue, and raises DidaError if it fails.
+    """
 
     def __init__(self, client: Client, create_queue: Callable[[str], None], now: float) -> None:
         self._client = client
@@ -63,7 +69,10 @@ class Batch:
         self._queue_errors: dict[str, str] = {}
 
     def submit(self, rows: Sequence[UnsentRow]) -> Outcomes:
-        """Send the rows in order. Raises DidaError if the scheduler does not answer, and then they can be resent."""
+        """Send the rows in sequence, and return their outcomes.
+
+        Raises DidaError if the scheduler does not answer. It is then safe to send the rows again.
+        """
         items = []
         for row in rows:
             try:
@@ -113,7 +122,10 @@ class Batch:
         self._send(again)
 
     def _remedy(self, item: _Item, reply: Relayed) -> str:
-        """Create the queue that a framework's task lacks. Return the error that remains, if any."""
+        """Create the missing queue of a refused row, if the row allows that.
+
+        Return the error that remains, or an empty string if the row should be sent again.
+        """
         queue = options_of(item.run)["queue"]
         error = reply.refused[item.key]
         lacks_queue = item.key in reply.missing_queue or older_texts.is_missing_queue(error, queue)

@@ -1,4 +1,4 @@
-"""What `dida check` asks the application's databases."""
+"""The checks that `dida check` runs on the application's databases."""
 
 from __future__ import annotations
 
@@ -17,7 +17,10 @@ TIMEOUT = 5.0
 
 
 def check_databases(timeout: float = TIMEOUT) -> list[str]:
-    """Raise UserError if a database lacks the tables. Return warnings, also about those that could not be asked."""
+    """Check that each registered database has DIDA's tables, and raise UserError if one lacks them.
+
+    Return a list of warnings, which include the databases that could not be queried.
+    """
     answers: dict[Database, Future[list[str]]] = {database: Future() for database in registry.databases()}
     for database, answer in answers.items():
         Thread(target=_read_tables, args=(database, answer), daemon=True).start()

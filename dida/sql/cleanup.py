@@ -13,13 +13,13 @@ from dida.sql.database import Database
 from dida.sql.receipts import delete_old_receipts
 
 SENT_ROW_AGE = 7 * 86_400.0
-"""The seconds for which a sent row is kept."""
+"""The seconds for which an outbox row is retained after it was sent."""
 INTERVAL = 600.0
 RETRY_INTERVAL = 10.0
 
 
 class Cleanup:
-    """Makes a pass over both tables every `INTERVAL` seconds."""
+    """Deletes expired rows from the outbox and the receipts table, in one pass every `INTERVAL` seconds."""
 
     def __init__(self, database: Database, client: Client) -> None:
         self._database = database
@@ -28,7 +28,7 @@ class Cleanup:
         self._due = 0.0
 
     def is_due(self, now: float) -> bool:
-        """Return True if `advance` should be called at that time of day."""
+        """Return True if `advance` should be called at the Unix time `now`."""
         return self._pass is not None or not 0 < self._due - now <= INTERVAL
 
     def advance(self, now: float) -> None:

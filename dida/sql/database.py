@@ -1,6 +1,7 @@
-"""The interface to an application's database, over which every rule is written once for both ORMs.
+"""The abstract interface to an application's database, so that `dida.sql` is written once for Django and SQLAlchemy.
 
-The rules are blocking code. `Database.call_async` runs such code for a coroutine, and `Database.wait` lets it await.
+The code that uses it is blocking. `Database.call_async` runs such code from a coroutine, and `Database.wait` lets that
+code await.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ def isolation_sql(isolation: str) -> str:
 
 
 def supported_vendor(name: str) -> str:
-    """Return the vendor for an ORM's name of a database product. Raises UserError."""
+    """Map an ORM's name for a database product to `postgresql`, `mysql` or `sqlite`. Raises UserError for others."""
     if name not in ("postgresql", "mysql", "mariadb", "sqlite"):
         raise UserError(f"dida.sql does not support {name}: use PostgreSQL, MySQL, MariaDB or SQLite")
     return "mysql" if name == "mariadb" else name
@@ -52,11 +53,12 @@ class Connection(ABC):
 
     @abstractmethod
     def after_transaction(self, sql: str) -> None:
-        """Have a statement restore a setting of this connection, once the outermost `begin` has ended either way."""
+        """Schedule a statement that restores a connection setting after the outermost transaction commits or rolls
+        back."""
 
     @abstractmethod
     def has_raised(self, error: BaseException) -> bool:
-        """Return True if a database error comes from this connection, whoever has run the statement."""
+        """Return True if a database error was raised on this connection, by DIDA's statement or the application's."""
 
     def check_pending(self) -> None:
         """Raise the errors that would otherwise only appear at the commit."""
@@ -73,14 +75,14 @@ class Database(ABC):
     """A database of the application. Creating one registers it, and opens no connection."""
 
     is_async = False
-    """True if `begin`, and the statements of `current`, only work inside `call_async`."""
+    """True if the database has async sessions. `begin` and the statements of `current` then need `call_async`."""
     can_await = True
     """True if `wait` works, so that a transaction can have an `async def` body."""
 
     @property
     @abstractmethod
     def name(self) -> str:
-        """The name in messages and in the status. It contains no password."""
+        """The database's name for messages and the status. It contains no password."""
 
     @property
     @abstractmethod
@@ -90,26 +92,27 @@ class Database(ABC):
     @property
     @abstractmethod
     def vendor(self) -> str:
-        """`postgresql`, `mysql` (also for MariaDB) or `sqlite`."""
+        """The database product: `postgresql`, `mysql` (also for MariaDB) or `sqlite`."""
 
     @property
     @abstractmethod
     def in_transaction(self) -> bool:
-        """True if `begin` would only create a savepoint."""
+        """True if a transaction is already open, so that `begin` would only create a savepoint."""
 
     @abstractmethod
     def send(self, envelope: Envelope, session: Any = None, task_id: str = "") -> str:
-        """Insert an outbox row in the transaction that `current` finds, and return its run's id. It works anywhere.
+        """Insert an outbox row in the caller's transaction, and return the id of its run.
 
-        `task_id` is a framework's own id for the run.
+        It can be called from blocking or async code. `session` is as for `current`, and `task_id` is a framework's own
+        id for the run.
         """
 
     @abstractmethod
     def holds(self, id: str) -> bool:
-        """Return True if an open transaction of the caller has inserted the row with this run id or task id."""
+        """Return True if the caller's open transaction has an uncommitted outbox row with this run id or task id."""
 
     def warnings(self) -> list[str]:
-        """Return what `dida check` should say about the declaration."""
+        """Return the warnings for `dida check` about how the application has declared this database."""
         return []
 
     @abstractmethod
@@ -121,7 +124,7 @@ class Database(ABC):
         """
 
     def begin_privately(self) -> AbstractContextManager[Connection]:
-        """Like `begin`, for a transaction in which none of the application's code runs."""
+        """Open a transaction as `begin` does, but for DIDA's own statements, with no application code in it."""
         return self.begin()
 
     @abstractmethod
@@ -136,11 +139,11 @@ class Database(ABC):
         """
 
     def execute(self, sql: str, /, **parameters: Any) -> int:
-        """Run one statement as `run` does, and return the number of rows that it matched."""
+        """Run one statement in a transaction, through `run`, and return the number of rows that it matched."""
         return self.run(lambda connection: connection.execute(sql, **parameters))
 
     def rows(self, sql: str, /, **parameters: Any) -> list[tuple[Any, ...]]:
-        """Run one query as `run` does, and return its rows."""
+        """Run one query in a transaction, through `run`, and return its rows."""
         return self.run(lambda connection: connection.rows(sql, **parameters))
 
     @abstractmethod
@@ -157,7 +160,8 @@ class Database(ABC):
         return None if cause is None else classify(self.vendor, cause)
 
     def is_lock_refusal(self, error: BaseException) -> bool:
-        """Return True if a statement has failed because the application did not want it to wait for a lock."""
+        """Return True if a statement has failed because the application told it not to wait for a lock, as with
+        NOWAIT."""
         return is_lock_refusal(self._driver_error(error) or error, self._statement_of(error))
 
     def check_writable(self) -> None:
@@ -187,11 +191,11 @@ class Database(ABC):
         """Give up the connection that this thread holds outside a transaction, if there is one."""
 
     def leave_parent(self) -> None:  # noqa: B027 - it is optional
-        """Keep the new threads of a forked process from using connections that it has inherited."""
+        """After a fork, keep this process's new threads from using the connections inherited from the parent."""
 
     @abstractmethod
     def _driver_error(self, error: BaseException) -> BaseException | None:
-        """Return the driver's exception behind one of the ORM, or None if it is not a database error."""
+        """Return the driver's exception that an ORM exception wraps, or None if it is not a database error."""
 
     @abstractmethod
     def _statement_of(self, error: BaseException) -> str:

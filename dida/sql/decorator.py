@@ -1,4 +1,7 @@
-"""`@db.transaction`: runs a function as an SQL step if its own step calls it, and otherwise as a plain transaction."""
+"""Implements `@db.transaction`. Called as a task, the function is an SQL step, whose SQL commits only once.
+
+Any other call is a plain transaction.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,7 @@ T = TypeVar("T")
 
 
 def decorate(db: Database, isolation: str | None, function: Any) -> Any:
-    """Return the function that takes the place of the application's. Raises TypeError."""
+    """Return the wrapper that `@db.transaction` puts around `function`. Raises TypeError if it is unsuitable."""
     _check(db, function)
     decorated = TransactionFunction(db, isolation, function)
 
@@ -58,7 +61,10 @@ def _check(db: Database, function: Any) -> None:
 
 
 class TransactionFunction:
-    """A decorated function. For a `def`, its coroutines never suspend."""
+    """A function that is decorated with `@db.transaction`.
+
+    The methods are coroutines, but they never suspend if the function is a plain `def`.
+    """
 
     def __init__(self, db: Database, isolation: str | None, function: Callable[..., Any]) -> None:
         self._db = db
@@ -86,7 +92,10 @@ class TransactionFunction:
         return await self._blocking(partial(self._call_directly, args, kwargs))
 
     async def fence(self, context: BaseContext, rank: str) -> str | None:
-        """See `dida.functions.fences.Fence`."""
+        """Return the step's committed result, or else block attempts below `rank` from committing and return None.
+
+        This implements `dida.functions.fences.Fence`.
+        """
         return await self._blocking(partial(Receipt(self._db, context.idempotency_key, context.run).fence, rank))
 
     async def _call_as_step(self, step: SqlStep, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:

@@ -1,4 +1,4 @@
-"""The encoding of a request in a row of the outbox. Rows outlive releases, so new members need defaults."""
+"""How a request to start a run is encoded in an outbox row. Rows outlive releases, so new fields need defaults."""
 
 from __future__ import annotations
 
@@ -15,7 +15,10 @@ from dida.protocols.wire.runs import Run
 
 
 class Envelope(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A durable run's request, with its key as `id` and with its whole input, however large."""
+    """The contents of an outbox row: the request for a durable run, and how to submit it.
+
+    The request has its idempotency key as `id`, and contains its whole input, however large.
+    """
 
     request: Run
     start_at: float = 0.0
@@ -25,7 +28,7 @@ class Envelope(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def run_id(self) -> str:
-        """The id that the run has, however often the row is sent."""
+        """The id of the resulting run, which stays the same however often the row is sent."""
         return outbox_run_id(self.request.id or "")
 
     def encode(self) -> str:
@@ -34,12 +37,12 @@ class Envelope(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @classmethod
     def decode(cls, text: str) -> Envelope:
-        """Reverse `encode`. Raises InvalidValue."""
+        """Parse the text of an outbox row. Raises InvalidValue."""
         try:
             return decoding.convert(json.loads(text), cls)
         except (ValueError, RecursionError, msgspec.ValidationError) as problem:
             raise InvalidValue(f"the row's request is invalid: {problem}") from None
 
     def request_at(self, now: float) -> Run:
-        """Return the request with the delay that is left at that time of day."""
+        """Return the request, with its `delay` set to what remains at the Unix time `now`."""
         return replace(self.request, delay=min(max(0.0, self.start_at - now), MAX_DELAY))

@@ -1,4 +1,7 @@
-"""Removes the results of deleted runs from their receipts. The rows stay, so that their steps never commit again."""
+"""Erases the results of deleted runs from their receipts, the rows that record their committed SQL steps.
+
+The rows stay, so that their steps never commit again.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,7 @@ if TYPE_CHECKING:
     from dida.sql.database import Connection
 
 ERASED = "erased"
-"""The result in the receipt of a deleted run."""
+"""The marker that replaces the result in the receipt of a deleted run."""
 BATCH_SIZE = 100
 
 
@@ -31,7 +34,8 @@ def keys_with_results(connection: Connection, runs: Sequence[str]) -> list[str]:
 
 
 def erase_results(connection: Connection, runs: Sequence[str]) -> None:
-    """Erase the results of these runs, and the digests, from which a short input could be guessed."""
+    """Erase these runs' results from their receipts, and also the digests, from which a short input could be
+    guessed."""
     sql = f"UPDATE {RECEIPTS} SET result = :erased, digest = NULL WHERE step_key IN :keys"
     for keys in _batches(keys_with_results(connection, runs)):
         connection.execute(sql, erased=ERASED, keys=keys)

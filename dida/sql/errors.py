@@ -19,7 +19,7 @@ class Failure(Enum):
     DISCONNECTED = auto()
     """The connection was lost or could not be made. A COMMIT that fails this way may have taken effect."""
     READ_ONLY = auto()
-    """The server takes no writes, as after a failover. A new connection may reach one that does."""
+    """The server rejects writes, as after a failover. A new connection may reach a server that accepts them."""
     MISSING_TABLE = auto()
     OTHER = auto()
 
@@ -36,7 +36,7 @@ _POSTGRESQL = {
     "25006": Failure.READ_ONLY,  # read_only_sql_transaction
     "42P01": Failure.MISSING_TABLE,
 }
-"""By the prefix of the SQLSTATE."""
+"""Maps prefixes of PostgreSQL's SQLSTATE codes to kinds of failure."""
 _MYSQL = {
     1062: Failure.DUPLICATE,
     1020: Failure.CONFLICT,  # the record has changed since it was read
@@ -64,7 +64,7 @@ _SQLITE = {
     "unable to open database": Failure.DISCONNECTED,
     "no such table": Failure.MISSING_TABLE,
 }
-"""By the prefix of the message."""
+"""Maps prefixes of SQLite's error messages to kinds of failure."""
 _DISCONNECTED_TEXTS = (
     "connection already closed",  # psycopg2
     "network error",  # pg8000, like the following ones
@@ -77,7 +77,7 @@ _NO_WAITING = re.compile(r"\b(NOWAIT|WAIT\s+\d+)\b", re.IGNORECASE)
 
 
 def classify(vendor: str, error: BaseException) -> Failure:
-    """Return the kind of an exception that a driver has raised. Any failure to connect is an outage."""
+    """Return the kind of failure for a driver's exception. An unknown error while connecting is `DISCONNECTED`."""
     failure = _by_code(vendor, error)
     if failure is Failure.OTHER and _has_frame(error, _CONNECTING):
         return Failure.DISCONNECTED
@@ -85,7 +85,8 @@ def classify(vendor: str, error: BaseException) -> Failure:
 
 
 def is_from_connect_hook(error: BaseException) -> bool:
-    """Return True for an error of any class from SQLAlchemy's `do_connect`, which may fetch a token, for example."""
+    """Return True if an exception was raised in SQLAlchemy's `do_connect` hook, which may fetch a token, for
+    example."""
     return _has_frame(error, {("sqlalchemy.engine.create", "connect")})
 
 
@@ -124,12 +125,18 @@ def is_lock_refusal(error: BaseException, statement: str) -> bool:
 
 
 def has_passed_through(error: BaseException, owner: object) -> bool:
-    """Return True if a method of `owner` is in an error's traceback. No ORM's error names its connection."""
+    """Return True if a method of `owner` is in an error's traceback.
+
+    That reveals which connection has raised it, which no ORM's errors say.
+    """
     return any(frame.f_locals.get("self") is owner for frame, _ in walk_tb(error.__traceback__))
 
 
 def _mysql_code(error: BaseException) -> int | None:
-    """MariaDB's own driver has the code in `errno`, where 0 means that there is none. The others have it in `args`."""
+    """Return the MySQL error number of a driver's exception, or None.
+
+    MariaDB's own driver has it in `errno`, where 0 means that there is none. The other drivers have it in `args`.
+    """
     code = getattr(error, "errno", None) or next(iter(error.args), None)
     return code if isinstance(code, int) else None
 
@@ -139,7 +146,7 @@ def _sqlstate(error: BaseException) -> str | None:
 
 
 def _pg8000_fields(error: BaseException) -> dict[str, Any]:
-    """pg8000 passes on the fields of the server's message, by their codes in PostgreSQL's protocol."""
+    """Return the fields of a pg8000 error, keyed by their codes in PostgreSQL's protocol, or {} for other errors."""
     return error.args[0] if error.args and isinstance(error.args[0], dict) else {}
 
 

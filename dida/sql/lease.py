@@ -1,4 +1,7 @@
-"""The lease that lets one relay do a database's work. It only saves effort, since two relays are harmless."""
+"""A lease in the database, so that only one worker's relay sends its outbox rows at a time.
+
+It only saves effort, since two relays are harmless.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,7 @@ DURATION = 3.0
 
 
 class Lease:
-    """A relay asks for it only when there is work, so an idle database sees no writes."""
+    """One relay's handle on the lease. It is only acquired when there are rows, so an idle database sees no writes."""
 
     def __init__(self, database: Database, holder: str) -> None:
         self._database = database
@@ -19,7 +22,7 @@ class Lease:
         self._renewed = float("-inf")
 
     def acquire(self, now: float) -> bool:
-        """Take or renew the lease at that time of day. Return False if another relay has it."""
+        """Take or renew the lease at the Unix time `now`. Return False if another relay holds it."""
         if 0 <= now - self._renewed < DURATION / 3:
             return True
         found = self._database.rows(f"SELECT result, expires_at FROM {RECEIPTS} WHERE step_key = :key", key=LEASE_KEY)

@@ -1,4 +1,4 @@
-"""Warns of a `@db.transaction` function that runs in a step without a receipt, so that its SQL may commit twice.
+"""Warns when a `@db.transaction` function runs in a step without a receipt, the row that prevents a second commit.
 
 Only the step's own function gets a receipt. A helper cannot have one, because it may be called in a loop.
 """
@@ -24,21 +24,25 @@ SECOND_DATABASE = "{} uses a second database, where its SQL may commit again: ma
 
 
 class ReceiptWarnings:
-    """The warnings about one function. Every run gets them, and the log gets each of them once."""
+    """Issues the warnings about one function. Each affected run gets them, but each is logged only once."""
 
     def __init__(self, name: str) -> None:
         self._name = name
         self._logged: set[str] = set()
 
     def warn(self, template: str) -> None:
-        """Warn the step or flow of this context."""
+        """Attach a warning to the current step or workflow, and log it. `template` is filled with the function's
+        name."""
         text = template.format(self._name)
         if (collect := collector.get()) is not None:
             collect(text)
         self._log(text)
 
     def warn_without_context(self, mark: object) -> None:
-        """Warn if a step may have started this thread. If it is unclear which one, only the log is told."""
+        """Warn about a call from a thread that lacks a step's context, if a running step may have started that thread.
+
+        If it is unclear which step that was, the warning is only logged.
+        """
         running = [] if current_thread() is main_thread() else running_steps()
         if not running:
             return

@@ -1,4 +1,4 @@
-"""A relay's contact with the leader: it reports on the outbox, executes commands and applies the owner rule."""
+"""Reports the state of an outbox to the leading scheduler, executes its commands, and checks who owns the outbox."""
 
 from __future__ import annotations
 
@@ -20,18 +20,21 @@ from dida.sql.database import Database
 
 REPORT_INTERVAL = 1.0
 COUNTING_SHARE = 0.05
-"""The largest part of its time that a relay spends on counting a long backlog."""
+"""The largest fraction of its time that a relay spends on counting a long backlog of unsent rows."""
 MAX_COUNT_INTERVAL = 20.0
 
 
 class Oversight:
-    """Supervises one relay. `ask` sends a request to the leader, and returns the object of its reply."""
+    """One relay's link to the leader, which decides whether the relay may send.
+
+    `ask` sends a request to the leader, and returns the JSON object of its reply.
+    """
 
     def __init__(
         self, db: Database, ask: Callable[[Request], Mapping[str, Any]], clock: Callable[[], float] = monotonic
     ) -> None:
         self.system = ""
-        """This system's name, once the leader has given it."""
+        """The name of the DIDA system that this relay belongs to. It is empty until the leader has sent it."""
         self._db = db
         self._ask = ask
         self._clock = clock
@@ -43,9 +46,10 @@ class Oversight:
         self._results: dict[str, CommandResult] = {}
 
     def check_in(self, problem: str = "") -> bool:
-        """Return True if the relay may send and delete rows. `problem` is the error of its last round.
+        """Report to the leader if that is due, and return True if this system owns the outbox.
 
-        Raises DidaError if the leader does not answer, and the ORM's error if the database does not.
+        Only then may the relay send and delete rows. `problem` is the error of its last round. Raises DidaError if the
+        leader does not answer, and the ORM's error if the database does not.
         """
         if self._clock() >= self._next_report:
             if self._report(problem):
@@ -55,7 +59,8 @@ class Oversight:
         return bool(self.system) and administration.claim(self._db, self.system) == self.system
 
     def _report(self, problem: str) -> bool:
-        """Report, and execute the commands in the reply. Return True if the leader should hear more at once."""
+        """Send one report, and execute the commands in the reply. Return True if another report should follow at
+        once."""
         try:
             backlog = self._inspect()
         except Exception as error:  # noqa: BLE001 - the status shows it

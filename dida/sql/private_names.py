@@ -48,7 +48,7 @@ DJANGO = (
 
 
 def warnings() -> list[str]:
-    """Return the warnings about the libraries of the databases that the application has declared."""
+    """Return warnings about untested versions and missing private names in the application's ORMs and drivers."""
     names: list[PrivateName] = []
     if "dida.sql.sqlalchemy.database" in sys.modules:
         names += SQLALCHEMY

@@ -1,6 +1,7 @@
-"""The statements on the receipts table. All of them block.
+"""Blocking SQL for the receipts table. A receipt records that a step has committed, so that it cannot commit twice.
 
-A row without a `result` is a fence (`dida.functions.fences`). Any other row is a receipt.
+A row without a `result` is a fence (`dida.functions.fences`), which keeps earlier attempts from committing. Any other
+row is a receipt.
 """
 
 from __future__ import annotations
@@ -21,9 +22,12 @@ if TYPE_CHECKING:
 RETENTION_SECONDS = 35 * 24 * 3600
 BATCH_SIZE = 500
 MAX_IDLE_SECONDS = 2_000_000
-"""PostgreSQL stores its timeouts as 32-bit milliseconds."""
+"""The cap on a transaction's idle timeout, since PostgreSQL stores its timeouts as 32-bit milliseconds."""
 FENCE_SECONDS = 5
-"""How long a fence waits for an open transaction on PostgreSQL, before the run reports that it is waiting."""
+"""How long writing a fence waits for a step's open transaction on PostgreSQL.
+
+After that, the run reports that it is waiting.
+"""
 FENCE_TRIES = 10
 
 _INSERT = (
@@ -36,11 +40,14 @@ _REPLACE_FENCE = (
 )
 _IDLE = "'idle_in_transaction_session_timeout'"
 _LIMIT_IDLE_TIME = f" RETURNING set_config({_IDLE}, COALESCE(NULLIF(current_setting({_IDLE}), '0'), :idle), true)"
-"""It costs no round trip, and lasts only for the transaction, as PgBouncer requires."""
+"""A clause that sets PostgreSQL's idle-in-transaction timeout, unless one is set already.
+
+It costs no round trip, and lasts only for the transaction, as PgBouncer requires.
+"""
 
 
 class Row(NamedTuple):
-    """A receipt or a fence."""
+    """A row of the receipts table: a step's receipt, or, without a `result`, a fence against earlier attempts."""
 
     digest: str | None = None
     result: str | None = None
@@ -52,7 +59,7 @@ class Taken(Exception):
 
 
 class Receipt:
-    """The row of one step."""
+    """Reads and writes one step's row in the receipts table."""
 
     def __init__(self, db: Database, key: str, run: str) -> None:
         self._db = db
@@ -60,7 +67,7 @@ class Receipt:
         self._run = run
 
     def claim(self, connection: Connection, row: Row, previous: Row | None, idle_seconds: float | None) -> None:
-        """Insert the row, or replace the `previous` fence with it. Raises Taken.
+        """Insert the step's row, or overwrite the fence row `previous`. Raises Taken if another attempt was first.
 
         Other attempts then wait for this transaction, so the database ends it if it is idle for `idle_seconds`.
         """
@@ -91,13 +98,13 @@ class Receipt:
         return connection.execute(sql, result=result, key=self._key, placeholder=placeholder) == 1
 
     def read(self) -> Row | None:
-        """Return the committed row, in a transaction of its own."""
+        """Read the step's committed row in a separate transaction, or return None if there is none."""
         with self._db.begin_privately() as connection:
             rows = connection.rows(f"SELECT digest, result, fence FROM {RECEIPTS} WHERE step_key = :key", key=self._key)
         return Row(*rows[0]) if rows else None
 
     def fence(self, rank: str) -> str | None:
-        """Return the receipt's result, or else make sure that there is a fence of at least this rank."""
+        """Return the step's committed result, or else block attempts below `rank` from committing and return None."""
         is_outermost = not self._db.in_transaction
         for _ in range(FENCE_TRIES):
             row = self.read()
@@ -115,7 +122,10 @@ class Receipt:
 
 
 def delete_old_receipts(db: Database, kept: Callable[[list[str]], set[str]], now: float) -> Iterator[None]:
-    """Delete expired receipts and fences and yield after each batch. `kept` picks the runs still in the ledger."""
+    """Delete expired receipts and fences, and yield after each batch.
+
+    `kept` returns those of the given run ids that the scheduler still has. Their rows are not deleted.
+    """
     before = now - RETENTION_SECONDS
     last_time, last_key = 0.0, ""
     while rows := db.rows(

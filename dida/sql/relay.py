@@ -1,6 +1,7 @@
-"""The relay of one database: it moves committed rows of the outbox to the scheduler.
+"""The relay of one database, which polls its outbox table and submits the committed rows to the scheduler as runs.
 
-A row is marked only after its run is stored. A crash in between sends it again, and its key makes that harmless.
+A row is marked as sent only after its run is stored. After a crash in between it is sent again, which its idempotency
+key makes harmless.
 """
 
 from __future__ import annotations
@@ -23,18 +24,21 @@ POLL_INTERVAL = 0.05
 MAX_POLL_INTERVAL = 0.5
 """The seconds between two polls of a relay that is idle, has failed, or lacks the lease."""
 IDLE_FACTOR = 0.01
-"""The pause as a fraction of the time since the last row, so it begins to grow after five seconds."""
+"""An idle relay's poll interval, as a fraction of the time since it last saw a row.
+
+The interval therefore starts to exceed `POLL_INTERVAL` after five idle seconds.
+"""
 MAX_ROUND = 1.0
-"""The seconds after which a round begins no further batch."""
+"""The seconds after which one polling round of the relay starts no further batch."""
 WRITE_CHECK_INTERVAL = 1.0
-"""The seconds between two checks, by an idle relay, that its server has not been demoted."""
+"""Seconds between an idle relay's checks that its database server has not become read-only."""
 
 
 class Relay:
-    """Works in rounds, which block.
+    """Sends a database's outbox rows to the scheduler, in blocking calls of `run_round`.
 
     `check_in` is given the current problem, and returns False if this system must leave the database alone.
-    `create_queue` is as in `Batch`, and `clock` returns the time of day.
+    `create_queue` is as in `Batch`, and `clock` returns the Unix time.
     """
 
     def __init__(
@@ -56,7 +60,8 @@ class Relay:
         self._last_row_at = clock()
         self._writable_at = -inf
         self._sizes: dict[int, int] = {}
-        """The sizes of the rows that were due in the last round, which may have had time for only a few of them."""
+        """The cached request sizes, by id, of the rows that were due in the last round, which may not have sent them
+        all."""
         self._sending_problem = ""
         self._cleanup_problem = ""
         self.is_database_failing = False
@@ -64,7 +69,8 @@ class Relay:
 
     @property
     def problem(self) -> str:
-        """Why rows are not sent or not deleted. A refused row keeps its own error."""
+        """Why the relay cannot send or clean up rows, or an empty string. A refused row's error is stored in that
+        row."""
         return self._sending_problem or self._stray_rows.problem or self._cleanup_problem
 
     def run_round(self) -> float:
@@ -102,13 +108,16 @@ class Relay:
         return max(0.0, POLL_INTERVAL - abs(self._clock() - began))
 
     def _check_writable(self, now: float) -> None:
-        """A demoted server may never get another row, so reading alone would not reveal a failover."""
+        """Raise the ORM's error if the server is read-only, checking at most once per `WRITE_CHECK_INTERVAL`.
+
+        A demoted server may never get another row, so reading alone would not reveal a failover.
+        """
         if not 0 <= now - self._writable_at < WRITE_CHECK_INTERVAL:
             self._database.check_writable()
             self._writable_at = now
 
     def _measure(self, ids: list[int]) -> dict[int, int]:
-        """Return the sizes of those rows that still exist, in the same order."""
+        """Return the request sizes of the rows in `ids` that still exist, in the order of `ids`."""
         if new := [id for id in ids if id not in self._sizes]:
             self._sizes |= self._database.run(partial(backlog.measure, ids=new))
         self._sizes = {id: self._sizes[id] for id in ids if id in self._sizes}

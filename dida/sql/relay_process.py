@@ -1,8 +1,8 @@
-"""The process of a worker that imports or inherits the application, and runs a relay for each of its databases.
+"""A worker's child process that runs a relay for each database of the application, to send its outbox rows.
 
-Each relay has a thread, so that a slow database does not delay another. The main thread sends heartbeats, from which
-the worker learns of a relay that is stuck or failing, and then restarts them all (`dida.worker.hosts.relay`). The
-process may be killed at any moment.
+It imports the application, or inherits it through a fork. Each relay has a thread, so that a slow database does not
+delay another. The main thread sends heartbeats, from which the worker learns of a relay that is stuck or failing, and
+then restarts them all (`dida.worker.hosts.relay`). The process may be killed at any moment.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ UNSAMPLED_PARENT = f"00-{1:032x}-{1:016x}-00"
 
 
 def _worker_access(source: CodeSource, environment: Mapping[str, str]) -> Access:
-    """Return the worker's own identity. A token in the application's environment may have other permissions."""
+    """Return the worker's own credentials, rather than an application's token, which may have other permissions."""
     worker, _ = source.worker
     where = environment.get(TLS)
     if not where:
@@ -96,7 +96,7 @@ def _relay_forever(database: Database, source: CodeSource, access: Access, progr
 
 
 def keep_relaying(relay: Relay, name: str, progress: Event) -> NoReturn:
-    """Run the relay's rounds, log its problems, and set `progress` unless the database has failed."""
+    """Run the relay forever, and log its problems. Set `progress` after each round without a database failure."""
     _suppress_tracing()
     logged = ""
     with _hidden_from_sentry():
@@ -139,7 +139,7 @@ def _hidden_from_sentry() -> Iterator[None]:
 
 
 def _send_heartbeats(pipes: Pipes, relays: dict[Thread, Event]) -> None:
-    """Return when the worker has closed its pipe, or a thread has died."""
+    """Send heartbeats to the worker, until it closes its pipe or a relay's thread dies."""
     while all(thread.is_alive() for thread in relays):
         readable, _, _ = select.select([pipes.reading], [], [], BEAT_INTERVAL)
         if readable and pipes.read() is None:
@@ -163,7 +163,10 @@ def _import_folder(folder: OperatorFolder) -> str:
 
 
 def main() -> NoReturn:
-    """Load the application without its framework's worker signals, and relay until the worker closes its pipe."""
+    """Load the application, and run the relays until the worker closes its pipe.
+
+    The worker signals of the application's framework, such as Celery's, are not sent.
+    """
     print_in_order()
     pipes, launch = _join_worker()
     access = _worker_access(launch.source, os.environ)
@@ -175,7 +178,10 @@ def main() -> NoReturn:
 
 
 def main_forked(environment: Mapping[str, str]) -> NoReturn:
-    """Relay in a child of the pool's parent. `environment` has the variables from before the application's import."""
+    """Run the relays in a process that was forked from the pool's parent, which has already imported the application.
+
+    `environment` has the environment variables from before that import.
+    """
     pipes, launch = _join_worker()
     for database in registry.databases():
         database.leave_parent()

@@ -1,4 +1,7 @@
-"""The caller's side of the outbox, which turns a call into a row without contacting DIDA."""
+"""Turns a task call into a row of the SQL outbox, from which a relay starts the run after the commit.
+
+The caller does not contact DIDA.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +33,10 @@ if TYPE_CHECKING:
 P = ParamSpec("P")
 
 _MERGING_OPTIONS = ("key", "unique", "debounce", "max_wait")
-"""With these, a request may be answered by another run, whose id is not known at the insert."""
+"""The options that can merge a request into an existing run.
+
+The outbox refuses them, because that run's id is not known when the row is inserted.
+"""
 
 
 class Sender:
@@ -75,7 +81,7 @@ class Sender:
     @overload
     def submit(self, fn: str, /, *args: Any, **kwargs: Any) -> Any: ...
     def submit(self, fn: Callable[..., Any] | str, /, *args: Any, **kwargs: Any) -> Any:
-        """Insert the row for a run of a function or of the operator of that name, and return the run's id.
+        """Insert an outbox row that runs `fn`, a task or its name, and return the run's id.
 
         Await it if the session is an `AsyncSession`. Raises `InvalidValue` for arguments that do not fit.
         """
@@ -95,12 +101,15 @@ class Sender:
 
 
 def new_key() -> str:
-    """Return the idempotency key for a request that is sent later. The id of its own run follows from it."""
+    """Return a random idempotency key for a request that is sent later. The run's id is derived from it."""
     return OUTBOX_KEY + os.urandom(16).hex()
 
 
 def envelope_for(input: str, operator: str, members: Mapping[str, Any], creates_queue: bool = False) -> Envelope:
-    """Return a request with a new key and these further members. It refuses what no scheduler would ever accept."""
+    """Build the outbox entry for a run of `operator`, with a new key and the extra request fields `members`.
+
+    Raises an error now for a request that no scheduler would ever accept.
+    """
     if not is_operator_name(operator):
         raise BadRequest(f"{shown(operator)} is not the name of a task")
     whole = str.__str__(expanded(input))
@@ -118,7 +127,10 @@ def envelope_for(input: str, operator: str, members: Mapping[str, Any], creates_
 
 
 def row_for(envelope: Envelope) -> dict[str, Any]:
-    """Return the columns of a new row. Under `dida_client` it is marked as sent, so that no real system takes it."""
+    """Return the column values of a new outbox row.
+
+    Under the test fixture `dida_client`, the row is marked as sent, so that no real system picks it up.
+    """
     now = time_of_day()
     return {
         "request_key": envelope.request.id,
@@ -133,9 +145,9 @@ def row_for(envelope: Envelope) -> dict[str, Any]:
 
 
 def hand_to_test(envelope: Envelope, exists: Callable[[], bool | None]) -> Callable[[], object]:
-    """Give a new row to `dida_client`, and return the function to call after its commit.
+    """Register a new outbox row with the test fixture `dida_client`, and return the function to call after the commit.
 
-    `exists` is that of `dida.testing.outbox.LocalOutbox.add`.
+    `exists` returns False after a rollback, and None while the calling thread cannot tell.
     """
     client: Any = test_client()
     request = envelope.request_at(time_of_day())
@@ -145,7 +157,7 @@ def hand_to_test(envelope: Envelope, exists: Callable[[], bool | None]) -> Calla
 
 
 def hand_to_debugger(envelope: Envelope) -> None:
-    """Let `dida debug` print a request, for which no row is inserted."""
+    """Pass a request to `dida debug`, which prints it, instead of inserting an outbox row."""
     client = test_client()
     assert client is not None
     ask_leader(client, envelope.request)

@@ -1,7 +1,8 @@
-"""Runs the body of an SQL step until its transaction has committed, or another attempt's receipt is found.
+"""Runs an SQL step (a `@db.transaction` task) until it commits, or finds another attempt's record of a commit.
 
-A transaction has two statements besides the body's. The first inserts the receipt, whose unique key makes any other
-attempt wait. The last stores the result in it. This is blocking code, also for an `async def` body.
+That record is the step's receipt. A transaction has two statements besides the body's. The first inserts the receipt,
+whose unique key makes any other attempt wait. The last stores the result in it. This is blocking code, also for an
+`async def` body.
 """
 
 from __future__ import annotations
@@ -37,12 +38,15 @@ if TYPE_CHECKING:
 IDLE_SECONDS = 60.0
 """How long the transaction of a step without a timeout of its own may be idle."""
 MAX_TRANSACTIONS = 200
-"""The most transactions of one attempt. The last one's error is the attempt's."""
+"""The most transactions that one attempt tries. If the last one fails, the attempt fails with its error."""
 MAX_DISCONNECTS = 5
 FIRST_PAUSE, MAX_PAUSE = 0.005, 1.0
 
 PENDING = "pending "
-"""The prefix of a receipt's result while its body runs. Nobody else sees it, unless the body commits by itself."""
+"""The prefix of the placeholder that a receipt has as its result while the step's function runs.
+
+Other connections see it only if the function commits by itself.
+"""
 ROLLED_BACK = (
     "the transaction was rolled back before the function returned: let database errors propagate,"
     " or catch them outside a savepoint"
@@ -55,7 +59,7 @@ COMMITTED_EARLY = (
 
 
 class _RollBack(Exception):
-    """Ends the transaction of a step that has succeeded under `dida debug`."""
+    """Raised to roll back a successful step's transaction under `dida debug`."""
 
 
 class Phase(Enum):
@@ -67,7 +71,7 @@ class Phase(Enum):
 
 
 class StepTransaction:
-    """The transactions of one attempt."""
+    """Executes one attempt of an SQL step, and repeats its transaction after conflicts and lost connections."""
 
     def __init__(self, db: Database, isolation: str | None, step: SqlStep, body: Callable[[], Any]) -> None:
         context = step.context
@@ -82,15 +86,18 @@ class StepTransaction:
         self._idle_seconds = step.timeout() or IDLE_SECONDS
         self._phase = Phase.CLAIM
         self._connection: Connection | None = None
-        """That of the latest transaction."""
+        """The connection of the latest transaction."""
         self._disconnects: Counter[Phase] = Counter()
         self._commit_error: Exception | None = None
-        """An error at COMMIT that is not worth another run of the body. Only the receipt tells if it came too late."""
+        """An error from COMMIT after which the function is not run again.
+
+        Only the receipt shows whether the transaction committed despite it.
+        """
         self._own: tuple[str, Any] | None = None
-        """The text and the value of the result of the latest body."""
+        """The result of this attempt's latest call of the function, as JSON text and as a value."""
 
     def commit(self) -> str:
-        """Return the result as the receipt has it."""
+        """Run the transaction until this or another attempt has committed, and return the receipt's result text."""
         self._check_outermost()
         row = None
         for number in range(1, MAX_TRANSACTIONS + 1):
@@ -131,7 +138,11 @@ class StepTransaction:
         return value
 
     def _check_outermost(self) -> None:
-        """Inside another transaction, the step is only a savepoint. That is expected in a test alone."""
+        """Warn if the step runs inside another transaction, or raise NonRetryable if it also asks for an isolation
+        level.
+
+        The step is then only a savepoint. That is expected in tests, where nothing is reported.
+        """
         if after_commit.get() is not None or not self._db.in_transaction:
             return
         if self._isolation is not None:

@@ -31,14 +31,17 @@ _OTHER_SCHEMAS = (
 
 
 class StrayOutbox(NamedTuple):
-    """An outbox without a relay. Its `schema` is quoted as SQL requires."""
+    """An outbox table that no relay reads. `schema` is already quoted for SQL."""
 
     schema: str
     has_unsent_rows: bool
 
 
 def stray_outboxes(db: Database) -> Iterator[list[StrayOutbox]]:
-    """Yield the findings of one query at a time, since there may be thousands of tenants. Raises the ORM's errors."""
+    """Yield the outboxes that no relay reads, in one list per query, since there may be thousands of tenants.
+
+    Raises the ORM's errors.
+    """
     schemas = [schema for (schema,) in db.rows(_OTHER_SCHEMAS)] if db.vendor == "postgresql" else []
     for start in range(0, len(schemas), PAGE_SCHEMAS):
         queries = [
@@ -51,17 +54,17 @@ def stray_outboxes(db: Database) -> Iterator[list[StrayOutbox]]:
 
 
 class StrayRowSearch:
-    """A relay's search for unsent rows in stray outboxes. It takes a page at a time, so that sending goes on."""
+    """A relay's periodic search for unsent rows in stray outboxes, one query at a time so that sending continues."""
 
     def __init__(self, db: Database) -> None:
         self.problem = ""
-        """What the last search has found."""
+        """The message about unsent stray rows that the last search has found, or an empty string."""
         self._db = db
         self._pages: Iterator[list[StrayOutbox]] | None = None
         self._due = 0.0
 
     def advance(self, now: float) -> None:
-        """Look at the next page, if a search is due at that time of day. Raises the ORM's errors."""
+        """Check the next batch of schemas, if a search is under way or due at `now`. Raises the ORM's errors."""
         if self._pages is None and 0 < self._due - now <= INTERVAL:
             return
         pages = self._pages or stray_outboxes(self._db)

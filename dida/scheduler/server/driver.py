@@ -34,7 +34,10 @@ _log = Logger("dida.scheduler.driver")
 
 
 class Driver:
-    """`on_event` gets the effects that concern the node's clients."""
+    """Runs the state machine's procedures, and performs the I/O and timers that they request.
+
+    `on_event` is called when a run ends or the scheduler's role changes, since both affect waiting clients.
+    """
 
     def __init__(
         self,
@@ -57,13 +60,13 @@ class Driver:
         self._stopped = False
 
     def run(self, work: Work[T]) -> Deferred[T]:
-        """Start one of the machine's procedures."""
+        """Start a procedure of the state machine, and return a Deferred of its result."""
         result: Deferred[T] = Deferred()
         self.tasks.start(work, result)
         return result
 
     def stop(self) -> None:
-        """Stop the timers, and wait for the storage no longer."""
+        """Cancel the timers and the pending storage requests, and close the connections to other schedulers."""
         self._stopped = True
         self.schedulers.stop()
         while self._pending:

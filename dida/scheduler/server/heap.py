@@ -1,8 +1,8 @@
-"""Keeps the garbage collector from stalling a leader that loads a large ledger.
+"""Keeps the garbage collector from stalling a leader that loads a large ledger (its table of durable runs).
 
 A full collection visits every row, and cannot be cut into slices. On a slow machine it would outlast the lease. Rows
 that are frozen are never visited, and are still freed when they are deleted. Only cycles among them stay, such as that
-of the ledger itself, so one full collection follows when the term is over and there is no lease to keep.
+of the ledger itself, so one full collection follows when the term is over and there is no lease to renew.
 """
 
 from __future__ import annotations
@@ -12,11 +12,11 @@ import gc
 from dida.scheduler.ledger.leading.leadership import Leadership
 
 MANY_ROWS = 10_000
-"""A smaller ledger is left to the collector."""
+"""The number of loaded rows from which a ledger is frozen. A smaller one is left to the garbage collector."""
 
 
 class LedgerHeap:
-    """The part of the process's heap that the loaded rows take."""
+    """Hides the loaded ledger from the garbage collector, with `gc.freeze`, until the leader's term is over."""
 
     def __init__(self) -> None:
         self._frozen_term: int | None = None

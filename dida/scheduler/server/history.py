@@ -33,13 +33,19 @@ from dida.scheduler.server.outboxes import OutboxControl
 MAX_PAGE = 1000
 """The most runs in one reply; clients ask for the rest."""
 MAX_DETAILS = 50
-"""The same for a search by record, which reads each run's steps."""
+"""The most runs in one reply to a search by storage record, which has to read each run's steps."""
 AT_ONCE = 100
-"""The most runs that are looked up in the ledger without a pause, since each may be in another pack."""
+"""The most runs that are looked up in memory without yielding to the reactor.
+
+Each lookup may have to open another pack of ended runs.
+"""
 
 
 def _entry_named(archiver: Archiver, name: str, detail: bool = True) -> Entry | None:
-    """Return the entry with that id or short id, or the newest one with that task id. Only `Archiver.read` calls it."""
+    """Return the archive entry whose id or short id is `name`, or else the newest one with that task id.
+
+    Call it only through `Archiver.read`.
+    """
     entry = archiver.archive.get(name, detail)
     if entry is not None or is_run_id(name):
         return entry
@@ -48,7 +54,11 @@ def _entry_named(archiver: Archiver, name: str, detail: bool = True) -> Entry | 
 
 
 class History:
-    """Without an `archiver`, there are only the runs in memory. `saved` waits until a plain run's row is on disk."""
+    """Answers the requests that list, show and delete runs, from memory and from the archive.
+
+    Without an `archiver`, there are only the runs in memory. `saved` returns a Deferred that fires when a non-durable
+    run is on disk, or None if there is nothing to wait for.
+    """
 
     def __init__(
         self,
@@ -88,7 +98,11 @@ class History:
         return archived.answer(entry, request, self._ended.wall())
 
     def may_be_deleted(self, run: RunView) -> bool:
-        """Return True for a plain run that a worker has reported again, which knows nothing of deletions."""
+        """Return True if the run may have been deleted, although it is in memory.
+
+        That applies to a non-durable run that was adopted from a worker's report, since workers know nothing of
+        deletions.
+        """
         return self.archiver is not None and not run.durable and run.execution is not None and run.execution.adopted
 
     async def unless_deleted(self, run: RunView) -> RunView:
@@ -104,7 +118,7 @@ class History:
         return current
 
     async def listing(self, request: ListRuns) -> dict[str, Any]:
-        """Return the object of the reply to `runs`. While the archive cannot be written, it has the runs in memory."""
+        """Return the JSON body of the reply to `runs`. If the archive is failing, list only the runs in memory."""
         if archiver := await self._working_archiver():
             return await self._merged(archiver, request)
         if request.cause and not request.from_:  # this refuses a prefix of several causes
@@ -114,7 +128,7 @@ class History:
         return self._runs.listing(request, first) | self._memory_warning
 
     async def failures(self, request: ListFailures) -> Ok:
-        """Answer `failures`."""
+        """Answer the `failures` request with the failed runs, grouped by cause."""
         request = request.at(self._ended.wall())
         steps: dict[str, list[FailedStep]] = {}
         if archiver := await self._working_archiver():
@@ -132,7 +146,7 @@ class History:
         return Ok((), self.warning | found | {"failures": groups})
 
     async def operator_times(self, request: OperatorTimes) -> Ok:
-        """Answer `operator-times`."""
+        """Answer the `operator-times` request with statistics on how long each operator takes."""
         if archiver := await self._working_archiver():
             search = archived.search(ListRuns(since=request.since), None)
             page = await archiver.read(archiver.archive.operator_times, search, request.cursor, self._ended.open_jobs())
@@ -155,7 +169,7 @@ class History:
         return {"warning": f"archived runs are not listed: {problem}"} if problem else {}
 
     async def _scan(self, scan: figures.Scan) -> dict[str, Any]:
-        """Go through the runs in memory without holding up the reactor."""
+        """Run a scan over the runs in memory without blocking the reactor, and return the fields of the reply."""
         members: dict[str, Any] = self._memory_warning
 
         def work() -> Iterator[None]:
@@ -174,7 +188,10 @@ class History:
         raise NoSuchRun(name)
 
     async def _merged(self, archiver: Archiver, request: ListRuns) -> dict[str, Any]:
-        """Look at the open runs first: one that ends meanwhile is then found twice, and not missed."""
+        """Return one page of the listing that merges the open runs in memory with the archived runs.
+
+        The open runs are read first, so a run that ends meanwhile is found twice rather than missed.
+        """
         search = archived.search(request, await self._first(archiver, request.from_) if request.from_ else None)
         limit = min(request.limit, MAX_PAGE if request.record is None else MAX_DETAILS)
         found: dict[Position, dict[str, Any]] = {}
@@ -192,6 +209,7 @@ class History:
                     break
                 if run is not None and matches(run, request):
                     found[at] = listed(run, request)
+
         await archiver.flush()
         if adopted := [id for _, id in found if self._ended.is_adopted(id)]:
             ended = await self._ended_earlier(archiver, adopted)
@@ -203,6 +221,7 @@ class History:
             if not self._ended.is_reopened(entry.id, entry.place):
                 gone = {} if entry.id in kept else {"archived": True}
                 found[entry.place, entry.id] = archived.listed(entry, request.record) | gone
+
         order = sorted(found, reverse=True)
         following = max([*unseen, *order[limit:]], default=None)
         if following:
@@ -211,7 +230,10 @@ class History:
         return {"runs": page, "dropped": self._runs.dropped} | ({"next": following[1]} if following else {})
 
     async def _ended_earlier(self, archiver: Archiver, adopted: Sequence[str]) -> set[str]:
-        """Return the adopted runs that only look open, because their workers report them before their outcomes."""
+        """Return the ids in `adopted` that the archive shows as already ended.
+
+        Such runs only seem open, because a worker reports a run before it reports the outcome.
+        """
         entries = await archiver.read(lambda: [archiver.archive.get(id, False) for id in adopted])
         return {entry.id for entry in entries if entry and not self._ended.is_reopened(entry.id, entry.place)}
 
@@ -233,13 +255,14 @@ class History:
 
     @property
     def warning(self) -> dict[str, str]:
-        """The member of a reply which says that the archive is still being copied, if it is."""
+        """The `warning` field for a reply while the archive is still being copied, or else an empty dict."""
         return {"warning": self.archiver.incomplete} if self.archiver and self.archiver.incomplete else {}
 
     async def delete(self, request: DeleteRuns) -> Ok:
-        """Erase a page of ended runs with their calls: first from memory, so that no retry can open them again.
+        """Erase one page of ended runs, together with the runs that they have called.
 
-        If they have too many calls, it erases a part of those, and the client asks for the same page again.
+        They are erased from memory before the archive, so that no retry can reopen them. If they have too many calls,
+        only some of the calls are erased, and the client asks for the same page again.
         """
         page = await self._to_delete(request)
         places = self._ended.deletable(page["runs"])
@@ -249,6 +272,7 @@ class History:
         if page["runs"] and self.archiver is None:  # after a crash, only their flows lead to the remaining calls
             for some in self._ended.calls_in_rounds(places):
                 await self._erase_from_ledger(some, request)
+
         orphans = request.is_everything and "next" not in page
         calls, complete = await self._archived_calls(list(places), orphans)
         # Their SQL rows go first: after a recovery has lost the tombstones, an outbox row could be resent.
@@ -260,6 +284,7 @@ class History:
             self._machine.election.ledger()
         if any(self._ended.is_reopened(id, place) for id, place in places.items()):
             return await self.delete(request)  # one was retried meanwhile, and needs its calls
+
         calls = {id: place for id, place in calls.items() if not self._ended.is_open(id)}
         erased = places | calls | self._ended.descendants(places, orphans and self.archiver is None)
         uses |= last_uses(self._machine, erased)
@@ -269,6 +294,7 @@ class History:
         for id in places:
             if (saving := self._saved(id)) is not None:
                 await saving
+
         if self.archiver is not None:
             now = round(self._ended.wall() * 1000)
             inner_first = reversed((erased if complete else calls).items())  # a call is found through its flow
@@ -279,7 +305,10 @@ class History:
         return Ok((), {"deleted": len(places)} | ({"next": page["next"]} if "next" in page else {}) | self.warning)
 
     async def _erase_from_ledger(self, calls: dict[str, int], request: DeleteRuns) -> None:
-        """Erase calls whose flows stay for now. A later round finds their entries through those flows."""
+        """Erase called runs from the ledger, while the workflows that called them remain for now.
+
+        A later round finds the calls' archive entries through those workflows.
+        """
         await self._outboxes.erase(list(calls), request.deadline)
         self._machine.election.ledger()
         uses = last_uses(self._machine, calls)
@@ -305,7 +334,11 @@ class History:
         return {"runs": [run for name, entry in named for run in self._ended.named(name, entry)]}
 
     async def _archived_calls(self, flows: list[str], orphans: bool) -> tuple[dict[str, int], bool]:
-        """As `Archive.descendants`. `orphans`: also the calls that have outlasted their flows, as failures do."""
+        """Return the archive positions of the runs that `flows` have called, by id, and whether that is all of them.
+
+        Indirect calls count too. With `orphans`, include the calls that have outlasted their workflows, as failed ones
+        do.
+        """
         if (archiver := self.archiver) is None:
             return {}, True
         calls, complete = await archiver.read(archiver.archive.descendants, flows)

@@ -1,4 +1,4 @@
-"""The lifetime of runs' journals in the storage: kept while a run is open, however quiet it is, then released."""
+"""Keeps the storage's journal (update log) of each open run from expiring, and releases it when the run ends."""
 
 from __future__ import annotations
 
@@ -13,12 +13,15 @@ from dida.scheduler.runs.run_record import RunRecord
 PER_LINE = 500
 """The most runs in one request to a storage node."""
 FIRST_INTERVAL = 0.25
-"""Seconds between renewals until a storage node has said how long it keeps an idle journal."""
+"""Seconds between renewals of the journals, until a storage node has reported the TTL of an idle journal."""
 MAX_INTERVAL = 10.0
 
 
 class Journals:
-    """The journals of one scheduler's runs. A lost `forget` does no harm, and `retain` is repeated."""
+    """Renews and releases the journals of one scheduler's runs.
+
+    Lost requests need no handling: a lost `forget` does no harm, and `retain` is repeated.
+    """
 
     def __init__(self, storage_client: StorageClient) -> None:
         self._storage = storage_client
@@ -27,11 +30,11 @@ class Journals:
         self._renewed = float("-inf")
 
     def release(self, run: str) -> None:
-        """Let the storage forget a run that has ended."""
+        """Mark the journal of an ended run for release at the next tick."""
         self._ended.append(run)
 
     def tick(self, open_runs: Iterable[RunRecord], now: float) -> None:
-        """Send what is due."""
+        """Release the journals of ended runs, and renew the journals of open runs if a renewal is due."""
         ended, self._ended = self._ended, []
         self._send(Forget, ended)
         interval = self._interval or FIRST_INTERVAL

@@ -1,6 +1,6 @@
-"""The runs of a scheduler, kept on disk: what a client hears has been saved before.
+"""Saves a scheduler's non-durable runs to its local disk, so that a reply can wait until its run is saved.
 
-What changes while a save is under way goes with the next one. The thread that saves is the only one that uses the file.
+Changes made during a save go into the next batch. Only the saving thread uses the file.
 """
 
 from __future__ import annotations
@@ -26,13 +26,13 @@ from dida.scheduler.runs.runs import Runs
 from dida.storage.disk.folder import DataFolder
 
 AGAIN = 1.0
-"""Pause before a save is tried again for which there was no room, in seconds."""
+"""Seconds before a save is retried after a temporary failure, such as a full disk."""
 SLOW = 1.0
-"""Time for one save from which on the log mentions it, in seconds."""
+"""A save that takes more than this many seconds is logged as slow."""
 LONGEST = 10
-"""Time for one save after which the disk counts as failed, in seconds in which this process was awake."""
+"""The seconds that one save may take before the disk counts as failed. A pause of this process counts as one."""
 DISK_FAILED = 74
-"""Exit status when the disk has failed: what is on it can't be known, so nobody gets a reply any more."""
+"""The exit status after a disk failure. The disk's contents are then unknown, so no further reply may be sent."""
 
 _log = Logger("dida.scheduler.keeping")
 
@@ -45,7 +45,7 @@ class _Batch:
     waiting: list[Deferred[None]] = field(factory=list)
 
     def saved(self) -> Deferred[None]:
-        """Return a Deferred that fires when they are saved."""
+        """Return a Deferred that fires when this batch is saved."""
         done: Deferred[None] = Deferred()
         self.waiting.append(done)
         return done
@@ -56,7 +56,7 @@ class Keeping:
 
     def __init__(self, reactor: Any, table: RunTable, die: Callable[[int], None] = os._exit) -> None:
         self.problem = ""
-        """Why runs can't be saved for now, if they can't: new ones are refused."""
+        """Why runs currently cannot be saved, or an empty string. While it is set, new runs are refused."""
         self._reactor = reactor
         self._table = table
         self._die = die
@@ -64,15 +64,15 @@ class Keeping:
         self._next = _Batch()
         self._saving: _Batch | None = None
         self._call: IDelayedCall | None = None
-        """The call that begins the next save."""
+        """The timer that starts the next save."""
         self._began = 0.0
         self._watch: IDelayedCall | None = None
-        """The call that counts the seconds of a save."""
+        """The watchdog timer, which counts the seconds that the current save takes."""
         self._returned: Deferred[None] | None = None
-        """While this node stops: fires when the save that is under way has ended, well or not."""
+        """During shutdown, a Deferred that fires when the current save has succeeded or failed."""
 
     def load(self, runs: Runs, now: float) -> None:
-        """Give the runs that are on disk to the table of runs. Raises UserError if they can't be read."""
+        """Restore the runs that are on disk into `runs`. Raises UserError if they cannot be read."""
         for row in self._table.load():
             if row.run is None:
                 runs.ids.forget(row.id)
@@ -83,11 +83,11 @@ class Keeping:
                 raise UserError(f"run {row.id} in {self._table.path} is damaged: {problem}") from None
 
     def start(self) -> None:
-        """Start the thread."""
+        """Start the thread that writes to the disk."""
         self._pool.start()
 
     async def stop(self) -> None:
-        """Save what is left, if that is possible now, and close the file."""
+        """Try to save the remaining changes, and close the file."""
         if self._call is not None:
             self._call.cancel()
         tries = 0
@@ -103,11 +103,12 @@ class Keeping:
         self._table.close()
 
     def save(self, run: RunRecord) -> Deferred[None]:
-        """Save a run as it is now; fire when that has survived any crash."""
+        """Save a run's current state. The Deferred fires once that state would survive a crash."""
         return self._put(Row(run.id, run.state != GOING_ON, encoded(kept(run, self._reactor.seconds()))))
 
     def drop(self, id: str) -> None:
-        """Keep only the id of a run that goes on elsewhere."""
+        """Replace a saved run with just its id, because it was deleted, or the ledger or another scheduler has it
+        now."""
         self._put(Row(id, True, None))
 
     def _put(self, row: Row) -> Deferred[None]:
@@ -117,7 +118,7 @@ class Keeping:
         return self._next.saved()
 
     def saved(self, id: str) -> Deferred[None] | None:
-        """Return a Deferred that fires when a run is on disk as it is now; None if it is."""
+        """Return a Deferred that fires when the run's pending changes are on disk, or None if it has none."""
         for batch in (self._next, self._saving):
             if batch is not None and id in batch.rows:
                 return batch.saved()
@@ -132,7 +133,10 @@ class Keeping:
         work.addCallbacks(self._done, self._failed, callbackArgs=(self._saving,), errbackArgs=(self._saving,))
 
     def _look(self, seconds: int) -> None:
-        """A save has taken so many seconds; a pause of this process counts as one."""
+        """Check a save that has been running for `seconds`, and exit if it has reached `LONGEST`.
+
+        This is called once a second, so a pause of this process counts as only one second.
+        """
         self._watch = None
         if seconds >= LONGEST:
             self._give_up(f"a save has taken {seconds} s")
@@ -160,7 +164,7 @@ class Keeping:
         self._end(AGAIN)
 
     def _end(self, pause: float) -> None:
-        """A save has returned; begin the next one after a pause, if there is something to save."""
+        """Clean up after a save, and schedule the next one in `pause` seconds if there are unsaved changes."""
         self._saving = None
         if self._watch is not None:
             self._watch.cancel()
@@ -177,9 +181,9 @@ class Keeping:
 
 
 def open_folder(path: str, id: str, runs: Runs, reactor: Any) -> Keeping:
-    """Return what saves the runs of scheduler `id` in its folder, and give those in it to the table of runs.
+    """Open the data directory of scheduler `id`, load its runs into `runs`, and return the object that saves them.
 
-    Raises UserError if that is not possible.
+    Raises UserError if the directory cannot be used.
     """
     keeping = Keeping(reactor, RunTable(DataFolder(path, "scheduler", id), runs.keep, runs.max_bytes))
     keeping.load(runs, reactor.seconds())

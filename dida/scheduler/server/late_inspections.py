@@ -1,4 +1,7 @@
-"""Completes the specs of a deployment whose labels or engines no worker had when it was checked."""
+"""Fills in the task specs that a deployment lacks, once a worker with the needed label or engine is available.
+
+They are missing if no such worker was there to import the code when the deployment was checked.
+"""
 
 from __future__ import annotations
 
@@ -18,11 +21,15 @@ from dida.scheduler.server.workers import Workers
 
 RETRY_INTERVAL = 3.0
 REFUSAL_INTERVAL = 30.0
-"""The seconds after which a worker is asked again that has failed to import the code."""
+"""Seconds before a worker is asked again after it has failed to import the code."""
 
 
 class LateInspections:
-    """Asks one able worker at a time, for the current version and for those that queued runs are waiting for."""
+    """Asks workers to import a deployment's code and report the specs that are still missing.
+
+    It covers the current version and the versions that queued runs are waiting for, and asks one worker at a time for
+    each.
+    """
 
     def __init__(self, election: Election, workers: Workers) -> None:
         self._election = election
@@ -30,7 +37,8 @@ class LateInspections:
         self._catalog = election.environment.catalog
         self._asking: set[str] = set()
         self._ask_again_at: dict[tuple[str, str], float] = {}
-        """By version and worker."""
+        """Maps a (version, worker) pair to the earliest time at which that worker may be asked about that version
+        again."""
 
     def tick(self, ledger: Ledger, now: float) -> None:
         """Begin the inspections that are due."""
@@ -44,7 +52,7 @@ class LateInspections:
                 Deferred.fromCoroutine(self._inspect(ledger, version, worker))
 
     def _able(self, version: str, manifest: Manifest) -> Iterator[str]:
-        """Yield the workers that would import something which none has."""
+        """Yield the workers that can import a part of this version that has not been inspected yet."""
         code, workers = self._catalog.of(version), self._workers.reachable
         for label in manifest.unimported:
             yield from self._catalog.with_label(label, code.modern(workers))
@@ -74,7 +82,11 @@ class LateInspections:
         return self._election.state.ledger is ledger and version in ledger.deployments.bundles
 
     def _store(self, ledger: Ledger, version: str, worker: str, found: Manifest) -> None:
-        """A worker of release 0.8 does not say what it has left unimported, so only its labels and engines count."""
+        """Merge the specs that a worker has found into the version's stored manifest.
+
+        A worker of release 0.8 does not say what it has left unimported, so a spec counts as complete only if the
+        worker has its label and engine.
+        """
         stored = ledger.deployments.bundles[version].manifest
         labels, engines = (
             ("", *self._catalog.offers.labels.get(worker, ())),
@@ -91,7 +103,10 @@ class LateInspections:
         ledger.deployments.amend(version, combined([stored, found]))
 
     def _show_problems(self, ledger: Ledger, version: str, worker: str, problems: Mapping[str, str]) -> None:
-        """Tell the runs why they wait. That is not stored, since the worker's environment may be repaired."""
+        """Put a worker's import errors into the catalog, so that waiting runs can show why they wait.
+
+        The errors are not stored in the ledger, since the worker's environment may be repaired.
+        """
         stored, code = ledger.deployments.bundles[version].manifest, self._catalog.of(version)
         failed = [it for it in stored.unread if problems.get(it) and worker in code.able(it, self._workers.reachable)]
         specs = {name: replace(stored.specs[name], problem=f"on {worker}: {problems[name]}") for name in failed}

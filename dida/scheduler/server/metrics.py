@@ -12,7 +12,7 @@ from dida.scheduler.ledger.store.rows import FAILED
 
 
 def ledger_metrics(election: Election) -> Iterator[Metric]:
-    """Yield nothing while the election is dormant."""
+    """Yield the metrics of leadership, queues and schedules, or nothing while leader election is not in use."""
     if election.active:
         yield gauge("leader", "1 if this scheduler leads.", int(election.state.certain))
     if (ledger := election.state.ledger) is None:

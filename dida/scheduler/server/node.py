@@ -1,7 +1,7 @@
-"""The scheduler on the line protocol. It gives requests and reports to the state machine, `dida.scheduler.core`.
+"""The scheduler's network server, which passes requests and worker reports to its state machine.
 
-The verbs of clients are in `dida.scheduler.server.verbs`, and `dida.scheduler.server.driver` performs the machine's
-effects.
+The state machine is `dida.scheduler.core`, and `dida.scheduler.server.driver` performs its effects. Clients' requests
+are handled in `dida.scheduler.server.verbs`.
 """
 
 from __future__ import annotations
@@ -88,11 +88,11 @@ if TYPE_CHECKING:
     from dida.scheduler.server.keeping import Keeping
 
 TICK = 0.25
-"""Interval between two looks at overdue runs and workers, in seconds."""
+"""Seconds between two rounds of periodic work, such as the checks for overdue runs and workers."""
 SAMPLE_INTERVAL = 1.0
-"""The seconds between two samples for the charts."""
+"""Seconds between two samples of the queue lengths for the dashboard's charts."""
 LEADER_TIMEOUT = 1.0
-"""The seconds for which a standby waits for the leader before it accepts a `dida worker`."""
+"""The seconds for which a standby waits for the leader's answer before it lets a `dida worker` register."""
 NO_STORAGE = (
     "no storage node is known, so operators that use the storage fail:"
     " start the scheduler with --storage R=ID@URL, or send it: storage R ID URL"
@@ -102,7 +102,10 @@ _log = Logger("dida.scheduler.node")
 
 
 class SchedulerNode(ClientVerbs):
-    """The scheduler. `start_deadline`: time-out for a declared worker to come, in seconds."""
+    """A scheduler node: it sets up the scheduler's parts, and handles the requests of other nodes.
+
+    `start_deadline` is how many seconds it waits for the workers in `workers` to become reachable.
+    """
 
     vocabulary: Mapping[str, type[Request]] = vocabulary(*NODE, *MONITORING, Cut, *SCHEDULER, TryReach)
 
@@ -127,8 +130,11 @@ class SchedulerNode(ClientVerbs):
         data: str | None = None,
         project: str | None = None,
     ) -> None:
-        """`keeping` saves the runs on disk; without it they are gone with the process. `on_end` gets each run that has
-        ended. The directories `data` and `project` tell this system from its copies."""
+        """Set up the scheduler, without starting it.
+
+        `keeping` saves the runs on disk; without it they are lost with the process. `on_end` is called with each run
+        that has ended. The directories `data` and `project` distinguish this system from its copies.
+        """
         self._on_end = on_end
         self.me = me
         self.runs = runs
@@ -203,7 +209,7 @@ class SchedulerNode(ClientVerbs):
         self._ticking.starttime = 0.0  # in step with whole seconds, to share a wake-up with the other timers
 
     def leave(self) -> Deferred[None] | None:
-        """Commit the last changes and hand the lead over, while the connections to the storage still work."""
+        """Commit the last changes and hand over leadership, while the connections to the storage still work."""
         if self.machine.term is None:
             return None
         if self._other_schedulers():
@@ -244,7 +250,10 @@ class SchedulerNode(ClientVerbs):
         return self._register(request)
 
     async def _register_at_standby(self, request: Register) -> Reply:
-        """Ask the leader for its deployment first. Without an answer, the next leader makes the check."""
+        """Register a `dida worker` at a standby, unless the leader says that a deployment is current.
+
+        If the leader does not answer, the worker is accepted, and the next leader makes the check.
+        """
         try:
             reply = await maybeDeferred(self.cmd_deployments, ListDeployments(deadline=LEADER_TIMEOUT))
         except DidaError:
@@ -328,7 +337,7 @@ class SchedulerNode(ClientVerbs):
         return has_waiting_work(self.runs, self.election.state.ledger, self.workers.there)
 
     def metrics(self) -> Iterator[Metric]:
-        """Return the metrics of the runs."""
+        """Yield the scheduler's metrics on runs, queues, workers and faults."""
         runs = self.runs
         counts = {"done": runs.done, "failed": runs.failed - runs.expected, "expected": runs.expected}
         outcomes = [({"outcome": outcome}, count) for outcome, count in counts.items()]
@@ -417,7 +426,7 @@ class SchedulerNode(ClientVerbs):
 
     @property
     def _faults(self) -> dict[str, str]:
-        """For each part that needs a disk or a bucket, why it does not work; empty if it does."""
+        """Maps each part that needs a disk or a bucket to the reason why it fails, or to an empty string."""
         problem = self._archiver.problem if self._archiver else ""
         history = problem and f"ended runs are not archived: {problem}"
         blobs = self._sweeper.problem or self._overflow.problem
@@ -425,7 +434,7 @@ class SchedulerNode(ClientVerbs):
 
     @property
     def _notes(self) -> list[str]:
-        """The problems of this scheduler, and what to do."""
+        """Messages that describe this scheduler's current problems and how to fix them."""
         notes = self.storage_client.replicas.unknown and NO_STORAGE, *self._faults.values()
         return [note for note in (*notes, *self._history.warning.values()) if note]
 
@@ -433,12 +442,12 @@ class SchedulerNode(ClientVerbs):
         return [each.address for each in self.election.schedulers if each != self.me]
 
     def _unsaveable(self) -> str:
-        """Why no new run is accepted, if the disk takes none for now."""
+        """Return the message that refuses new runs while they cannot be saved to disk, or an empty string."""
         problem = self._keeping.problem if self._keeping is not None else ""
         return f"no new run is accepted until runs can be saved: {problem}" if problem else ""
 
     def on_workers(self) -> None:
-        """Look at the requests that wait for workers."""
+        """Recheck the requests that are waiting for workers, since the workers have changed."""
         self._admission.on_workers()
 
     def on_left(self, id: str) -> None:
@@ -446,11 +455,14 @@ class SchedulerNode(ClientVerbs):
         self.machine.on_worker_left(id)
 
     def follow_servers(self, settings: ClusterSettings) -> None:
-        """Use the storage nodes of the listed servers."""
+        """Update the known storage nodes from the cluster's list of servers."""
         self.storage_client.follow_servers(settings)
 
     def on_storage(self, addresses: object) -> None:
-        """Use the storage nodes that a worker knows, if this scheduler knows none (an earlier one may have)."""
+        """Use the storage nodes that a worker has reported, if this scheduler knows none.
+
+        The worker may have learned of them from an earlier scheduler.
+        """
         if self.storage_client.replicas.unknown and isinstance(addresses, list):
             for each in addresses:
                 with suppress(UserError):
@@ -473,7 +485,7 @@ class SchedulerNode(ClientVerbs):
 
     @property
     def ready(self) -> bool:
-        """True once every declared worker was reached, or did not come within the start deadline."""
+        """True once every configured worker has been reached or has missed the start deadline."""
         return self.workers.ready
 
     def _tick(self) -> None:

@@ -1,4 +1,4 @@
-"""Answers the verbs of the SQL outboxes at the leader, and passes commands on to the relays."""
+"""Handles the leader's requests about SQL outboxes, and passes commands to the relays that send the outboxes' rows."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ from dida.scheduler.server.waiting import WaitingRoom
 
 MAX_COMMANDS = 20
 MAX_ERASED = 7000
-"""The most runs in one command, which must fit a line."""
+"""The most run ids in one `erase` command, so that the command fits into one protocol line."""
 PICKUP_TIMEOUT = 6.0
-"""The seconds within which a relay must take a command."""
+"""The seconds within which a relay must pick up a command."""
 NO_OUTBOX = "no worker has reported an outbox: start one whose application has a database of dida.sql"
 
 
@@ -38,10 +38,11 @@ class _Pending:
 
 
 class OutboxControl:
-    """The leader's end of the relays' reports.
+    """Receives the relays' reports at the leader, and hands out pending commands in the replies.
 
-    `home` is as for `identity.establish`, or None if the scheduler has no disk. Such a system must have the same name
-    after a restart, so it is named after its machine and its `place`, which is its project or its URL.
+    `home` is the scheduler's data directory, empty in a cluster, or None if the scheduler has no disk. A system without
+    a disk must still have the same name after a restart, so it is named after its machine and its `place`, which is its
+    project or its URL.
     """
 
     def __init__(
@@ -58,11 +59,11 @@ class OutboxControl:
         self._place = place
         self._pending: dict[str, _Pending] = {}
         self._committed: tuple[int, str] | None = None
-        """The term, and the system's name that is known to be stored."""
+        """The leader's term and the system's name, as of the last time that the name was confirmed to be committed."""
 
     @property
     def problems(self) -> list[str]:
-        """Why tasks are not being sent. Only the leader knows."""
+        """The reasons why outboxes are not sending their tasks. It is empty unless this scheduler leads."""
         ledger = self._election.state.ledger
         return ledger.outboxes.problems(self._now()) if ledger is not None else []
 

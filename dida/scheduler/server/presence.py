@@ -1,4 +1,4 @@
-"""A scheduler sends its address to the storage nodes and workers that it uses, so that they can name it to clients."""
+"""Announces a scheduler's address to its storage nodes and workers, so that they can refer clients to it."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from dida.protocols.wire.chains import HOP_TIMEOUT
 from dida.protocols.wire.messages import Reply, SchedulerAt
 
 ANNOUNCE_EVERY = 2.0
-"""Interval between two messages to a node, in seconds."""
+"""Seconds between two announcements to the same node."""
 
 
 class Presence:
-    """The announcements of the scheduler `me`; `links` returns the connections to the nodes that it uses."""
+    """Periodically announces the scheduler `me` on each of the connections that `links` returns."""
 
     def __init__(
         self,
@@ -28,10 +28,10 @@ class Presence:
         self._announcement = SchedulerAt(me.id, str(me.address))
         self._links = links
         self._announced: dict[str, float] = {}
-        """Address of a node to the time of the last announcement."""
+        """Maps each node's address to the time of the last announcement to it."""
 
     def tick(self, now: float) -> None:
-        """Announce the scheduler to the nodes whose time has come: to new ones at once."""
+        """Announce the scheduler to new nodes, and to the nodes whose next announcement is due."""
         links = {link.address: link for link in self._links()}
         self._announced = {address: when for address, when in self._announced.items() if address in links}
         for address, link in links.items():

@@ -1,4 +1,4 @@
-"""Accepts a relay's batch of runs. They are admitted in one turn of the reactor, and so share the ledger's commit."""
+"""Accepts a batch of runs from an SQL outbox's relay, in one reactor iteration so that they share one commit."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ async def accept_batch(request: RelayRuns, admit: Callable[[Run], Any], archiver
 
 
 async def _archived_endings(archiver: Archiver, keys: Sequence[str]) -> dict[str, int]:
-    """Return how the runs with these keys have ended, as far as they are archived. Raises Unavailable."""
+    """Map the outbox key of each archived run in `keys` to how the run ended. Raises Unavailable."""
     await archiver.flush()
     if archiver.problem or archiver.is_copying:
         raise Unavailable(archiver.problem or archiver.incomplete)

@@ -19,11 +19,11 @@ from dida.scheduler.server.waiting import WaitingRoom
 MAX_WAITING = 1_000_000
 """The most requests that wait for results."""
 MAX_GROUPS = 1000
-"""The most of those that wait for any of several runs."""
+"""The most requests that may wait for the first of several runs to end."""
 
 
 class Results(WaitingRoom[RunView]):
-    """The clients that wait for results, by run. Call a run's id with its view when it has ended."""
+    """The requests that wait for results, by run id. Wake them with `call(id, run)` when a run has ended."""
 
     def __init__(
         self,
@@ -32,13 +32,13 @@ class Results(WaitingRoom[RunView]):
         now: Callable[[], float],
         on_waiter: Callable[[], None],
     ) -> None:
-        """`find` returns a run as it is now."""
+        """`find` returns the current state of a run by its id. `on_waiter` is called when a request starts to wait."""
         super().__init__(deadlines, MAX_WAITING, "too many requests are waiting for results: try again")
         self._find = find
         self._now = now
         self._on_waiter = on_waiter
         self._groups: dict[str, frozenset[str]] = {}
-        """The runs of each request that waits for any of several, by the name under which it waits."""
+        """Maps the wait key of each `wait_for_any` request to the ids of the runs that it waits for."""
         self._numbers = count()
 
     def __contains__(self, name: str) -> bool:
@@ -66,8 +66,10 @@ class Results(WaitingRoom[RunView]):
         return waiting.addBoth(forget)
 
     def of(self, run: RunView, seconds: float, detail: bool = False) -> Answer:
-        """Return the run's result, or a Deferred of it. After `seconds` it fails with timed-out; with `detail` that has
-        the steps so far."""
+        """Return the run's result, or a Deferred of it, which fails with `timed-out` after `seconds`.
+
+        With `detail`, that error includes the run's steps so far.
+        """
         if run.state != GOING_ON:
             return result(run, detail)
         if not seconds:

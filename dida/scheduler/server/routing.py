@@ -1,4 +1,4 @@
-"""Brings clients' requests to the leader. A standby forwards them, so that telnet and older clients work there too."""
+"""Routes clients' requests to the leader. A standby forwards them, so telnet and older clients work there too."""
 
 from __future__ import annotations
 
@@ -33,13 +33,19 @@ AGAIN = 0.25
 LEAST_PATIENCE = 0.5
 SYNC_EVERY = 1.0
 COMMIT_GAP = 2 * HEARTBEAT
-"""The seconds within which a standby sees the next commit of a living leader."""
+"""The seconds within which a standby expects to see the next commit of a healthy leader."""
 SHARED_VERBS = (Cancel, Install)
-"""Requests whose verbs mean something else to a worker or a storage node, which would not refuse them as unknown."""
+"""The request types that a worker or a storage node would also accept, with a different meaning.
+
+Before it forwards one, a standby checks that the leader's address still belongs to a scheduler.
+"""
 
 
 class Router:
-    """`pool` has the connections to other schedulers."""
+    """Answers a request locally or forwards it to the leader, and retries while there is no leader.
+
+    `pool` has the connections to other schedulers.
+    """
 
     def __init__(
         self, reactor: Any, deadlines: Deadlines, election: Election, workers: Workers, pool: ConnectionPool
@@ -55,10 +61,10 @@ class Router:
         )
         self._synced = float("-inf")
         self._unreached_since = inf
-        """When `tick` first got no reply from the leader, if it has got none since."""
+        """The time since which the leader has not answered the polls of `tick`, or infinity if it answers."""
 
     def on_role(self) -> None:
-        """Route the requests again that are waiting, or are with the former leader."""
+        """After a change of role, reroute the requests that are waiting or were forwarded to the former leader."""
         self._pool.stop()
         self._unreached_since = inf
         self._waiting.call_all()
@@ -68,7 +74,10 @@ class Router:
         self._waiting.close(problem)
 
     def route(self, request: Request, here: Callable[[Any], Answer]) -> Answer:
-        """Answer with `here`, or through the leader. If `here` raises NotLeading, wait for a leader and try again."""
+        """Answer a request with the local handler `here`, or forward it to the leader if this is a standby.
+
+        If `here` raises NotLeading, wait for a leader and try again, until shortly before the request's deadline.
+        """
         ends = self._now() + max(LEAST_PATIENCE, 0.9 * request.deadline)
         if not self._election.standby:
             try:
@@ -87,7 +96,10 @@ class Router:
     async def _persist(
         self, request: Request, here: Callable[[Any], Any], ends: float, in_doubt: bool = False
     ) -> Reply:
-        """Try until `ends`. A refusal says so if an earlier try may have been applied."""
+        """Retry a request until the time `ends`, and return its reply.
+
+        If an earlier try may have been applied, an `unavailable` error is marked as in doubt.
+        """
 
         def note(problem: DidaError) -> None:
             nonlocal in_doubt
@@ -124,14 +136,18 @@ class Router:
                 request = replace(request, wait=max(0.0, min(request.wait, ends - self._now())))
 
     def _check_link(self, leader: str) -> None:
-        """Raise NotLeading if the leader has gone on committing since it stopped answering. No takeover will come."""
+        """Raise NotLeading if the leader still commits although this standby cannot reach it.
+
+        No failover will happen then, so waiting would not help.
+        """
         referral = self._referral(leader)
         if referral and self._election.state.heard > self._unreached_since + COMMIT_GAP:
             self.on_delay(Address.parse(leader))
             raise NotLeading(f"this standby cannot reach the leader: ask {leader}", object=referral)
 
     def _referral(self, leader: str) -> dict[str, object]:
-        """Return the members of a refusal that send a client to the leader, if that is still committing."""
+        """Return the error fields that redirect a client to the leader, or none unless the leader is still
+        committing."""
         is_alive = self._election.standby == leader and self._now() < self._election.state.heard + COMMIT_GAP
         return {"leader": leader, REFERRAL: True} if is_alive else {}
 
@@ -165,7 +181,7 @@ class Router:
         raise NotLeading(f"no scheduler answers at the leader's address, {at}: try again", object=referral)
 
     def tick(self, now: float) -> None:
-        """As a standby, learn the leader's workers, and whether it answers."""
+        """On a standby, poll the leader to learn its workers and to check that it answers."""
         leader = self._election.state.leader
         if leader is None or not self._election.standby or now < self._synced + SYNC_EVERY:
             return

@@ -1,4 +1,4 @@
-"""Adds the workers' slots and memory to the reply to `workers`."""
+"""Adds each worker's thread, process and memory usage to the reply to the `workers` request."""
 
 from __future__ import annotations
 
@@ -14,7 +14,10 @@ TIMEOUT = 1.5
 
 
 async def add_usage(shown: list[dict[str, Any]], workers: Workers, runs: Runs) -> None:
-    """Ask all workers at once. The entry of a silent worker, or one of an earlier release, stays as it is."""
+    """Ask the workers in `shown` for their usage, in parallel, and add it to their entries.
+
+    The entry of a worker that does not reply, or that runs an earlier release, is left unchanged.
+    """
     entries = [entry for entry in shown if workers[entry["id"]].there]
     asked = [workers[entry["id"]].link.ask_ok(Status(detail=True), TIMEOUT) for entry in entries]
     replies = await DeferredList(asked, consumeErrors=True)

@@ -1,4 +1,4 @@
-"""Requests that wait for something to become known: each for a bounded time, and a bounded number of them."""
+"""Holds requests that wait for an event, with a timeout for each and a limit on their number."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ T = TypeVar("T")
 
 
 class WaitingRoom(Generic[T]):
-    """Waiting requests by the name of what they wait for. Each goes on when that is called or when its time is over."""
+    """Waiting requests, grouped by a name. Each resumes when `call` is given its name, or when it times out."""
 
     def __init__(self, deadlines: Deadlines, limit: int, full: str) -> None:
         """`full`: the error text when too many requests wait."""
@@ -30,8 +30,10 @@ class WaitingRoom(Generic[T]):
         return name in self._waiting
 
     def wait(self, name: str, seconds: float) -> Deferred[T | None]:
-        """Fire with the value that `name` is called with, or with None after `seconds`. Raises Unavailable if too many
-        wait."""
+        """Return a Deferred that fires with the value of `call(name, value)`, or with None after `seconds`.
+
+        Raises Unavailable if too many requests are waiting.
+        """
         if self._size >= self._limit:
             raise Unavailable(self._full)
         here = self._waiting.setdefault(name, {})
@@ -50,19 +52,19 @@ class WaitingRoom(Generic[T]):
         return waiting
 
     def call(self, name: str, value: T | None = None) -> None:
-        """Let those go on that wait for `name`."""
+        """Wake the requests that wait for `name`, and pass them `value`."""
         for waiting in list(self._waiting.get(name, ())):
             if self._leave(name, waiting):
                 waiting.callback(value)
 
     def call_all(self, but: str | None = None) -> None:
-        """Let all go on, except those that wait for `but`."""
+        """Wake all waiting requests, except those that wait for the name `but`."""
         for name in list(self._waiting):
             if name != but:
                 self.call(name)
 
     def close(self, problem: DidaError) -> None:
-        """Fail all that wait."""
+        """Fail all waiting requests with `problem`."""
         for name, here in list(self._waiting.items()):
             for waiting in list(here):
                 if self._leave(name, waiting):

@@ -1,4 +1,4 @@
-"""The clients that watch all runs: each hears of changes, together, a few times a second."""
+"""Answers the long polls of clients that watch all runs, with a batch of changes a few times a second."""
 
 from __future__ import annotations
 
@@ -11,27 +11,27 @@ from dida.scheduler.runs.runs import Runs
 from dida.scheduler.server.waiting import WaitingRoom
 
 EARLY = 0.5
-"""Time before its deadline at which a client hears that nothing has changed, in seconds."""
+"""How many seconds before its deadline a long poll is answered if nothing has changed."""
 MAX_WATCHING = 100
-"""The most clients that wait; further ones hear at once what there is."""
+"""The most long polls that may wait at once. Further ones are answered immediately."""
 
 
 class Watching(WaitingRoom[None]):
-    """The clients that wait for changes of a scheduler's runs, by the number of the last change that they know."""
+    """The clients that wait for runs to change, grouped by the number of the last change that they have seen."""
 
     def __init__(self, deadlines: Deadlines, runs: Runs) -> None:
         super().__init__(deadlines, MAX_WATCHING, "too many clients are watching the runs")
         self._runs = runs
 
     def watch(self, request: Changes) -> Answer:
-        """Reply with what has changed: at once to a client that has not asked before, else when there is something."""
+        """Reply with the runs that have changed. Unless it is a client's first request, wait for a change first."""
         if request.number is None or len(self) >= MAX_WATCHING:
             return self._changes(request)
         waiting = self.wait(str(request.number), max(request.deadline - EARLY, request.deadline / 2))
         return waiting.addCallback(lambda _: self._changes(request))
 
     def look(self) -> None:
-        """Reply to the clients that miss something; called a few times a second."""
+        """Answer the waiting clients that have not seen the latest change. It is called a few times a second."""
         self.call_all(but=str(self._runs.changed.number))
 
     def _changes(self, request: Changes) -> Reply:

@@ -1,4 +1,4 @@
-"""The app's configuration."""
+"""The Django `AppConfig` of `dida.sql.django`."""
 
 from django.apps import AppConfig
 
@@ -7,13 +7,16 @@ from dida.sql.django import commit_hooks
 
 
 class SqlConfig(AppConfig):  # type: ignore[misc]
-    """Gives the app a label of its own, which would otherwise be `django`."""
+    """Configures the app, and labels it `dida_sql` instead of the default, which would be `django`."""
 
     name = "dida.sql.django"
     label = "dida_sql"
     verbose_name = "DIDA"
 
     def ready(self) -> None:
-        """Prepare the adapters now, since a framework may only import its adapter after the first commit."""
+        """Install the hooks that outbox sending needs.
+
+        That is done now, since a framework may only import its DIDA adapter after the first commit.
+        """
         install_outbox_hooks()
         commit_hooks.install()

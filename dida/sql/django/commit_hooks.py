@@ -1,6 +1,7 @@
-"""Warns of a task that is sent from one of Django's commit hooks. Its row is inserted too late to be protected.
+"""Warns when a task is sent from a Django `on_commit` hook, too late for its outbox row to join the transaction.
 
-A hook such as `partial(task.delay)` has no frame of its own, so the place of each `on_commit` call is noted beforehand.
+A hook such as `partial(task.delay)` has no frame of its own, so the location of each `on_commit` call is recorded
+beforehand.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from dida.client.sending.shared import test_client
 from dida.functions.warnings import DidaWarning
 
 MAX_HOOKS = 1000
-"""The most hooks of one connection whose places are remembered."""
+"""The most `on_commit` hooks per connection whose source locations are remembered."""
 UNPROTECTED = (
     "{} is sent from an on_commit hook, which the outbox does not protect, so a crash after the commit loses it:"
     " remove on_commit, and send the task inside the transaction"
@@ -35,13 +36,13 @@ class _Site(NamedTuple):
 
 
 _sites: WeakKeyDictionary[Any, dict[int, _Site]] = WeakKeyDictionary()
-"""For each connection, where its latest hooks were registered, by their `id`."""
+"""For each connection, maps the `id()` of each recent hook to the source location that registered it."""
 _warned: set[_Site] = set()
 
 
 @cache
 def install() -> None:
-    """Have `on_commit` note its caller. The hook itself stays as it is, since tests may inspect it."""
+    """Patch Django's `on_commit` to record where it is called. The hook is not wrapped, since tests may inspect it."""
     original = BaseDatabaseWrapper.on_commit
 
     @wraps(original)
@@ -58,7 +59,10 @@ def install() -> None:
 
 
 def warn_if_in_commit_hook(alias: str, task: str) -> None:
-    """Warn once for each `on_commit` call. A hook of another database is right, since no row can join its commit."""
+    """Warn, once per call site, if `task` is being sent from an `on_commit` hook of the database `alias`.
+
+    A hook of another database is fine, since an outbox row could not join that database's transaction.
+    """
     for frame, _ in walk_stack(sys._getframe()):
         if frame.f_code.co_name == "run_and_clear_commit_hooks" and "func" in frame.f_locals:
             connection, hook = frame.f_locals["self"], frame.f_locals["func"]
@@ -70,7 +74,10 @@ def warn_if_in_commit_hook(alias: str, task: str) -> None:
 
 
 def _warn(text: str, site: _Site) -> None:
-    """A test gets a log record, since its suite may turn warnings into errors, and the code does work."""
+    """Issue a `DidaWarning` for a call site, or only log it during tests.
+
+    A test suite may turn warnings into errors, and the code does work.
+    """
     is_django_test = hasattr(sys.modules.get("django.core.mail"), "outbox")  # every test runner of Django's sets it
     if is_django_test or test_client() is not None:
         logging.getLogger(__name__).warning("%s:%d: %s", site.file, site.line, text)

@@ -36,7 +36,8 @@ class Django(ApplicationDatabase):
             raise TypeError(f'dida.sql.Django takes an alias in DATABASES, such as "default", not {alias!r}')
         self.alias = alias
         self._inherited_pools: list[Any] = []
-        """They are never finalized, since their connections belong to the parent process."""
+        """The connection pools inherited through a fork. They are kept alive, since the parent owns their
+        connections."""
         registry.register(self)
         commit_hooks.install()
 
@@ -125,7 +126,11 @@ class Django(ApplicationDatabase):
                     connection.close()
 
     def leave_parent(self) -> None:
-        """A connection belongs to its thread, unless it is in a pool. Closing that would end the parent's sessions."""
+        """After a fork, set the inherited connection pool aside, so that Django creates a new one.
+
+        Closing the pool would end the parent's sessions. Unpooled connections need nothing, since each belongs to its
+        thread.
+        """
         with suppress(UserError):  # the relay's first round reports an unknown alias
             pools = getattr(self._connection, "_connection_pools", {})
             if self.alias in pools and not pools[self.alias].closed:

@@ -1,4 +1,7 @@
-"""The tables as models, for Django's migrations and test databases. Queries use plain SQL, and bypass routers."""
+"""The outbox and receipts tables as Django models, for migrations and test databases.
+
+DIDA's queries use plain SQL, and bypass routers.
+"""
 
 from django.db import models
 

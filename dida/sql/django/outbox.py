@@ -1,4 +1,4 @@
-"""What the adapters need for their option `outbox`, which names one of Django's databases."""
+"""Helpers for the `outbox` option of the Celery and Django adapters, which names one of Django's databases."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from dida.sql.schema import OUTBOX
 
 
 def database_named(alias: object) -> Django:
-    """Return the database, and register it for the relays. Raises UserError."""
+    """Return the database with this alias, and register it so that its outbox is relayed. Raises UserError."""
     if not isinstance(alias, str) or alias not in connections.settings:
         raise UserError(
             f"outbox must be an alias in DATABASES, not {alias!r}: use {' or '.join(map(repr, connections))}"
@@ -31,7 +31,10 @@ def is_in_transaction(db: Django) -> bool:
 
 
 def unsent_request(run: str, configured: Django | None) -> Run | None:
-    """Return the request of a run whose row is unsent. Without a configured outbox, an SQL step has inserted it."""
+    """Return the request in a run's outbox row if that row is still unsent, or else None.
+
+    If no outbox is `configured`, search all declared Django databases, since an SQL step may have inserted the row.
+    """
     declared = [each for each in registry.databases() if isinstance(each, Django)]
     for db in [configured] if configured else declared:
         for (text,) in outside_event_loop(partial(_unsent_rows, db, run)):

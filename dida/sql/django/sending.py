@@ -23,7 +23,10 @@ T = TypeVar("T")
 
 
 class _HeldRow:
-    """A commit hook that does nothing. Django drops it when the row is rolled back, or when `atomic` commits it."""
+    """A no-op commit hook that marks an outbox row as uncommitted.
+
+    Django drops it when the row is rolled back, or when `atomic` commits it.
+    """
 
     def __init__(self, *ids: str) -> None:
         self.ids = ids
@@ -56,9 +59,10 @@ def holds_row(alias: str, id: str) -> bool:
 
 
 def _uncommitted_hooks(connection: Any) -> list[object]:
-    """After a manual `commit()`, Django keeps the hooks until autocommit is on again.
+    """Return the connection's `on_commit` hooks that certainly belong to uncommitted work.
 
-    Only a hook that was added under a savepoint which is still open is then certain to be newer than that commit.
+    After a manual `commit()`, Django retains the hooks until autocommit is on again. Only a hook that was added under a
+    savepoint which is still open is then certain to be newer than that commit.
     """
     has_committed = connection.run_commit_hooks_on_set_autocommit_on
     still_open = set(connection.savepoint_ids) - {None}
@@ -70,7 +74,10 @@ def _is_testcase(block: Any) -> bool:
 
 
 def outside_event_loop(work: Callable[[], T]) -> T:
-    """Call a function that queries. Async views call `delay()` too, but Django refuses queries on their thread."""
+    """Call `work`, which queries the database, in another thread if this one runs an event loop.
+
+    Async views call `delay()` too, but Django refuses queries on their thread.
+    """
     if asyncio._get_running_loop() is None or os.environ.get("DJANGO_ALLOW_ASYNC_UNSAFE"):
         return work()
     context = copy_context()
@@ -91,7 +98,10 @@ def outside_event_loop(work: Callable[[], T]) -> T:
 
 
 def _relay_in_test(db: Database, envelope: Envelope) -> None:
-    """The transaction that wraps a `TestCase` never commits, so it does not count."""
+    """Have the test client start a row's run when its transaction commits, or at once if there is no transaction.
+
+    The transaction that wraps a `TestCase` never commits, so it does not count.
+    """
     connection = connections[db.name]
 
     def exists() -> bool | None:

@@ -1,4 +1,4 @@
-"""DIDA's own statements in the transaction of a SQLAlchemy session."""
+"""Runs DIDA's own SQL statements in the transaction of a SQLAlchemy session."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from dida.sql.database import Connection, isolation_sql, supported_vendor
 from dida.sql.errors import has_passed_through
 
 _RESTORE = "dida.restore"
-"""The key in a connection's `info` that has the statement of `after_transaction`."""
+"""The key in a connection's `info` for the statement that runs when the connection returns to its pool."""
 
 
 class SessionConnection(Connection):
@@ -25,10 +25,12 @@ class SessionConnection(Connection):
         self._session = session
         self._bind = bind
         self._used: sqlalchemy.Connection | None = None
-        """SQLAlchemy's connection, which the session no longer returns once a flush has failed."""
+        """The SQLAlchemy connection last used. It is saved because the session does not return it after a failed
+        flush."""
 
     def open(self, isolation: str | None) -> None:
-        """Connect a new session. Raises UserError if its engine has no transactions."""
+        """Connect a new session, with the given isolation level. Raises UserError if its engine is in AUTOCOMMIT
+        mode."""
         options = {}
         if isolation and isinstance(self._bind, Engine) and self.vendor != "sqlite":
             options["isolation_level"] = isolation_sql(isolation)
@@ -43,14 +45,17 @@ class SessionConnection(Connection):
             raise UserError("the engine has no transactions: give dida.sql one whose isolation_level is not AUTOCOMMIT")
 
     def begin_on_sqlite(self) -> None:
-        """Python's driver only begins before a write, so an earlier savepoint would commit on its own."""
+        """On SQLite, begin the transaction explicitly.
+
+        Python's driver only begins one before a write, so an earlier savepoint would commit on its own.
+        """
         if self.vendor == "sqlite":
             driver: Any = self._connection().connection.driver_connection
             if not driver.in_transaction:
                 self.execute("BEGIN IMMEDIATE")
 
     def discard(self) -> None:
-        """Close the connection, so that it does not return to its pool. A test's own is left alone."""
+        """Close the connection instead of returning it to its pool, unless a test has bound the session to it."""
         if isinstance(self._bind, Engine) and self._used is not None and not self._used.closed:
             self._used.invalidate()
 

@@ -35,9 +35,12 @@ T = TypeVar("T")
 _sessions: ContextVar[tuple[Any, ...]] = ContextVar("sessions", default=())
 """The sessions that `begin` has opened in this context."""
 _held_rows = HeldRows()
-"""Shared, because equal databases are registered only once."""
+"""The uncommitted outbox rows of all databases. It is shared, because equal databases are registered only once."""
 _OPENED_BY = "dida.database"
-"""The key in a session's `info` that has its database. It is removed at the end, since a task may outlive that."""
+"""The key in a session's `info` for the database that opened the session.
+
+It is removed when the transaction ends, since an asyncio task may outlive the transaction.
+"""
 NEEDS_ENGINE = (
     "its sessions choose their engine in get_bind, as Flask-SQLAlchemy's and routing sessions do, so DIDA may use"
     " none or the wrong one: name the primary with dida.sql.SQLAlchemy(sessions, engine=engine)"
@@ -147,7 +150,10 @@ class SQLAlchemy(ApplicationDatabase):
 
     @contextmanager
     def begin_privately(self) -> Iterator[Connection]:
-        """The scoped session is left alone, since its scope may not exist outside the function, as in Flask."""
+        """Open a transaction for DIDA's own statements, without making its session the scoped session.
+
+        The scope may not exist outside the application's function, as in Flask.
+        """
         if self.in_transaction:
             with self.begin() as nested:
                 yield nested

@@ -15,18 +15,24 @@ T = TypeVar("T")
 
 
 class Pools:
-    """One process's view of the application's engines. `creator` is the id of the process that declared them."""
+    """Gives one process its own connection pools for the application's engines.
+
+    `creator` is the pid of the process that declared the database. Any other process is a fork.
+    """
 
     def __init__(self, creator: int) -> None:
         self._is_forked = os.getpid() != creator
         self._lock = Lock()
         self._inherited: dict[Engine, Pool] = {}
-        """Kept alive, because some drivers end the parent's session when a connection is garbage collected."""
+        """The pools inherited through a fork, by engine.
+
+        They are kept alive, because some drivers end the parent's session when a connection is garbage collected.
+        """
         self._copies: dict[tuple[asyncio.AbstractEventLoop, Engine], tuple[Engine, AsyncIterator[None]]] = {}
         self._background: _BackgroundLoop | None = None
 
     def leave_parent(self, engine: Engine) -> None:
-        """Give the engine a new pool if this process has inherited its present one."""
+        """Give the engine a new pool if its current one was inherited through a fork."""
         if self._is_forked and isinstance(engine.pool, QueuePool):
             with self._lock:
                 if engine not in self._inherited:
@@ -51,7 +57,10 @@ class Pools:
     async def _dispose_at_shutdown(
         self, key: tuple[asyncio.AbstractEventLoop, Engine], copy: Engine
     ) -> AsyncIterator[None]:
-        """asyncio has no shutdown hook, but it closes a loop's suspended generators. So does the end of a test."""
+        """Dispose of an engine's copy when its event loop shuts down.
+
+        asyncio has no shutdown hook, but it closes a loop's suspended async generators. So does the end of a test.
+        """
         try:
             yield
         finally:

@@ -22,19 +22,20 @@ _TABLE, _ = tables(MetaData())
 # A tenant's schema_translate_map must not move the row out of the relay's sight. A flush takes no option for that.
 _TABLE._use_schema_map = False
 WRITE = _TABLE.update()
-"""A statement for which a routing session chooses the engine that it writes to."""
+"""A dummy UPDATE to pass to `get_bind`, so that a routing session returns the engine that it writes to."""
 _MYSQL_IN_TRANSACTION = 1
 """The flag SERVER_STATUS_IN_TRANS of MySQL's protocol."""
 
 
 class SentRow:
-    """Follows a row until its connection commits, which may be long before its session does."""
+    """Tracks whether a new outbox row is committed. Its connection may commit long before its session does."""
 
     def __init__(self) -> None:
         self.sender = _current_task_id()
-        """The id of the asyncio task that has sent the row. Any other task may wait for its run."""
+        """The id of the asyncio task that has sent the row, or 0. Only other tasks may wait for its run before the
+        commit."""
         self.transaction: RootTransaction | None = None
-        """The transaction of the connection that has inserted the row. It is None until then."""
+        """The connection-level transaction in which the row was inserted, or None before the insert."""
 
     @property
     def is_uncommitted(self) -> bool:
@@ -45,7 +46,10 @@ class SentRow:
 
 
 def _is_in_transaction(connection: Connection) -> bool:
-    """Ask the driver if it can tell, because SQLAlchemy knows neither of its own autocommit nor of its commits."""
+    """Return True if the connection has an open transaction.
+
+    The driver is asked if it can tell, because SQLAlchemy does not know of the driver's own autocommit or commits.
+    """
     if connection.invalidated:
         return False
     driver: Any = connection.connection.driver_connection
@@ -89,13 +93,13 @@ class _AwaitableId(str):
 
 
 class HeldRows(local):
-    """The ids of the rows that this thread's open transactions have inserted."""
+    """Tracks the uncommitted outbox rows of this thread's transactions, by run id and task id."""
 
     def __init__(self) -> None:
         self._rows: WeakKeyDictionary[SessionTransaction, dict[str, SentRow]] = WeakKeyDictionary()
 
     def add(self, session: Session, row: SentRow, *ids: str) -> None:
-        """Note a row that the session has just got."""
+        """Record a row that was just added to the session, under each of `ids`."""
         if (transaction := session.get_transaction()) is not None:
             self._rows.setdefault(transaction, {}).update(dict.fromkeys(ids, row))
 
@@ -135,7 +139,10 @@ def insert(session: Session, bind: Engine | Connection, envelope: Envelope) -> t
 
 
 class _TestRow:
-    """Follows a row's transactions for `dida_client`, whose blocking calls could not query an async session."""
+    """Tracks through session events whether an outbox row is committed, for the test fixture `dida_client`.
+
+    The fixture's blocking calls could not query an async session.
+    """
 
     def __init__(self, session: Session, envelope: Envelope) -> None:
         self._session = session
