@@ -1,5 +1,6 @@
-"""What keeps a machine running. Nothing here needs the command line.
+"""The supervisor, which starts a machine's nodes and keeps them running. It does not depend on the command line.
 
-Its own modules are the process of `dida up`. `server` adds what `dida server` needs in a container, and `foreground` is
-the process of `dida worker`. `backup` makes backups, and `recovery` starts again from one. Read `running` first.
+The modules here make up the process of `dida up`. `server` adds what `dida server` needs in a container, and
+`foreground` is the process of `dida worker`. `backup` makes backups, and `recovery` restores a system from one. Read
+`running` first.
 """

@@ -1,8 +1,8 @@
-"""The duty that makes the backups that a `[backup]` table asks for.
+"""The supervisor's periodic task that makes the backups scheduled in the `[backup]` table of `dida.toml`.
 
-The nominal times are the multiples of `every`. The server whose scheduler leads makes the backup, and the destination
-itself says whether that of the current time exists. Every server watches the destination, and records what it sees
-in a file. The PCS reports the problems in that file, so they outlast a restart.
+Backups are due at the multiples of `every`. The server with the leading scheduler makes the backup, and the destination
+itself shows whether the current one exists. Every server watches the destination, and records what it sees in a file.
+The PCS (process creation service) reports the problems in that file, so they outlast a restart.
 """
 
 from __future__ import annotations
@@ -42,12 +42,13 @@ from dida.supervisor.reporter import Reporter
 
 MAX_RETRY_PAUSE = 60.0
 MAX_WATCH_PAUSE = 5.0
-"""The most seconds between two looks at a destination whose backup is awaited or has a defect."""
+"""The most seconds between two checks of a destination whose backup is awaited or has a defect."""
 REMEMBERED_BACKUPS = 10
 MIN_LATENESS = 10.0
 """Seconds by which a backup may always be late, which is enough for a failover."""
 MAX_CLOCK_LEAD = 300.0
-"""A backup that is dated more seconds ahead was made by a wrong clock, and does not count as recent."""
+"""The most seconds by which a backup may be dated in the future. Beyond that, its clock was wrong, and it does not
+count as recent."""
 
 
 class Plan(NamedTuple):
@@ -59,7 +60,7 @@ class Plan(NamedTuple):
 
 
 def plan_of(table: Backup, in_cluster: bool, file: str = CONFIG) -> Plan:
-    """Check a `[backup]` table without using its destination. Raises UserError."""
+    """Validate a `[backup]` table without contacting its destination, and return it as a `Plan`. Raises UserError."""
     try:
         Repository(table.to)
         every = parse_duration(str(table.every), "every")
@@ -84,7 +85,10 @@ def review_table(table: Backup, in_cluster: bool, file: str = CONFIG) -> Iterato
 
 
 def current_plan(folder: Path) -> Plan | None:
-    """Return the plan of the project with that `.dida`. A server without `[cluster]` has the one it joined with."""
+    """Return the backup plan of the project whose `.dida` is `folder`, or None if backups are off or paused.
+
+    A server with neither `[backup]` nor `[cluster]` uses the plan that it received when it joined.
+    """
     return _project_plan(folder, load(folder.parent / CONFIG, Project))
 
 
@@ -123,7 +127,7 @@ class Schedule(Duty):
         self._retry: tuple[Plan | None, float] = None, 0.0
         self._retry_pause = 0.0
         self._inspected: tuple[Plan, list[str]] | None = None
-        """The backups that the saved state describes, whose manifests need not be read again."""
+        """The plan and the backup names at the last inspection. While they are unchanged, no manifest is read again."""
 
     def run_once(self, now: float) -> None:
         """Make a backup if one is due. Raises an error if `[backup]` is invalid, or the outcome cannot be recorded."""
@@ -136,7 +140,8 @@ class Schedule(Duty):
             self.tick(self._plan, now)  # After a bad edit, the last plan holds.
 
     def _concerns_backups(self, error: Exception) -> bool:
-        """Return True if an error in `dida.toml` is in `[backup]`, or keeps a new such table from taking effect."""
+        """Return True if an error in `dida.toml` is in `[backup]`, or keeps a new `[backup]` table from taking
+        effect."""
         if self._plan is None and re.search(rb"(?m)^\s*\[backup\]", _content(self._folder.parent / CONFIG)):
             return True
         return re.search(r" \[backup\]: |: invalid backup\b", describe(error)) is not None
@@ -153,7 +158,7 @@ class Schedule(Duty):
         return project
 
     def tick(self, plan: Plan | None, now: float) -> None:
-        """Make the backup of the current nominal time, if that is missing and is this machine's task."""
+        """Make the backup that is currently due, if it is missing and this machine is responsible for it."""
         if plan is None:
             StateFolder(self._folder).backup_state.unlink(missing_ok=True)
             self._done = None
@@ -175,7 +180,7 @@ class Schedule(Duty):
         self._retry = plan, monotonic() + min(plan.every / 10, self._retry_pause or MAX_WATCH_PAUSE)
 
     def _attempt(self, state: ScheduleState, plan: Plan, due: float, now: float) -> ScheduleState:
-        """Do what is outstanding, and return the state that was saved."""
+        """Inspect the destination, back up and prune as needed, and return the saved state with any error."""
         try:
             repository = Repository(plan.to)
             if warning := health.possibly_unmounted(repository.where):
@@ -194,7 +199,8 @@ class Schedule(Duty):
         return self._save(structs.replace(state, problem=problem))
 
     def _back_up(self, repository: Repository, plan: Plan, due: float) -> bool:
-        """Return True if this call has made the backup of that nominal time."""
+        """Make the backup for the time `due` unless it exists or is another machine's task. Return True if it was
+        made."""
         if is_made(repository, system_name(self._folder), due, bool(self._passphrase)):
             self._done = plan, due
             return False
@@ -239,7 +245,10 @@ class Schedule(Duty):
         return state
 
     def _track_destination(self, state: ScheduleState, repository: Repository, names: list[str]) -> ScheduleState:
-        """Note that the earlier backups have vanished, until they are back or a manual backup accepts that."""
+        """Return the state, updated with whether earlier backups have vanished from the destination.
+
+        They count as vanished until they are back, or until a manual backup acknowledges the loss.
+        """
         newest = next(repository.newest_first(), None)
         have_vanished = health.have_vanished(state.seen, state.since, names, newest) or (
             state.has_backups and not names
@@ -262,7 +271,10 @@ class Schedule(Duty):
         self._reporter.say(f"backup   {line}")
 
     def _is_responsible(self, source: Source, plan: Plan) -> bool:
-        """Return True on the leader's machine. If that lacks this plan, the first machine that has it stands in."""
+        """Return True if this machine should make the backup, which normally falls to the leading scheduler's machine.
+
+        If that machine lacks this plan, the first machine that has it is responsible.
+        """
         leader = source.leader()
         statuses = source.ask_all(source.nodes["pcs"], Status())
         hosts = [node.host for node, status in statuses.items() if status.get("backup_to") == plan.to]

@@ -1,4 +1,7 @@
-"""Answers the call with which a server checks a joining machine's name, before any of its nodes listens."""
+"""Answers the connection with which a server verifies a joining machine's host name, and retries slow joins.
+
+None of the machine's nodes is listening yet at that point.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,7 @@ RETRY_INTERVAL = 1.0
 RETRY_PERIOD = 30.0
 """The seconds for which `dida join` waits for DNS or a firewall to catch up with a new machine."""
 SLOW_ATTEMPT = 1.0
-"""The seconds after which a failed attempt counts as late, and not as refused."""
+"""The seconds that a failed attempt to join must have taken to count as a timeout, and not as a refusal."""
 UNFINISHED_PERIOD = 120.0
 """The seconds for which `dida join` repeats a request that a server has taken up, but not finished."""
 
@@ -52,7 +55,7 @@ def answering(address: str, port: int) -> Iterator[str]:
 
 
 def retry_while_slow(join: Callable[[], None], reporter: Reporter) -> None:
-    """Repeat a join that has run out of time. Raises DidaError."""
+    """Call `join`, and retry it for a limited time while it times out. Raises DidaError."""
     notice = WaitingNotice(reporter)
     first_attempt = monotonic()
     while True:

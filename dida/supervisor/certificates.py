@@ -14,7 +14,10 @@ from dida.supervisor.duties import Duty, describe
 
 @define
 class RenewCertificates(Duty):
-    """The duty that keeps the certificates valid, for at least `workers` workers. `renew` asks the servers."""
+    """A periodic task that keeps the machine's certificates valid, for at least `workers` workers.
+
+    `renew` is the function that asks the servers for new ones.
+    """
 
     name = "renew its certificates"
     advice = "correct that before they expire, and it is tried again"

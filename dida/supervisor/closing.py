@@ -1,4 +1,4 @@
-"""Closes the ports and the blobs of `dida up` to other local accounts."""
+"""Keeps other local user accounts away from the ports and the blob directory of `dida up`."""
 
 from __future__ import annotations
 
@@ -19,9 +19,10 @@ from dida.supervisor.settings import own_blobs
 
 
 def enforceable_rules(project: Project, reporter: Reporter) -> str | None:
-    """Return the rules for the nodes, or None if no change to `[access]` could close this system.
+    """Return the nodes' access rules for local accounts, or None if the system stays open whatever `[access]` says.
 
-    Raises UserError if the project must not be left open.
+    That is so with DIDA_INSECURE_NETWORK, or if accounts cannot be identified. Raises UserError if the project requires
+    rules that cannot be enforced.
     """
     if os.environ.get("DIDA_INSECURE_NETWORK"):
         return None
@@ -35,7 +36,10 @@ def enforceable_rules(project: Project, reporter: Reporter) -> str | None:
 
 
 def close_blobs(project: Project, root: Path, reporter: Reporter) -> None:
-    """Keep other accounts out of the project's own blob directory. One that `blobs` names may be shared on purpose."""
+    """Keep other accounts out of the project's default blob directory.
+
+    A directory that the `blobs` setting names may be shared on purpose, so it only gets a warning.
+    """
     if access_table(project) is None or "://" in (project.blobs or ""):
         return
     path = Path(os.path.expanduser(project.blobs or own_blobs(project, root)))
@@ -43,7 +47,7 @@ def close_blobs(project: Project, root: Path, reporter: Reporter) -> None:
 
 
 def close_directory(path: Path, reporter: Reporter, *, is_own: bool) -> None:
-    """Create a blob directory. If other accounts can read it, close the project's own, and warn of any other."""
+    """Create a blob directory. If other accounts have access, revoke it if `is_own`, and otherwise warn."""
     try:
         make_directory(path, PRIVATE_DIRECTORY if is_own else 0o777, parents=True)
         mode = stat.S_IMODE(path.stat().st_mode)

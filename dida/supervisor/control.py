@@ -1,4 +1,4 @@
-"""Starts and stops this machine's nodes through their PCS, and waits for them. All of it blocks."""
+"""A blocking client that starts, stops and awaits this machine's nodes through its PCS (process creation service)."""
 
 from __future__ import annotations
 
@@ -45,15 +45,15 @@ WORKER_START = 15.0
 PROGRESS_INTERVAL = 0.1
 """Seconds between two reports of a PCS that is stopping all nodes."""
 LONG_DRAIN = 1.0
-"""Seconds after which a stopping worker counts as held up by its steps."""
+"""Seconds after which a stopping worker that is still finishing steps counts as slow to drain."""
 GRACE = 2.0
 """Seconds for a reply to arrive after its request's deadline."""
 BUSY_TIMEOUT = 45.0
-"""Seconds for a PCS on a busy machine to reply, where giving up would fail a start or a restart."""
+"""Seconds to wait for the reply of a busy PCS, in requests whose timeout would fail a start or a restart."""
 LEDGER_TIMEOUT = 30.0
-"""The most seconds for which a start waits for a leader whose loading makes no progress."""
+"""The most seconds for which a start waits for a leading scheduler that makes no progress in loading its ledger."""
 DEPLOYMENT_TIMEOUT = 3.0
-"""Seconds for a new worker to hear that a deployment has taken the place of its own code."""
+"""Seconds that a new worker with a failed import gets to learn of a deployment, which replaces its own code."""
 TAKEOVER_TIMEOUT = 30.0
 """The most seconds for which a restart waits until a new scheduler has its workers and a leader."""
 
@@ -64,14 +64,15 @@ def start_timeout(app: App | None) -> float:
 
 
 def restart_timeout(app: App | None) -> float:
-    """Return the seconds for which a worker counts as restarting, and not as missing, once it has stopped."""
+    """Return the seconds for which a stopped worker counts as restarting, before it counts as missing."""
     return START if app is None else import_limit(app, import_timeout_on_worker(app, 0)) + stretched(WORKER_START)
 
 
 class Control:
     """A client of one PCS. Its methods raise DidaError.
 
-    A restart gives `back_within`: the seconds in which each worker that it stops, and does not forget, should be back.
+    For a restart, `back_within` is the seconds within which each stopped worker should be back, unless it is being
+    removed.
     """
 
     def __init__(self, pcs: Address, certificate: str, reporter: Reporter, back_within: float | None = None) -> None:
@@ -85,11 +86,14 @@ class Control:
         self._forced: list[str] = []
 
     def ask(self, request: Request) -> dict[str, Any]:
-        """Return the object of the PCS's reply."""
+        """Send a request to the PCS, and return the JSON object of its `ok` reply."""
         return dict(expect_ok(self._deliver(request, request.deadline + stretched(GRACE))).object)
 
     def _deliver(self, request: Request, timeout: float) -> Reply:
-        """Return the PCS's reply. A connection that is made too slowly has carried nothing, and is tried again."""
+        """Send a request to the PCS, and return its reply.
+
+        A connection attempt that times out has sent nothing, so it is retried for a limited time.
+        """
         give_up = monotonic() + stretched(2 * CONNECT)
         while True:
             try:
@@ -106,7 +110,8 @@ class Control:
             return Activity()
 
     def _ask_patiently(self, request: Start | WatchNodes | Shutdown) -> dict[str, Any]:
-        """Like `ask`, but outlast a stall of the PCS. A request to start a node is never delivered twice."""
+        """Like `ask`, but retry timeouts for up to `BUSY_TIMEOUT`. A request to start a node is never delivered
+        twice."""
         give_up = monotonic() + BUSY_TIMEOUT
         while True:
             try:
@@ -121,9 +126,9 @@ class Control:
             sleep(0.1)
 
     def table(self, after: int | None = None, seconds: float = 2.0, patient: bool = True) -> NodeTable:
-        """Return the table of nodes, once its number differs from `after` or the time is up.
+        """Return the PCS's table of nodes, once its change number differs from `after`, or after `seconds`.
 
-        A caller that polls, and must not be held up by a stalled PCS, is not `patient`.
+        With `patient=False`, a stalled PCS causes an error and not a long wait, which suits callers that poll.
         """
         request = WatchNodes(after, deadline=seconds)
         if patient:
@@ -143,11 +148,11 @@ class Control:
         app: App | None = None,
         strict: bool = True,
     ) -> list[Node]:
-        """Wait for nodes that were just started, and name each. Raises Unavailable if one fails.
+        """Wait for newly started nodes, and report each as it becomes ready. Raises Unavailable if one fails.
 
-        Nodes of the `optional` roles get only `patience` seconds after the others. Those that need more are returned.
-        `app` is the application that the workers import. If it is `strict`, a late node is awaited while it makes
-        progress, and is an error after that. Otherwise it is named in a warning, and left to finish its start.
+        Nodes of the `optional` roles get only `patience` seconds after the others. The nodes that are still not ready
+        are returned. `app` is the application that the workers import. With `strict`, a late node is awaited while it
+        makes progress, and is an error after that. Otherwise it is named in a warning, and left to finish its start.
         """
         waiting = {node.id: node for node in nodes}
         if not any(node.role == "worker" for node in nodes):
@@ -210,9 +215,10 @@ class Control:
                 ends = monotonic() + patience
 
     def await_ledger(self, scheduler: Node, storage: Sequence[Node] = ()) -> None:
-        """Wait until a scheduler, or the one that it stands by for, leads: for as long as the loading makes progress.
+        """Wait until the leading scheduler has loaded its ledger of runs, for as long as the loading makes progress.
 
-        If it does not, the status says so. `storage` are nodes that may know of a ledger before the scheduler does.
+        The leader is `scheduler`, or the one for which it is the standby. If the wait ends without a leader, the status
+        says so. `storage` are nodes that may know of a ledger before the scheduler does.
         """
         stores = list(filter(None, map(self.status_of, storage)))
         wait = LedgerWait(self._reporter, stores, stretched(LEDGER_TIMEOUT), monotonic())
@@ -221,7 +227,10 @@ class Control:
                 sleep(0.1)
 
     def _status_of_leader(self, scheduler: Node) -> Mapping[str, Any] | None:
-        """Return None if the scheduler is late, and its own status if it has no other leader that answers."""
+        """Return the leading scheduler's status, or that of `scheduler` if no other leader answers.
+
+        Return None if the request to `scheduler` times out.
+        """
         try:
             status = self.ask(Tell(scheduler.id, "status"))
         except TimedOut:
@@ -233,9 +242,10 @@ class Control:
         return status
 
     def await_takeover(self, scheduler: Node) -> None:
-        """Wait until a restarted scheduler has this machine's workers, and the present leader has called them.
+        """Wait until this machine's workers are known to a restarted scheduler, and have heard from the current leader.
 
-        A worker keeps its latest outcomes for the next leader. If it stopped earlier, those steps would run again.
+        It gives up after `TAKEOVER_TIMEOUT`. A worker retains its latest outcomes for the next leader, so if it stopped
+        earlier, those steps would run again.
         """
         workers = [each for each in self.table().nodes if each.role == "worker" and each.state == "ready"]
         give_up = monotonic() + stretched(TAKEOVER_TIMEOUT)
@@ -250,15 +260,16 @@ class Control:
             sleep(0.1)
 
     def _knows_term(self, worker: NodeEntry, term: int) -> bool:
-        """A worker of an earlier release does not say, and is not waited for."""
+        """Return True if a worker has heard from a leader of at least this term, or its release is too old to say."""
         status = self.status_of(worker)
         return status is not None and bool(status.get("leader_term", term) >= term)
 
     def try_import(self, worker: Node, labels: Sequence[str], app: App) -> bool:
-        """Have a running worker import the application anew, beside the code that it runs. Return True if it has.
+        """Have a running worker test a fresh import of the application, and return True if that succeeds.
 
-        The worker does it because its environment may differ from this command's. Raises BadRequest if the import
-        fails. The result is False if the worker has no working code to lose, is too old, or does not answer.
+        The worker does it, beside the code that it runs, because its environment may differ from this command's. Raises
+        BadRequest if the import fails. The result is False if the worker has no working code to lose, is too old, or
+        does not answer.
         """
         seconds = stretched(START) + import_limit(app, import_timeout_on_worker(app, 0))
         line = grammar.encode(TryImport(tuple(labels), deadline=seconds)).decode().strip()
@@ -276,7 +287,8 @@ class Control:
     def require_import(self, node: Node) -> None:
         """Raise Unavailable if a worker that was just started cannot import its application.
 
-        It is given a moment, since the problem no longer counts once a scheduler has told it of a deployment.
+        The check waits briefly, since the failure no longer matters once a scheduler has told the worker of a
+        deployment.
         """
         give_up = monotonic() + stretched(DEPLOYMENT_TIMEOUT)
         while problem := (self.status_of(node) or {}).get("app_problem"):
@@ -285,9 +297,10 @@ class Control:
             sleep(0.1)
 
     def check_imports(self, nodes: Iterable[Node], app: App | None, strict: bool = True) -> list[str]:
-        """Return workers' new warnings about their application. A failed import is one, since a fix reloads it.
+        """Return the workers' warnings about their application that have not been returned before.
 
-        If it is `strict`, an import that has exceeded the project's own `import-timeout` raises Unavailable instead.
+        A failed import is only a warning, since saving a fix reloads the code. With `strict`, an import that has
+        exceeded the project's own `import-timeout` raises Unavailable instead.
         """
         workers: dict[str, list[str]] = {}
         warnings: list[str] = []
@@ -313,10 +326,11 @@ class Control:
         forget: bool = False,
         on_long_drain: Callable[[], None] | None = None,
     ) -> str:
-        """Stop a node. Return what went wrong if it keeps data; otherwise nothing.
+        """Stop a node, and return an error text or "".
 
-        `on_long_drain` is called once if the node is a worker whose steps hold it up. The `awaited` steps are
-        named, and extend the wait. The worker is never hurried.
+        It is an error if the node keeps running, or if a storage node or scheduler exits uncleanly. `on_long_drain` is
+        called once if a worker is slow to finish its steps. The `awaited` steps are reported, and extend the wait. The
+        worker's drain is never cut short.
         """
         if entry.state != "ended" or entry.restarting or forget:
             try:
@@ -373,7 +387,7 @@ class Control:
         return True
 
     def hurry(self, worker: NodeEntry) -> None:
-        """End the drain of a worker, unless it has steps that cannot run again. This does not wait for its end."""
+        """Cut a worker's drain short, unless it has steps that cannot be repeated. Do not wait for it to exit."""
         self._has_stopped(Stop(id=worker.id, within=0.0))
 
     def status_of(self, node: Node | NodeEntry) -> dict[str, Any] | None:
@@ -384,7 +398,7 @@ class Control:
             return None
 
     def stop_all(self) -> list[str]:
-        """Have the PCS stop all nodes, pass on what it says, and return the errors."""
+        """Have the PCS stop all nodes, print its progress reports, and return the errors."""
         seen = 0
         while not self._progress.done:
             forced, self._forced = self._forced, []
@@ -396,7 +410,7 @@ class Control:
         return self._progress.errors
 
     def interrupt(self) -> bool:
-        """Pass a further signal on to the workers during `stop_all`. Return False if that can shorten nothing."""
+        """Hurry the workers after a further signal during `stop_all`. Return False if that cannot speed up the stop."""
         is_first = not self._is_interrupted
         self._is_interrupted = True
         self._forced = self._progress.waiting

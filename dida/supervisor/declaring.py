@@ -19,7 +19,7 @@ from dida.supervisor.reporter import Reporter
 
 TRANSIENT = (Unavailable, TimedOut, UnknownOutcome)
 REFUSAL_PAUSE = 10.0
-"""The seconds between two attempts once the system has refused the settings."""
+"""The seconds between two attempts to apply the queues and schedules, after the system has rejected them."""
 
 
 def declare(declared: Declared, state: SystemState, reporter: Reporter) -> None:
@@ -50,7 +50,7 @@ def _apply(declared: Declared, state: SystemState, reporter: Reporter) -> None:
 
 
 def note_unapplied(declared: Declared, command: str, state: SystemState, reporter: Reporter) -> None:
-    """Say that a command leaves the system's queues as they are, unless they have the project's settings already."""
+    """Warn that `command` does not apply the project's queue settings, unless the system already has them."""
     if not declared.queues:
         return
     try:
@@ -63,7 +63,10 @@ def note_unapplied(declared: Declared, command: str, state: SystemState, reporte
 
 
 class Declare(Duty):
-    """Applies queues and schedules once. If they are refused, it uses `reload` to pick up the user's correction."""
+    """A background task that applies the project's queues and schedules, and is repeated until it succeeds.
+
+    After a rejection, it calls `reload` to pick up the user's correction.
+    """
 
     name = f"apply the queues and schedules of {CONFIG}"
     timeout = 10 * START
@@ -73,7 +76,7 @@ class Declare(Duty):
         self._reload = reload
         self._apply = apply
         self.answered = Event()
-        """Set when the system has accepted or refused them."""
+        """Set when the system has accepted or rejected the queues and schedules."""
 
     def run_once(self, now: float) -> None:
         try:

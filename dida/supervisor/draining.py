@@ -1,4 +1,4 @@
-"""What commands read from the status of a draining worker."""
+"""Reads the status of a draining worker, for commands that wait for it to stop."""
 
 from __future__ import annotations
 

@@ -22,19 +22,19 @@ class Duty(ABC):
     """A task that the supervisor repeats while the machine runs."""
 
     name: str
-    """What it does, as in "renew its certificates". The name is unique, and follows "cannot" in the status."""
+    """A unique phrase for what the duty does, such as "renew its certificates". It follows "cannot" in the status."""
     advice = "correct that, and it is tried again"
-    """How to clear its error."""
+    """The remedy that the status shows after the duty's error."""
     interval = 1.0
     """The seconds between the end of one round and the start of the next."""
     grace = 5.0
-    """The seconds for which it may keep failing before that is a problem."""
+    """The seconds for which the duty may keep failing before the status reports it."""
     timeout = 120.0
-    """The seconds after which a round that has not ended is a problem."""
+    """The seconds after which the status reports an unfinished round as stuck."""
     is_finished = False
-    """Set by a duty that has nothing left to do, which removes it."""
+    """True once the duty has nothing left to do. It is then removed."""
     serves_steps = False
-    """True if running steps depend on it, so that it goes on while the machine's workers drain."""
+    """True if running steps depend on the duty, so that it continues while the machine's workers drain."""
 
     @abstractmethod
     def run_once(self, now: float) -> None:
@@ -57,7 +57,7 @@ class DutyState:
 
 
 class Duties:
-    """The duties of the machine with that name. Any thread may use it."""
+    """Runs the duties of one machine, each in its own thread. It is thread-safe."""
 
     def __init__(self, machine: str, reporter: Reporter, clock: Callable[[], float] = monotonic) -> None:
         self._machine = machine

@@ -1,4 +1,5 @@
-"""Reads the facts from which `dida.machine.cluster.standing` decides what a machine may do."""
+"""Reads a machine's cluster membership from its files, so that `dida.machine.cluster.standing` can decide what it may
+do."""
 
 from __future__ import annotations
 
@@ -30,7 +31,7 @@ def require(folder: Path, action: Action) -> Facts:
 
 
 def facts_for(folder: Path, action: Action) -> Facts:
-    """Return what the files in `folder` say. Raises UserError if a file that the action depends on is damaged."""
+    """Return the membership facts stored in `folder`. Raises UserError if a file that `action` needs is damaged."""
     state = StateFolder(folder)
     facts = Facts(
         is_recovering=state.recovering.exists(),

@@ -27,9 +27,10 @@ from dida.supervisor.layout import Layout, is_free
 from dida.supervisor.reporter import Reporter
 
 MARKER = "cluster"
-"""The file in a server's data directory that has the certificate of its cluster's authority."""
+"""The name of the file that ties a server's data directory to a cluster. It holds the cluster's CA certificate."""
 FOUNDING_ID = "founding-id"
-"""The file beside it that tells apart the clusters whose authority comes from the same secret."""
+"""The name of the file in a server's data directory that distinguishes clusters whose CAs derive from the same
+secret."""
 SHORTEST, LONGEST = 20.0, 3650 * 86_400.0
 """The limits of `certificate-lifetime`, in seconds."""
 PER_MACHINE = {"label", "listen", "host", "files", "operators", "modules", "path", "setup", "django", "env-file"} | {
@@ -46,7 +47,7 @@ JOIN = "run dida invite --role server on a running server, and the line that it 
 
 
 def settings_of(project: Project, file: str = CONFIG) -> ClusterSettings:
-    """Return what a project with `[cluster]` says of the whole cluster. Raises UserError."""
+    """Return the cluster-wide settings of a project that has a `[cluster]` table. Raises UserError."""
     assert project.cluster is not None
     servers = tuple(name.lower().strip("[]") for name in project.cluster.servers)
     for name in servers:
@@ -71,7 +72,7 @@ def settings_of(project: Project, file: str = CONFIG) -> ClusterSettings:
 
 
 def own_name(given: str | None, servers: tuple[str, ...]) -> str:
-    """Return `--host`, or else the machine's name, in the form in which the list of servers has it if it does."""
+    """Return this machine's name: `--host` if given, or else its host name, spelled as in `servers` if listed."""
     if given is not None:
         if not is_host_name(name := given.lower().strip("[]")):
             raise UserError(f"invalid --host {shown(given)}: write a host name or an IP address, without a port")
@@ -91,9 +92,9 @@ def address_of(name: str) -> str | None:
 
 
 def listening_address(name: str, servers: tuple[str, ...]) -> str:
-    """Return the address to bind. Raises UserError if the machine's name does not resolve.
+    """Return the IP address that this machine's nodes should bind. Raises UserError if its name does not resolve.
 
-    That is every address if the name means loopback only here, as on Debian, or is that of a NAT router.
+    The result is `0.0.0.0` if the name means loopback only on this machine, as on Debian, or belongs to a NAT router.
     """
     if (address := address_of(name)) is None:
         raise UserError(f"the name {name} does not resolve: add it to DNS or /etc/hosts, or give --host an IP address")
@@ -135,7 +136,10 @@ def check_founder(name: str, settings: ClusterSettings, data: Path, folder: Path
 
 
 def check_clean_stop(data: Path, folder: Path) -> None:
-    """Raise UserError if the records of an earlier one-machine system cannot be those of a new cluster."""
+    """Raise UserError if an earlier system with several storage nodes did not stop cleanly here.
+
+    Their records may then differ, so they cannot seed a new cluster.
+    """
     from dida.storage.disk.folder import storage_folders
 
     if len(storage_folders(data)) > 1 and not stopped_cleanly(folder):
@@ -158,7 +162,10 @@ def check_data_of_joiner(data: Path, authority: str) -> None:
 
 
 def set_old_records_aside(data: Path, state: Path, reporter: Reporter) -> None:
-    """Let a former server begin without its old records, which may be from before a recovery. `state` is `.dida`."""
+    """Rename a former server's storage directories, so that it rejoins without its old records.
+
+    They may predate a recovery. `state` is the project's `.dida`.
+    """
     from dida.storage.disk.folder import put_aside, storage_folders
 
     for folder in storage_folders(data):
@@ -183,7 +190,7 @@ def founding_of(data: Path) -> str:
 
 
 def found(machine: MachineFolder, name: str, settings: ClusterSettings, project: Project, reporter: Reporter) -> None:
-    """Make this machine a cluster of its own, with the records of any system that has run here before."""
+    """Create a new cluster on this machine, with the records of any system that has run here before."""
     from dida.machine.cluster import registrar
     from dida.storage.disk.shrinking import prepare_founding
 

@@ -1,4 +1,7 @@
-"""The duties that spread and follow a recovery. `dida.machine.cluster.generations` has the rules."""
+"""Periodic tasks that tell a cluster's machines of a disaster recovery, each of which begins a new *generation*.
+
+`dida.machine.cluster.generations` has the rules.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +25,7 @@ from dida.supervisor.duties import Duty
 
 RESTART_TIMEOUT = 3600.0
 RESTART_PAUSE = 30.0
-"""Seconds after a restart that has failed until the next attempt."""
+"""Seconds to wait before retrying a failed restart of the workers."""
 
 
 def node_folders(data: Path) -> list[Path]:
@@ -42,13 +45,17 @@ class Exchange:
         self._roster_of = self._generations.own().rank
 
     def former_servers(self) -> list[Address]:
-        """Return the servers of earlier generations. They may not know where this one is, so it must call them."""
+        """Return the servers of earlier generations, which this server must contact, since they may not know its
+        address."""
         machine = self._folder.machine
         names = self._generations.own().former if self._is_server else ()
         return [Address(name, machine.settings.ports.pcs) for name in names if name != machine.name]
 
     def ask(self, server: Address) -> tuple[Generation, bool]:
-        """Tell a server of the highest generation. Return the highest that it knows, and whether that is its own."""
+        """Exchange the highest known generations with a server.
+
+        Return the highest generation that the server knows, and whether the server itself belongs to it.
+        """
         try:
             request = ExchangeGeneration(self._generations.highest())
             reply = expect_ok(self._peers.ask(server, request, TIMEOUT)).object
@@ -59,11 +66,14 @@ class Exchange:
         return theirs, not reply["behind"]
 
     def is_highest(self, generation: Generation) -> bool:
-        """Return True if this machine knows of no other generation that is as new."""
+        """Return True if `generation` is the highest that this machine knows of."""
         return generation.rank == self._generations.highest().rank
 
     def shared_generation(self, server: Address) -> Generation | None:
-        """Return a server's generation if its roster may be copied. Two generations revoke each other's keys."""
+        """Return a server's generation if this machine may copy the server's roster of keys, or else None.
+
+        Different generations revoke each other's keys.
+        """
         theirs, is_own = self.ask(server)
         if not is_own or not self.is_highest(theirs):
             return None
@@ -96,7 +106,7 @@ class NotifyFormerServer(Duty):
 
 
 class FollowRecovery(Duty):
-    """Restarts a worker machine's nodes for a new generation, whose leader's term they might otherwise refuse."""
+    """Restarts a worker machine's nodes after a recovery, since they might otherwise reject the new leader's term."""
 
     name = "restart its workers for the recovered cluster"
     grace = 0.0

@@ -49,10 +49,10 @@ def join_with_nodes(
     reporter: Reporter,
     must_be_reached: bool = True,
 ) -> None:
-    """Make the project whose `.dida` is `folder` a server or a worker machine, unless it is one. Raises DidaError.
+    """Join the project whose `.dida` is `folder` to a cluster, as a server or a worker machine, if it has not joined.
 
-    Without a token, a member only learns of a server that it does not know. No node is started.
-    Unless it `must_be_reached`, a machine joins although the server cannot connect to it yet.
+    No node is started. Without a token, an existing member only updates its list of servers, if `server` is new to it.
+    If `must_be_reached` is False, the machine may join although the server cannot connect to it yet. Raises DidaError.
     """
     known = facts.require(folder, Action.JOIN if token else Action.JOIN_WITHOUT_TOKEN)
     refuse_second_system(folder)
@@ -90,7 +90,7 @@ def join_as_client(profile: Path, server: Address, token: str, flags: Mapping[st
 
 
 def _is_member(folder: MachineFolder, server: Address, invitation: Invitation) -> bool:
-    """Return True if the machine need not join. Raises UserError if it has another cluster or role."""
+    """Return True if the machine is a valid member already. Raises UserError if it has another cluster or role."""
     machine = folder.read()
     if machine is None or machine.removed or machine.is_unlisted:
         return False
@@ -102,7 +102,10 @@ def _is_member(folder: MachineFolder, server: Address, invitation: Invitation) -
 
 @contextmanager
 def _marked_as_joining(state: StateFolder) -> Iterator[None]:
-    """Mark a project's `.dida` until the join has succeeded. A join that is refused leaves it as it was."""
+    """Keep a `joining` marker in the project's `.dida` until the join succeeds.
+
+    If the join is refused, the directory is left as it was.
+    """
     had_folder = state.path.exists()
     had_marker = state.joining.exists()
     make_directory(state.path)
@@ -149,10 +152,12 @@ def _enrol(
         founding.settings_of(project)
     if role == "server":
         founding.check_data_of_joiner(Path(project.data or ""), said.authority)
+
     is_new_server = role == "server" and name not in said.servers
     if role == "server" or name not in said.servers:  # else the server says what is wrong
         cluster = ClusterSettings(said.servers, said.ports, 0, numbered=said.numbered)
         founding.check_ports(in_cluster(cluster, name, role, worker_count(project, flags)), address)
+
     will_listen = role == "server" or (project.worker_nodes > 0 and name not in said.servers)
     is_called_back = will_listen and (must_be_reached or is_new_server)  # a new server counts towards the majority
     with _replacing(folder) as new:
@@ -163,6 +168,7 @@ def _enrol(
                 founding.set_old_records_aside(Path(project.data or ""), folder.path.parent, reporter)
             _adopt_generation(new, folder, server, Path(project.data or ""), reporter)
             new.change(flags={name: value for name, value in flags.items() if name in REMEMBERED})
+
     reporter.say(f"joined   as the {role} {name}")
     joined = {each.name for each in folder.roster().active().values() if each.role == "server"}
     if role == "server" and len(joined.intersection(machine.settings.servers)) == 2:
@@ -171,7 +177,7 @@ def _enrol(
 
 @contextmanager
 def _replacing(folder: MachineFolder) -> Iterator[MachineFolder]:
-    """Yield an empty directory, which takes the place of `folder` unless there is an error."""
+    """Yield a new, empty membership folder, which replaces `folder` if the block succeeds."""
     new = folder.path.with_name(f"{folder.path.name}.new")
     made = [each for each in new.parents if not each.exists()]
     shutil.rmtree(new, ignore_errors=True)
@@ -188,7 +194,10 @@ def _replacing(folder: MachineFolder) -> Iterator[MachineFolder]:
 
 
 def _must_rejoin(folder: MachineFolder, server: Address) -> bool:
-    """Return True if a recovery has left out this member: a former server, or one that joined after the backup."""
+    """Return True if the cluster was recovered without this machine, which must therefore join again.
+
+    That applies to a former server, and to a machine that joined after the backup was made.
+    """
     with suppress(DidaError):
         access = Access.by((folder.path / "ca.pem").read_text(), "")  # its own certificate may have expired
         with closing(Connection(server, access)) as connection:
@@ -201,7 +210,10 @@ def _must_rejoin(folder: MachineFolder, server: Address) -> bool:
 
 
 def _adopt_generation(new: MachineFolder, old: MachineFolder, server: Address, data: Path, reporter: Reporter) -> None:
-    """Give a machine that has just joined its server's generation, and set aside the data of any other."""
+    """Give a newly joined machine its server's generation, which identifies the cluster's latest recovery.
+
+    A server's data from any other generation is set aside.
+    """
     with closing(membership.peers_of(new)) as peers:
         generation, _ = Exchange(new, peers).ask(server)
     if not generation.number and not generation.founding:

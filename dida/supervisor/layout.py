@@ -17,11 +17,11 @@ from dida.machine.project.config import Project
 from dida.protocols.wire.cluster import ClusterSettings, Role
 
 PORTS = {"storage": 5001, "worker": 4001, "scheduler": 2000, "http": 8080, "pcs": 10_000}
-"""Where each role begins to look for free ports."""
+"""The first port that is tried for each role, when free ports are assigned."""
 
 
 class Node(NamedTuple):
-    """A node that is to run."""
+    """The role, id and address of a node that is to be started."""
 
     role: str
     id: str
@@ -36,7 +36,7 @@ class FreePorts:
         self._shared = first is not None
         self._reserved = reserved
         self.taken: list[int] = []
-        """Those that were skipped because something else listens there."""
+        """The ports that were skipped because they are in use."""
 
     def take(self, role: str) -> int:
         """Return the next free port of a role."""
@@ -53,7 +53,7 @@ class FreePorts:
 
 
 def is_free(port: int, host: str = "127.0.0.1") -> bool:
-    """Return True if a node could listen there, and would take the port from nobody."""
+    """Return True if a node could listen on the port without taking it from another program."""
     if not _can_bind(port, host):
         return False
     # macOS lets one address be bound beside another program's wildcard. Linux refuses a wildcard beside any address.
@@ -80,7 +80,7 @@ def _is_listening(port: int, host: str) -> bool:
 
 
 def option_prefix(table: str) -> str:
-    """Return what stands before the name of a worker's option. `table` is empty unless the worker is reserved."""
+    """Return the prefix of a worker's options. `table` is the NAME of its `[workers.NAME]` table, or empty."""
     return f"workers.{table}." if table else "worker."
 
 
@@ -93,9 +93,9 @@ class Layout:
     storage: Sequence[Node]
     schedulers: Sequence[Node]
     expected_workers: Sequence[Node] = ()
-    """Those that a scheduler waits for when it starts. All workers register by themselves."""
+    """The workers that a scheduler waits for when it starts. All workers register by themselves."""
     reserved: Mapping[str, str] = field(factory=dict)
-    """The name of each reserved worker's table, by id. These workers have the highest numbers."""
+    """For each reserved worker's id, the NAME of its `[workers.NAME]` table. These workers have the highest numbers."""
 
     def of_role(self, role: str) -> list[Node]:
         """Return this machine's nodes of one role."""
@@ -143,14 +143,17 @@ def _reserved(nodes: Sequence[Node], tables: Sequence[str]) -> dict[str, str]:
 
 
 def in_cluster(settings: ClusterSettings, name: str, role: Role, workers: int, tables: Sequence[str] = ()) -> Layout:
-    """Lay out one machine of a cluster. `workers` includes the reserved ones, whose `tables` are named."""
+    """Return the layout of one machine of a cluster.
+
+    `workers` is the number of workers, including one for each `[workers.NAME]` table in `tables`.
+    """
     pcs, *nodes = (Node(*each) for each in settings.nodes_of(name, role, workers))
     storage, schedulers = ([Node(kind, *it) for it in settings.on_servers(kind)] for kind in ("storage", "scheduler"))
     return Layout(pcs, nodes, storage, schedulers, reserved=_reserved(nodes, tables))
 
 
 def issue_certificates(folder: Path, nodes: Iterable[Sequence[Any]]) -> Path:
-    """Issue certificates by kind and id for a system on one machine, and return the file of the last one."""
+    """Issue a certificate for each (kind, id) of a single-machine system, and return the path of the last one."""
     from dida.protocols.clock import utc
     from dida.protocols.security.authority import CA, create, issue
     from dida.protocols.security.identity import Identity

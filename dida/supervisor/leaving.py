@@ -1,7 +1,7 @@
-"""Takes this machine, or another one, out of the cluster.
+"""Removes this machine, or another one, from the cluster.
 
-Whatever the cluster can refuse comes first, and keys are revoked last. So a refusal changes nothing, and an interrupted
-command can be repeated.
+The steps that the cluster may refuse come first, and keys are revoked last. So a refusal changes nothing, and an
+interrupted command can be repeated.
 """
 
 from __future__ import annotations
@@ -36,11 +36,11 @@ from dida.supervisor.reporter import Reporter
 from dida.supervisor.stopping import stop_system
 
 DRAIN = 130.0
-"""Seconds for the reply to `drain`."""
+"""Seconds to wait for a worker to finish its steps and reply to `drain`."""
 
 
 class AdminPeers:
-    """Reaches servers with the certificate that commands use, which is renewed if that is due."""
+    """Sends requests to servers with this machine's client certificate, which is renewed if that is due."""
 
     def __init__(self, folder: MachineFolder) -> None:
         self._folder = folder
@@ -133,7 +133,7 @@ def _ask_servers(folder: MachineFolder, peers: Peers, request: Request, but: str
 
 
 def _one_success(replies: Mapping[str, Ok | DidaError]) -> Ok:
-    """Return a reply that is `ok`, or raise the error that says most."""
+    """Return the first `ok` reply, or raise the most informative error if there is none."""
     problems = []
     for reply in replies.values():
         if isinstance(reply, Ok):
@@ -153,7 +153,7 @@ def _is_silence(reply: Ok | DidaError) -> bool:
 
 
 def _unlist(folder: MachineFolder, peers: Peers, name: str, reporter: Reporter) -> None:
-    """Have a server taken out of the view and the list. Raises DidaError if the cluster cannot do without it."""
+    """Remove a server from the storage group and the list of servers. Raises DidaError if the cluster needs it."""
     try:
         reply = _one_success(_ask_servers(folder, peers, UnlistServer(name), but=name))
     except UnknownVerb:
@@ -165,7 +165,7 @@ def _unlist(folder: MachineFolder, peers: Peers, name: str, reporter: Reporter) 
 
 
 def _refresh_servers(folder: MachineFolder, peers: Peers) -> None:
-    """Bring the machine's list up to date, so that a request reaches the servers that have been added."""
+    """Update this machine's list of servers, so that requests also reach newly added ones."""
     for reply in _ask_servers(folder, peers, System()).values():
         if isinstance(reply, Ok) and "servers" in reply.object:
             folder.learn(decoding.convert(reply.object["servers"], ServerList))

@@ -1,4 +1,5 @@
-"""Decides how long a start or a restart waits for the leader, and shows how far that has got."""
+"""Decides how long a start or a restart waits for the leading scheduler to load its ledger of runs, and shows
+progress."""
 
 from __future__ import annotations
 
@@ -9,15 +10,18 @@ from dida.protocols.wire.loading import LOADING, describe, progress_in
 from dida.supervisor.reporter import Reporter
 
 FIRST_LINE = 1.0
-"""Seconds until the first line of progress. A young system needs none."""
+"""Seconds before the first progress message. A small ledger is loaded sooner, and needs none."""
 INTERVAL = 3.0
-"""Seconds between two lines."""
+"""Seconds between two progress messages."""
 DORMANT_SHARE = 1 / 3
-"""The part of the patience in which a scheduler should hear that the storage holds a ledger."""
+"""The fraction of the `patience` timeout that a scheduler gets to discover that the storage holds a ledger."""
 
 
 class LedgerWait:
-    """`stores` are the statuses of storage nodes. The wait ends after `patience` seconds without progress."""
+    """One wait for a scheduler to load its ledger, which is given up after `patience` seconds without progress.
+
+    `stores` are the statuses of storage nodes.
+    """
 
     def __init__(self, reporter: Reporter, stores: Sequence[Mapping[str, Any]], patience: float, now: float) -> None:
         self._reporter = reporter
@@ -29,7 +33,10 @@ class LedgerWait:
         self._has_shown = False
 
     def is_over(self, status: Mapping[str, Any] | None, now: float) -> bool:
-        """Take the status of the scheduler that should lead, or None if it is late."""
+        """Report the loading's progress, and return True if the wait is over.
+
+        `status` is that of the scheduler that should lead, or None if it did not answer in time.
+        """
         if status is not None and "leader_silent" not in status and not self._is_unaware(status, now):
             if self._has_shown and status.get("leading"):
                 self._reporter.say(f"loaded   the ledger in {now - self._began:.0f} s")

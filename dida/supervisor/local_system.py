@@ -27,9 +27,9 @@ from dida.worker.runner.process.inspection import Check, check_code
 
 @contextmanager
 def kept_apart(folder: Path, project: Project, layout: Layout, reporter: Reporter) -> Iterator[None]:
-    """Direct the project's clients to a local system. Raises UserError if a setting points elsewhere.
+    """Direct the project's clients to a local system for the block. Raises UserError if a setting points elsewhere.
 
-    The block must cover the nodes' start and stop, and its marker outlasts a system that was killed. Clients would
+    The block must cover the nodes' start and stop. Its marker file remains if the system is killed, since clients would
     otherwise find the cluster in the user's profile.
     """
     nodes = [str(node.address) for node in (layout.pcs, *layout.nodes)]

@@ -1,4 +1,7 @@
-"""A project's directory as a machine of a cluster: what `dida up` and `dida restart` check, found and remember."""
+"""Prepares a project's directory to run as a machine of a cluster, for `dida up` and `dida restart`.
+
+It checks the settings, founds the cluster if necessary, and saves the flags.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,10 @@ from dida.supervisor.store_owner import check_unclaimed
 
 
 class Member:
-    """Creating it changes nothing, and raises UserError if the machine cannot start as it is set up."""
+    """This machine as a cluster member: its name, address, settings and layout of nodes.
+
+    The constructor changes nothing, and raises UserError if the machine cannot start as it is set up.
+    """
 
     def __init__(self, folder: Path, project: Project, flags: Mapping[str, Any], reporter: Reporter) -> None:
         """`folder` is the project's `.dida`."""
@@ -53,13 +59,14 @@ class Member:
 
     @property
     def listen(self) -> str:
-        """The nodes' `--listen`; empty if their URL says it."""
+        """The value for the nodes' `--listen` option, or empty if the address in their URL is the right one."""
         if self.address == founding.address_of(self.name):
             return ""
         return f"[{self.address}]" if ":" in self.address else self.address
 
     def _updated(self, machine: Machine) -> ClusterSettings:
-        """Return the cluster's settings with the changes in `dida.toml`, if those are possible."""
+        """Return the cluster's settings with the changes in `dida.toml`. Raises UserError for a change that is not
+        allowed."""
         facts.require(self.folder.path.parent, Action.UP)
         if founding.own_name(self._flags.get("host", machine.name), ()) != machine.name:
             raise UserError(f"this machine has joined as {machine.name}: leave out --host, or run dida leave first")
@@ -87,13 +94,16 @@ class Member:
         return self.layout
 
     def certify(self) -> None:
-        """Keep the settings of a running machine, and get certificates for any new workers."""
+        """Save the settings of a running machine, and get certificates for any new workers."""
         machine = self.save()
         if machine.workers < self._project.all_workers or not machine.renew_at:
             renew(self.folder, max(machine.workers, self._project.all_workers))
 
     def _has_damaged_certificate(self, machine: Machine) -> bool:
-        """Return True if a renewal must replace one. Raises UserError if it is the one that a renewal needs."""
+        """Return True if a certificate is damaged, and must be renewed.
+
+        Raises UserError if it is the machine's own certificate, without which none can be renewed.
+        """
         nodes = machine.settings.nodes_of(machine.name, machine.role, machine.workers)
         for id in (machine.own_id, machine.client_id, *(id for _, id, _ in nodes)):
             try:
@@ -106,7 +116,7 @@ class Member:
         return False
 
     def save(self) -> Machine:
-        """Found the cluster if this machine is in none yet, and keep its settings and flags."""
+        """Save the machine's settings and flags, after founding the cluster if the machine is not in one yet."""
         if self.folder.read() is None:
             founding.found(self.folder, self.name, self._settings, self._project, self._reporter)
             for name in OF_ONE_MACHINE:

@@ -1,4 +1,4 @@
-"""The node options in `dida.toml`."""
+"""Validates the node tables of `dida.toml`, such as `[worker]`, and turns them into the nodes' command-line options."""
 
 from __future__ import annotations
 
@@ -54,7 +54,10 @@ def node_options(project: Project, file: str, standby: bool = False) -> list[str
 
 
 def reserved_projects(project: Project, file: str) -> dict[str, Project]:
-    """Return the settings as each reserved worker sees them: it is the only worker. Raises UserError."""
+    """Return, for each `[workers.NAME]` table, the project's settings as if that were its only worker.
+
+    Raises UserError.
+    """
     found = {}
     for name, table in reserved_workers(project, file).items():
         _role_options("worker", project.workers[name], f"{file} [workers.{name}]")

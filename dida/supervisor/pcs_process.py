@@ -1,4 +1,5 @@
-"""The supervisor's PCS, which keeps the nodes running: it is started, watched and replaced here."""
+"""Starts, watches and replaces the PCS (process creation service), the child process that keeps a machine's nodes
+running."""
 
 from __future__ import annotations
 
@@ -41,14 +42,17 @@ from dida.supervisor.reporter import Reporter
 PCS_START = 30.0
 """Seconds for a PCS to start, unless it is making progress."""
 PCS_END = DRAIN + 8.0
-"""Seconds for a PCS to end its nodes and itself, unless they are making progress."""
+"""Seconds for a PCS to stop its nodes and exit, unless they are making progress."""
 RETRY_AFTER = 2.0
 """Seconds between two attempts to replace a PCS."""
 MAX_PROBLEM_LENGTH = 2000
 
 
 class PcsProcess:
-    """A PCS that ends, with its nodes, when this process does. If it dies, the next one takes the nodes over."""
+    """A PCS child process, which stops with its nodes when this process exits.
+
+    If the PCS dies, its replacement takes over the nodes.
+    """
 
     def __init__(
         self,
@@ -67,7 +71,7 @@ class PcsProcess:
         self._environment = {**os.environ, **environment}
         self._process: subprocess.Popen[bytes] | None = None
         self._has_answered = False
-        """True once the PCS at that address has turned out to be this one's own process."""
+        """True once the PCS's address has answered with the pid of the process that was started here."""
         self._published: Sequence[str] = []
         self._unsent = b""
 
@@ -101,7 +105,8 @@ class PcsProcess:
         raise Unavailable(f"the PCS cannot start at {self._node.address}: {why or f'see {log}'}")
 
     def publish(self, problems: Sequence[str]) -> None:
-        """Have the PCS show these problems in its status. The next call sends whatever it cannot take now.
+        """Send these problems to the PCS for its status, without blocking. The next call sends whatever does not fit
+        now.
 
         They go through its standard input, because a file could not report that the disk is full or read-only.
         """
@@ -118,7 +123,7 @@ class PcsProcess:
                 self._unsent = self._unsent[os.write(pipe.fileno(), self._unsent) :]
 
     def watch(self, each_turn: Callable[[], None], on_data_loss: Callable[[], object]) -> None:
-        """Report the nodes that end and come back, until this is interrupted or `each_turn` raises an error."""
+        """Report nodes that exit or return, and replace a dead PCS, until interrupted or until `each_turn` raises."""
         number: int | None = None
         down: set[str] = set()
         ended: dict[str, int] = {}
@@ -185,7 +190,7 @@ class PcsProcess:
 
 
 def refuse_copy(machine: Machine, folder: MachineFolder) -> None:
-    """Raise UserError if the machine that this directory belongs to is running somewhere else."""
+    """Raise UserError if this directory is a copy of a cluster machine that is running somewhere else."""
     if _answers(machine, folder) or _answers_others(machine, folder):
         advice = "stop the original first, or run dida join in an empty directory"
         raise UserError(f"this directory is a copy of the {machine.role} {machine.name}, which is running: {advice}")
@@ -203,7 +208,11 @@ def _answers(machine: Machine, folder: MachineFolder) -> bool:
 
 
 def _answers_others(machine: Machine, folder: MachineFolder) -> bool:
-    """Ask the servers if the machine's name means loopback here, as on Debian, and so cannot lead to the original."""
+    """Return True if a server reports that a machine of this name is running.
+
+    The servers are asked only if the name resolves to loopback here, as on Debian, so that it cannot reach the
+    original.
+    """
     from dida.supervisor.founding import address_of
 
     def is_seen_by(server: Address) -> bool:
@@ -233,7 +242,7 @@ def _report_end(entry: NodeEntry, reporter: Reporter) -> None:
 
 
 def end_leftovers(logs: Path) -> None:
-    """Wait for an earlier PCS of this directory to end, and end any nodes that it has left. Raises Unavailable."""
+    """Wait for an earlier PCS of this directory to exit, and kill any nodes that it has left. Raises Unavailable."""
     if not (logs / LOCK).exists():
         return
     with open(logs / LOCK, "ab", opener=private) as lock:

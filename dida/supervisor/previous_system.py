@@ -1,7 +1,7 @@
-"""Waits for a system whose supervisor was killed, and whose PCS is still stopping it.
+"""Waits for an earlier system in this directory that is still stopping, because its supervisor was killed.
 
-The files through which senders find that system stay as they are, so the waiting process may be killed at any time.
-The workers are asked directly, because the PCS of 0.7.0 closes its port first.
+The files through which clients find that system stay as they are, so the waiting process may be killed at any time. The
+workers are asked directly, because the PCS (process creation service) of 0.7.0 closes its port first.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ STATUS_TIMEOUT = 2.0
 
 
 def await_previous_system(folder: Path, reporter: Reporter) -> None:
-    """Return once the previous system has ended, and name the runs that it waits for. Raises Unavailable."""
+    """Wait until the previous system has stopped, and report the runs that it is finishing. Raises Unavailable."""
     if not has_pcs(folder):
         return
     with take_lock(folder) as lock:

@@ -14,14 +14,17 @@ from dida.protocols.wire.app import App
 from dida.supervisor.reporter import Reporter
 
 INTERVAL = 15.0
-"""Seconds between two lines."""
+"""Seconds between two progress messages."""
 EARLY = 2.0
-"""Seconds until the first line in a project that sets `import-timeout`, and so expects a slow import."""
+"""Seconds before the first progress message in a project that sets `import-timeout`, and so expects a slow import."""
 
 
 @contextmanager
 def showing_progress(app: App | None, awaited: Callable[[], str], reporter: Reporter) -> Iterator[None]:
-    """Print a line now and then while the block runs. `awaited` returns what it waits for, or an empty string."""
+    """Print a progress message now and then while the block runs, if there is an `app`.
+
+    `awaited` returns a description of what is being waited for, or an empty string.
+    """
     began = monotonic()
     ended = Event()
     timeout = app.import_timeout if app else None
@@ -47,7 +50,8 @@ def showing_progress(app: App | None, awaited: Callable[[], str], reporter: Repo
 
 
 def await_end(process: Popen[Any], seconds: float) -> bool:
-    """Wait for a child to end, for longer than `seconds` if it makes progress. Return False if it still runs."""
+    """Wait for a child process to exit, for longer than `seconds` if it makes progress. Return False if it still
+    runs."""
     deadline = ProgressDeadline(lambda: activity(process.pid), seconds, monotonic())
     while process.poll() is None:
         if deadline.passed(monotonic()):
@@ -65,7 +69,7 @@ class WaitingNotice:
         self._shown_at = 0.0
 
     def show(self, reason: str) -> None:
-        """Print the reason if that is due."""
+        """Print the reason if it has changed, or was last printed at least `INTERVAL` seconds ago."""
         if reason != self._reason or monotonic() >= self._shown_at + INTERVAL:
             self._reporter.say(f"waiting  {reason}")
             self._reason = reason

@@ -1,4 +1,4 @@
-"""Replaces this machine's nodes one at a time."""
+"""Restarts this machine's nodes one at a time, with the current settings."""
 
 from __future__ import annotations
 
@@ -41,7 +41,8 @@ ORDER = ("storage", "scheduler", "worker", "http")
 STOP_AND_START = "run dida down and dida up"
 
 Guard = Callable[[str], AbstractContextManager[object]]
-"""Protects the time in which a node is down from interruptions. It gets the notice to show for one."""
+"""A factory for a context manager that defers interruptions while a node is down. It gets the notice to show on
+Ctrl-C."""
 
 
 class WorkerSettings(Struct, frozen=True):
@@ -50,14 +51,14 @@ class WorkerSettings(Struct, frozen=True):
     count: int
     options: list[str]
     reserved: dict[str, Any] = {}
-    """The `[workers.NAME]` tables. `count` does not include them."""
+    """The `[workers.NAME]` tables. `count` does not include their workers."""
 
 
 def restart(folder: Path, what: str, reporter: Reporter, guard: Guard = nullcontext, check: bool = True) -> None:
     """Restart one node, `workers` or `all` with the current `dida.toml`. Raises DidaError.
 
-    `folder` is the `.dida` of the working directory. The name of a reserved worker's table stands for its id.
-    With `check`, the running workers try the import first.
+    `folder` is the `.dida` of the working directory. `what` may also be the NAME of a `[workers.NAME]` table. With
+    `check`, the running workers first test that the application can be imported.
     """
     files = StateFolder(folder)
     if (pid := running_pid(folder)) is None or (state := read_state(folder)) is None:
@@ -71,6 +72,7 @@ def restart(folder: Path, what: str, reporter: Reporter, guard: Guard = nullcont
         raise UserError(f"this directory has moved since its system started in {state.project}: {advice}")
     if state.honours_drain is None:
         reporter.warn(f"dida up itself is of an earlier release, and cannot load its code any more: {STOP_AND_START}")
+
     machine = MachineFolder(files.membership).read()
     project = with_default_membership(settings(state.flags, machine), running=state.fixed)
     if defaults_of(project.app).stop_waits_for_tasks and not state.latest_defaults:
@@ -82,6 +84,7 @@ def restart(folder: Path, what: str, reporter: Reporter, guard: Guard = nullcont
     review(project, Path(CONFIG), reporter)
     if state.access not in (None, access_rules(project)):
         reporter.warn(f"note: {PENDING_ACCESS}")
+
     declared = Declared(project, folder.parent / CONFIG)
     control = Control(Address.parse(state.pcs), state.tls, reporter, restart_timeout(project.app))
     make_directory(files.logs, PRIVATE_DIRECTORY)
@@ -99,6 +102,7 @@ def restart(folder: Path, what: str, reporter: Reporter, guard: Guard = nullcont
             layout, listen = on_one_machine(project, free, running), ""
         options = options_of(project, folder.parent, in_cluster, listen, "local" in state.flags)
         chosen = _chosen(what, layout, entries, project, state)
+
         is_exclusive = False
         if check and project.app is not None:
             replaced = [node for node in chosen if node.id in entries]
@@ -107,6 +111,7 @@ def restart(folder: Path, what: str, reporter: Reporter, guard: Guard = nullcont
             member.certify()
         elif project.tls:
             issue_certificates(files.tls, chosen)
+
         # Where saving a fix reloads the code, a failed import is only worth a warning.
         must_import = project.app is not None and not project.app.reloads(state.reloads_by_default)
         replacer = Replacer(control, folder, project, layout, options, in_cluster, reporter, must_import, is_exclusive)
@@ -116,6 +121,7 @@ def restart(folder: Path, what: str, reporter: Reporter, guard: Guard = nullcont
             _retire(control, layout, what, reporter)
         if machine is not None and machine.role != "server":
             write(files.workers, json.encode(WorkerSettings(project.worker_nodes, options, project.workers)), 0o600)
+
     if what != "all":
         note_unapplied(declared, f"dida restart {what}", state, reporter)
     elif not declared.is_empty:
@@ -125,9 +131,10 @@ def restart(folder: Path, what: str, reporter: Reporter, guard: Guard = nullcont
 def restart_workers(
     folder: Path, state: SystemState, project: Project, options: Sequence[str], reporter: Reporter
 ) -> None:
-    """Restart a worker machine's nodes for its present list of servers, whatever `dida.toml` says by now.
+    """Restart a worker machine's nodes with its current list of servers, ignoring any edits to `dida.toml`.
 
-    `project` and `options` are those of the machine's start, which a `restart` may have replaced. Raises DidaError.
+    `project` and `options` are those of the machine's start. Settings saved by a later `restart` override them. Raises
+    DidaError.
     """
     files = StateFolder(folder)
     make_directory(files.logs, PRIVATE_DIRECTORY)
@@ -150,12 +157,13 @@ def restart_workers(
 def _chosen(
     what: str, layout: Layout, entries: dict[str, NodeEntry], project: Project, state: SystemState
 ) -> list[Node]:
-    """Return the nodes in the order of their restarts. Raises UserError if one could lose records."""
+    """Return the nodes that `what` selects, in restart order. Raises UserError if a restart could lose records."""
     nodes = [node for node in layout.nodes if what in ("all", node.id) or (what, node.role) == ("workers", "worker")]
     nodes = nodes or [node for node in layout.nodes if layout.reserved.get(node.id) == what]
     if not nodes:
         known = ", ".join(node.id for node in layout.nodes)
         raise DidaError(NO_SUCH_NODE, what, f"this machine has {known}; workers and all name several")
+
     is_ready = {node.id: node.id in entries and entries[node.id].state == "ready" for node in layout.nodes}
     storage = {node.id for node in layout.storage}
     started = {entry.id for entry in entries.values() if entry.role == "storage" and not entry.owner}
@@ -186,7 +194,7 @@ class Replacer:
     _must_import: bool = False
     """If True, a worker that cannot import the application is an error, and not only a warning."""
     _is_exclusive: bool = False
-    """True if the application takes a port or a lock at import, so that only one worker can have it."""
+    """True if importing the application acquires a port or a lock, so that only one worker can import it."""
 
     def replace(self, node: Node, guard: Guard = nullcontext) -> None:
         """Stop a node if it runs, start it, and wait until it is ready. Raises DidaError."""
@@ -235,7 +243,10 @@ class Replacer:
             raise Unavailable(f"{problem.words[0]}; no further node was restarted") from None
 
     def _require_import(self, node: Node) -> None:
-        """Raise Unavailable if a new worker has no application, unless another worker has its port or lock."""
+        """Raise Unavailable if a new worker cannot import the application.
+
+        A conflict over a port or lock is tolerated if it was expected, and another worker has the application.
+        """
         try:
             self._control.require_import(node)
         except Unavailable as problem:

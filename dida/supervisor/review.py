@@ -1,4 +1,4 @@
-"""What `dida check`, `dida up` and `dida restart` say about settings that are well-formed but probably mistaken."""
+"""Warns of settings that are well-formed but probably mistaken, for `dida check`, `dida up` and `dida restart`."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def review(project: Project, config: Path, reporter: Reporter) -> None:
 
 
 def check_blob_store(project: Project, membership: MachineFolder) -> None:
-    """Raise Unavailable if the directory in which the project's schedulers have kept blobs is no store any more."""
+    """Raise Unavailable if a blob directory that the project has used before is now empty or missing."""
     from dida.blobs.files import check_mounted, check_same_store
 
     machine = membership.read()

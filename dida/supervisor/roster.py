@@ -1,4 +1,5 @@
-"""The duties that spread the roster, and with it revoked keys and tokens, and the list of servers."""
+"""Periodic tasks that spread a cluster's list of servers and its roster, which records members, tokens and
+revocations."""
 
 from __future__ import annotations
 
@@ -13,12 +14,12 @@ from dida.supervisor.duties import Duty
 from dida.supervisor.generations import Exchange
 
 MAX_ISOLATION = 60.0
-"""The seconds for which a machine may get the roster from no server before that is a problem."""
+"""The seconds for which a machine may fail to get the roster from any server before the status reports it."""
 ADVICE = "correct that, since it may accept revoked keys and tokens until then"
 
 
 class CopyRoster(Duty):
-    """Copies the roster from one server, for as long as that is listed. It is no error if the server is down."""
+    """Copies the roster from one server while that server is listed. It is not an error if the server is down."""
 
     advice = ADVICE
     serves_steps = True
@@ -33,7 +34,7 @@ class CopyRoster(Duty):
     ) -> None:
         self.name = f"copy the roster from {server.host}"
         self.server_error = ""
-        """Why the server did not deliver in the last round."""
+        """The error with which the last attempt to copy the server's roster failed, or empty."""
         self._own_name = folder.machine.name
         self._is_foreign = False
         self._server = server
@@ -67,7 +68,7 @@ class CopyRoster(Duty):
 
 
 class KeepRoster(Duty):
-    """Takes in what `dida token` has changed here, and has the roster copied from every other listed server."""
+    """Merges local `dida token` changes into the roster, and runs a `CopyRoster` for every other listed server."""
 
     name = "update its roster"
     advice = ADVICE

@@ -1,4 +1,4 @@
-"""The life of `dida up` and `dida server`, from the start of its nodes to their end."""
+"""The main flow of `dida up` and `dida server`: start this machine's nodes, keep them running, and stop them."""
 
 from __future__ import annotations
 
@@ -68,10 +68,11 @@ class WorkDisplay(Protocol):
     """Shows what this machine's workers do."""
 
     def follow(self, state: SystemState, layout: Layout) -> None:
-        """Begin to collect the work. The nodes have just been started, and may take up a backlog at once."""
+        """Start collecting the workers' activity. The nodes have just been started, and may work on a backlog at
+        once."""
 
     def show(self) -> None:
-        """Print the work so far, and all further work."""
+        """Print the activity collected so far, and all further activity as it happens."""
 
 
 class Supervisor:
@@ -100,7 +101,7 @@ class Supervisor:
         self._started = False
         self._storage: WatchStorage | None = None
         self._warnings: list[str] = []
-        """About the application. They are printed last, where they are seen."""
+        """Pending warnings about the application. They are printed last, so that the user sees them."""
         self._passphrase = take_secret(PASSPHRASE)  # the nodes, and the code that they run, must not get it
         if resource.getrlimit(resource.RLIMIT_AS)[0] != resource.RLIM_INFINITY:
             os.environ.setdefault("MALLOC_ARENA_MAX", "2")  # else glibc reserves 64 MiB for each thread of a worker
@@ -114,7 +115,7 @@ class Supervisor:
     def with_script(
         self, layout: Layout, script: Path, browser: bool, detached: bool, on_stopping: Callable[[], None]
     ) -> NoReturn:
-        """Have a puppetmaster start the nodes and play a script, and end with it."""
+        """Have a puppetmaster process start the nodes and play a script, and exit with that process's status."""
         project, certificate = self._project, self._certificates(layout)
         _warn_of_vanished_data(project.data, self._folder, self._reporter, _groups_of(project))
         close_blobs(project, self._folder.parent, self._reporter)
@@ -148,6 +149,7 @@ class Supervisor:
         vanished = ""
         if own_storage:
             vanished = _warn_of_vanished_data(project.data, self._folder, self._reporter, _groups_of(project))
+
         words = [
             f"--metrics={'url' if member else 0}",
             f"--restart={project.restart}",
@@ -161,12 +163,14 @@ class Supervisor:
         if member is not None:
             self._as_member(member, words, browser)
             return
+
         store_system_name(self._folder, project.data)
         certificate = self._certificates(layout)
         close_blobs(project, self._folder.parent, self._reporter)
         environment = self._environment(layout, certificate)
         pcs = PcsProcess(layout.pcs, self._logs, words, environment, certificate, self._reporter)
         state = self._state(layout, certificate)
+
         with self._until_interrupted(state, lambda: _stop_nodes(pcs, self._reporter)) as interruptible:
             interruptible()
             self._start_pcs(pcs, layout)
@@ -216,6 +220,7 @@ class Supervisor:
                 await_majority(folder, pcs, first[0].id, each_turn, self._reporter)
             pcs.control.start(layout, [node for node in layout.nodes if node not in first], self._options)
             self._follow_work(state, layout)
+
             # Neither a slow start nor a slow import may stop this machine, which the others need.
             patience = stretched(STORAGE_PATIENCE)
             late = pcs.control.await_ready(layout.nodes, ["storage"], patience, self._project.app, strict=False)
@@ -232,7 +237,10 @@ class Supervisor:
             pcs.watch(each_turn, lambda: None)
 
     def _start_upkeep(self, folder: MachineFolder, state: SystemState) -> Upkeep:
-        """Start the duties of a cluster's machine. Raises DidaError if it has been removed or superseded."""
+        """Start the periodic duties of a cluster's machine.
+
+        Raises DidaError if the machine has been removed, or superseded by a recovery.
+        """
         from dida.supervisor.upkeep import Upkeep  # it needs the packages for TLS
 
         def follow_recovery() -> None:
@@ -285,9 +293,11 @@ class Supervisor:
 
     @contextmanager
     def _until_interrupted(self, state: SystemState, stop: Callable[[], list[str]]) -> Iterator[Callable[[], None]]:
-        """Call `stop` at the end. Signals wait until the function that this yields is called, when it can work.
+        """Handle termination signals during the block, and call `stop` when it ends.
 
-        Steps run before the system is ready and while it stops, so what they need lasts for the whole time.
+        Signals are deferred until the block calls the yielded function, and `stop` is called only if it has. Steps run
+        before the system is ready and while it stops, so the addresses and duties that they need remain until `stop`
+        returns.
         """
         early: list[int] = []
         numbers = [each for each in ENDING if each != signal.SIGHUP or signal.getsignal(each) != signal.SIG_IGN]
@@ -324,7 +334,7 @@ class Supervisor:
                 sys.exit(1)
 
     def _certificates(self, layout: Layout) -> str:
-        """Issue what the nodes of one machine need, and return the certificate of its user; nothing without TLS."""
+        """Issue the certificates of a single-machine system, and return the path of the user's, or "" without TLS."""
         if not self._project.tls:
             return ""
         others = ("puppetmaster", "puppetmaster"), ("admin", "me")
@@ -377,7 +387,7 @@ class Supervisor:
         return Declared(load(config, Project), config)
 
     def _announce(self, state: SystemState, browser: bool, absent: Sequence[str] | None = None) -> None:
-        """Say what to do next, and record the system. `absent` are the servers of a cluster that have not joined."""
+        """Print what to do next, and record the system as started. `absent` are the cluster's servers yet to join."""
         if "local" not in self._flags or not self._project.data:
             _report_data(self._project.data, self._folder, self._reporter)
         if LISTED in self._flags:
@@ -465,7 +475,7 @@ def _stop_nodes(pcs: PcsProcess, reporter: Reporter) -> list[str]:
 
 
 def _groups_of(project: Project) -> list[list[str]]:
-    """Return the ids of the storage nodes in each group."""
+    """Return the ids of the storage nodes in each shard."""
     shards = Shards(range(1, project.storage_nodes + 1), replication_factor(project))
     return [[f"s{replica}" for replica in shards.replicas(group)] for group in range(len(shards))]
 
@@ -473,7 +483,7 @@ def _groups_of(project: Project) -> list[list[str]]:
 def _warn_of_vanished_data(
     data: str | None, folder: Path, reporter: Reporter, groups: Sequence[Sequence[str]] = ()
 ) -> str:
-    """Warn if the previous system's data directory has lost all copies of a group, as when its disk is not mounted.
+    """Warn if the data directory has lost all copies of a storage shard since the last start, as on an unmounted disk.
 
     Return the directories that are missing, or an empty string.
     """
@@ -494,7 +504,7 @@ def _warn_of_vanished_data(
 
 
 def _report_data(data: str | None, folder: Path, reporter: Reporter) -> None:
-    """Warn if the system keeps nothing, or does not use the data directory that it used before."""
+    """Record the data directory, and warn if the system is memory-only or no longer uses the previous directory."""
     record = StateFolder(folder).last_data
     previous = os.fsdecode(record.read_bytes()) if record.exists() else ""
     if data:

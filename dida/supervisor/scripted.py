@@ -1,4 +1,5 @@
-"""The puppetmaster of `dida up SCRIPT`, which starts the nodes and then plays the script."""
+"""Runs the puppetmaster (DIDA's script console) for `dida up SCRIPT`: it starts the nodes, and then plays the
+script."""
 
 from __future__ import annotations
 
@@ -43,7 +44,7 @@ def check_after_nodes(script: Path, content: bytes, layout: Layout) -> None:
 
 
 class Puppetmaster:
-    """One that stays after its script. What it prints is passed on."""
+    """A puppetmaster child process that keeps running after its script. Its output is relayed to the user."""
 
     def __init__(
         self, script: Path, layout: Layout, words: Sequence[str], environment: dict[str, str], reporter: Reporter
@@ -64,7 +65,8 @@ class Puppetmaster:
         self._output = self._process.stdout
 
     def await_ready(self) -> list[str]:
-        """Return the addresses of the PCSs that it has started, once all nodes are ready."""
+        """Wait until all nodes are ready, and return the addresses of the PCS processes that the puppetmaster
+        started."""
         pcs: list[str] = []
         ready = 0
         for line in self._output:
@@ -79,13 +81,13 @@ class Puppetmaster:
         raise DidaError("unavailable", "the system did not start; the lines above say why")
 
     def wait(self) -> int:
-        """Return its exit status, once the script has quit or something has ended it."""
+        """Relay the puppetmaster's output until it exits, and return its exit status."""
         for line in self._output:
             self._reporter.relay(line)
         return self._process.wait()
 
     def stop(self, logs: Path) -> list[str]:
-        """Stop it, and so its nodes. Return a line for each that did not stop cleanly."""
+        """Stop the puppetmaster and its nodes. Return an error message for each node that did not stop cleanly."""
         errors: list[str] = []
         self._process.send_signal(signal.SIGTERM)
         reader = Thread(target=self._pass_on, args=(errors,), daemon=True)

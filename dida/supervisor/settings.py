@@ -1,4 +1,4 @@
-"""The settings of `dida up`: its flags, over `dida.toml`, over those that a cluster has given to the machine."""
+"""Computes the settings of `dida up`: flags override `dida.toml`, which overrides the cluster's defaults."""
 
 from __future__ import annotations
 
@@ -20,13 +20,14 @@ from dida.supervisor.layout import option_prefix
 from dida.supervisor.node_options import ROLES, node_options, reserved_projects
 
 OF_ONE_MACHINE = ("storage_nodes", "scheduler_nodes")
-"""Settings that the list of servers replaces."""
+"""The settings that apply only to a single-machine system. In a cluster, the list of servers replaces them."""
 HAND_OVER = 5
-"""Seconds for which a server's storage node waits for others to take over. It has a disk, and they may be too few."""
+"""Seconds for which a server's stopping storage node waits for others to take over. It is short, since the node has a
+disk, and too few others may be running."""
 REMEMBERED = ("worker_nodes", "operators", "data", "restart", "label")
-"""The flags that a cluster's machine keeps, so that plain `dida up` starts it the same way."""
+"""The flags that a cluster's machine saves, so that a plain `dida up` starts it the same way."""
 LISTED = "servers"
-"""The entry of the flags that has DIDA_SERVERS. Only `dida server` sets it."""
+"""The key in the flags that holds the servers from DIDA_SERVERS. Only `dida server` sets it."""
 NOT_FOR_LOCAL = frozenset(
     {"listen", "host", "insecure-network", "metrics", "tokens", "files"}
     | {"public-name", "public-certificate", "public-key"}
@@ -36,17 +37,18 @@ NOT_FOR_LOCAL = frozenset(
 
 
 def given_flags(flags: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the flags that the command line has."""
+    """Return only the flags that were given on the command line."""
     given = {name: value for name, value in flags.items() if value not in (None, ())}
     return {name: value for name, value in given.items() if value or name not in ("memory", "local")}
 
 
 def settings(flags: Mapping[str, Any], machine: Machine | None = None, defaults: Mapping[str, Any] = {}) -> Project:
-    """Return the settings that hold. `defaults` are those of a cluster that is being joined. Raises UserError."""
+    """Return the effective settings. `defaults` come from a cluster that is being joined. Raises UserError."""
     if flags.get("memory") and flags.get("data"):
         raise UserError("--memory and --data are mutually exclusive")
     if flags.get("local") and "host" in flags:
         raise UserError("--local and --host are mutually exclusive")
+
     if machine is not None:
         flags, defaults = {**machine.flags, **flags}, machine.settings.defaults
     inherited = {key: value for key, value in defaults.items() if key not in (*ROLES, "backup")}
@@ -56,6 +58,7 @@ def settings(flags: Mapping[str, Any], machine: Machine | None = None, defaults:
         project = for_local(project)
     tables = {name: _kebab(defaults.get(name, {})) | _kebab(getattr(project, name)) for name in ROLES if defaults}
     project = structs.replace(project, **tables, **{k: v for k, v in flags.items() if k in Project.__struct_fields__})
+
     if LISTED in flags:
         project = structs.replace(_without_application(project), workers={})
         if machine is None:
@@ -63,6 +66,7 @@ def settings(flags: Mapping[str, Any], machine: Machine | None = None, defaults:
             project = structs.replace(project, cluster=cluster)
     if "label" in flags:
         project = structs.replace(project, worker=project.worker | {"label": list(filter(None, flags["label"]))})
+
     data, operators = (path and os.path.expanduser(path) for path in (project.data, project.operators))
     generation = generation_of(Path(FOLDER))
     replaced = generation.replaced
@@ -74,6 +78,7 @@ def settings(flags: Mapping[str, Any], machine: Machine | None = None, defaults:
     project = structs.replace(
         project, data=None if flags.get("memory") else data, operators=operators, app=None if operators else project.app
     )
+
     if project.cluster is not None or defaults:
         return for_cluster(project, flags)
     if "host" in flags:
@@ -82,7 +87,8 @@ def settings(flags: Mapping[str, Any], machine: Machine | None = None, defaults:
 
 
 def for_local(project: Project) -> Project:
-    """Return the settings for `--local`: the project's code, queues and limits, but none of the places that it uses."""
+    """Return the settings for `--local`: the project's code, queues and limits, without its cluster, data or
+    backups."""
     tables = {role: _local_options(getattr(project, role)) for role in ROLES}
     tables["workers"] = {name: _local_options(table) for name, table in project.workers.items()}
     project = structs.replace(project, cluster=None, backup=None, blobs=None, tls=None, http=None, **tables)
@@ -97,7 +103,10 @@ def _local_options(table: Any) -> Any:
 
 
 def _without_application(project: Project) -> Project:
-    """Leave an application, with its queues and schedules, to the workers that share its `dida.toml`."""
+    """Return the settings without the application and its queues and schedules.
+
+    Those are left to the workers that share this `dida.toml`.
+    """
     if project.app is None:
         return structs.replace(project, operators=None)
     return structs.replace(project, app=None, operators=None, queues={}, schedules={})
@@ -113,7 +122,7 @@ def _kebab(table: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def for_cluster(project: Project, flags: Mapping[str, Any], file: str = CONFIG) -> Project:
-    """Return the settings with what every cluster has. Raises UserError if they contradict it."""
+    """Return the settings with TLS and a data directory, which a cluster needs. Raises UserError on a conflict."""
     for name in (*OF_ONE_MACHINE, "memory"):
         if name in flags:
             why = "each server runs one storage node with a disk, and one scheduler"
@@ -128,7 +137,7 @@ def for_cluster(project: Project, flags: Mapping[str, Any], file: str = CONFIG) 
 def options_of(project: Project, root: Path, in_cluster: bool, listen: str = "", is_local: bool = False) -> list[str]:
     """Return the options of all nodes, as `ROLE.NAME=VALUE`. Raises UserError.
 
-    A reserved worker has a whole set of its own, with the prefix of its table in place of the role.
+    Each `[workers.NAME]` table gets a complete set of its own, with `workers.NAME` in place of the role.
     """
     options = [f"{role}.listen={listen}" for role in ROLES.values() if listen]
     options += [f"storage.drain={HAND_OVER}"] * in_cluster
@@ -151,7 +160,7 @@ def options_of(project: Project, root: Path, in_cluster: bool, listen: str = "",
 
 
 def own_blobs(project: Project, root: Path) -> str:
-    """Return the blob directory of a project on one machine that names none."""
+    """Return the default blob directory of a single-machine project."""
     return os.path.join(project.data, "blobs") if project.data else str(StateFolder.of_project(root).blobs)
 
 

@@ -23,9 +23,10 @@ from dida.supervisor.layout import FreePorts, Layout, Node, in_cluster, issue_ce
 
 
 def may_stand_in(id: str, entries: Sequence[NodeEntry], project: Project, reserved: Mapping[str, str] = {}) -> bool:
-    """Return True if that worker is the only one of its kind, and its limit on threads allows a second one.
+    """Return True if worker `id` is the only one of its kind, and its `threads` setting allows a stand-in beside it.
 
-    Where a stop may take an hour, serving matters more than that limit, unless it is there to run steps one at a time.
+    An explicit `threads` forbids one, unless stops wait for tasks, which may take an hour. `threads = 1` always forbids
+    one, since it is there to run steps one at a time.
     """
     workers = [entry.id for entry in entries if entry.role == "worker" and entry.state != "ended"]
     threads = (project.worker | (project.workers[reserved[id]] if id in reserved else {})).get("threads")

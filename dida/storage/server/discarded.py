@@ -1,4 +1,4 @@
-"""The backups of the states that a storage node gives up because another side has prevailed.
+"""Backs up the state that a storage node discards when the other side of a network partition has won.
 
 The first attempt blocks. The node is then in no view, so nobody waits for it, and the memory is free before the group's
 state arrives. If it fails, a node with a data directory exits, which leaves its state there. A node without one keeps
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from dida.storage.server.disk_log import DiskLog
 
 RETRY_INTERVAL = 5.0
-"""The least seconds between two attempts. After a slow one the wait is ten times its duration."""
+"""The minimum seconds between two attempts at a backup. After a slow attempt, the wait is ten times its duration."""
 WHY = "this node gives up updates that its group lacks"
 
 _log = Logger("dida.storage.discarded")
@@ -39,7 +39,7 @@ _log = Logger("dida.storage.discarded")
 class _Unsaved(NamedTuple):
     copy: StateCopy
     size: int
-    """The bytes that it counts against `--max-memory`."""
+    """The bytes that the unsaved state counts against `--max-memory`."""
 
 
 class DiscardedStates:
@@ -84,7 +84,7 @@ class DiscardedStates:
         ]
 
     async def stop(self) -> bool:
-        """Make a last attempt. Return False if a state ends with this process."""
+        """Try once more to save the states whose backups have failed. Return False if one is lost with this process."""
         if self._retrying is not None:
             await self._retrying
         if self._timer is not None and self._timer.active():

@@ -1,6 +1,6 @@
-"""The log of a storage node on disk: a separate process writes and syncs it, many entries at a time.
+"""A storage node's write-ahead log, which a separate writer process appends to and syncs in batches.
 
-What arrives while a sync is under way goes with the next one. Entries are lines of JSON, so the log can be read by eye.
+Entries that arrive during a sync go into the next batch. They are lines of JSON, so the log can be read by eye.
 """
 
 from __future__ import annotations
@@ -54,19 +54,21 @@ from dida.storage.server.rescue import DISCARDED_SUFFIX
 
 NEVER = float("inf")
 MOST_UNSYNCED = 10_000
-"""Entries after which the log is synced, whatever --sync is."""
+"""The number of unsynced entries that forces a sync, whatever `--sync` is."""
 MAX_UNSYNCED_BYTES = 8 * 2**20
-"""Bytes after which the log is synced, whatever --sync is. Every checkpoint rewrites the updates that were not."""
+"""The number of unsynced bytes that forces a sync, whatever `--sync` is. Every checkpoint rewrites the unsynced
+updates."""
 WRITER_EXIT_TIMEOUT = 30.0
 """Seconds for the log writer to exit once it has closed its connection. On a busy machine that can take a while."""
 LOOK_FOR_ROOM = 5.0
-"""Time after which a full disk is looked at again, in seconds."""
+"""Seconds between two checks of whether a full disk has free space again."""
 MAX_BACKLOG = 6 * SEGMENT
-"""The bytes of full segments, beyond snapshots, from which on the status says that checkpoints do not keep up."""
+"""The bytes of full log segments, not counting snapshots, at which the status warns that checkpoints are falling
+behind."""
 TRIAL_INTERVAL = 1.0
-"""The seconds between two trial syncs."""
+"""The minimum seconds between the last sync and one that only measures the disk's speed."""
 SLOW = 1
-"""Seconds for one batch from which on the log mentions it."""
+"""Seconds after which an unfinished batch causes a warning that the disk is slow."""
 
 _log = Logger("dida.storage.disk_log")
 
@@ -82,26 +84,30 @@ class DiskLog:
         longest: float = 10.0,
         die: Callable[[int], None] = os._exit,
     ) -> None:
-        """`delay`: seconds after which updates are synced that count as synced when they are written; 0: they do not
-        count before. `longest`: seconds for one batch after which the disk counts as failed. `die` ends this process
-        then: what is on the disk can't be known."""
+        """Prepare the log in `folder`, without starting the writer process.
+
+        With a `delay`, updates count as synced once they are written, and are really synced that many seconds later.
+        With 0, every batch is synced. If a batch takes `longest` seconds, the disk counts as failed, and `die` exits
+        this process, since the disk's content is then unknown.
+        """
         self.name = folder.name
-        """The name of the folder: random, and the same in all lives."""
+        """The random name that identifies the data folder across restarts."""
         self.replaces = folder.replaces
         self.delay = delay
         self.on_synced: Callable[[int, bool], None] = lambda mark, for_certain: None
-        """Called with the mark up to which all is written, and whether it is synced."""
+        """Called after each batch, with the position (`Persist.mark`) up to which the log is written, and whether it is
+        synced."""
         self.on_full: Callable[[bool], None] = lambda full: None
         """Called when the disk is full, and when there is room again."""
         self.on_timed: Callable[[float], None] = lambda seconds: None
         """Called with the seconds that a sync has taken."""
         self._sent_at = 0.0
         self.on_corrupt: Callable[[str], None] = self.fail
-        """Called with the problem when a checkpoint cannot read what was synced."""
+        """Called with a description of the problem when a checkpoint cannot read the synced log."""
         self.path = folder.path
         self.full = False
         self.unsynced = 0
-        """Entries that are not synced."""
+        """The number of entries that are not synced yet."""
         self.synced_at: float | None = None
         """When the last sync has returned."""
         self._reactor = reactor
@@ -112,34 +118,35 @@ class DiskLog:
         self._day = 0.0
         self._writer = _Writer(self._done, self.fail, self._is_full, lambda problem: self.on_corrupt(problem))
         self._content: list[bytes] = []
-        """What waits to be written, in lines, and how many entries that are."""
+        """The encoded entries that are waiting to be written. `_waiting` counts them."""
         self._waiting = 0
         self._mark = 0
         self._wanted = False
-        """True if somebody waits for one of the entries."""
+        """True if a caller is waiting for one of the buffered entries, so they should be written without delay."""
         self._at_once = False
         """True if the next batch is synced, whatever `delay` is."""
         self._under_way: tuple[int, int, bool] | None = None
-        """Mark and size of the batch that is being written, and whether it is synced."""
+        """The batch that is being written: its position (`Persist.mark`), its number of entries, and whether it
+        includes a sync."""
         self._written = 0
-        """Entries that are written and not synced."""
+        """The number of entries that are written but not synced."""
         self._unsynced_bytes = 0
         """Bytes that were sent to the writer since the last sync."""
         self._watch: IDelayedCall | None = None
         self._later: IDelayedCall | None = None
-        """The call that syncs what is only written."""
+        """The timer that syncs the entries which are written but not synced."""
         self._gathering: IDelayedCall | None = None
-        """The call that writes what nobody waits for."""
+        """The timer that writes the buffered entries if no caller is waiting for them."""
         self._stopped: Deferred[None] | None = None
 
     def recover(self, config: Config, me: Member, now: float) -> Recovered:
-        """Return the node's former life. Raises Rot, OSError or sqlite3.Error if what was synced can't be read."""
+        """Return the state recovered from disk. Raises Rot, OSError or sqlite3.Error if synced data is unreadable."""
         self._day = config.day
         recovered, self._found = recover(self._folder.path, config, me, now, is_starting=True)
         return recovered
 
     def start(self) -> None:
-        """Start the process that writes; the first batch begins a new segment."""
+        """Start the writer process. The first batch begins a new segment."""
         arguments = [str(self._folder.path), str(self._found.mark), str(self._found.end)]
         self._writer.start(self._reactor, arguments, self._folder.lock)
         self._send(self._found.beyond, 0, 0, True)
@@ -148,7 +155,10 @@ class DiskLog:
             trim_heap()
 
     def keep(self, versions: Iterable[Mapping[str, str | None]], has_backup: bool = False) -> None:
-        """Write versions that were given up into a file for people. If nothing has them, exit before they go."""
+        """Write discarded record versions to an `orphans` file for the user to inspect.
+
+        If that fails and there is no backup, exit the process before the versions are lost.
+        """
         path = put_beside(self._folder.path / "orphans")
         try:
             write_synced(path, grammar.encode_lines(versions))
@@ -205,7 +215,7 @@ class DiskLog:
             self._go_on_if_wanted()
 
     def _go_on_if_wanted(self) -> None:
-        """Write what waits, or have it wait a little longer for others."""
+        """Write the buffered entries now if they are urgent, or else set a timer so that more can join the batch."""
         if self._wanted or self._at_once or (self._content and self._stopped is not None):
             self._go_on()
         elif self._content and self._gathering is None:
@@ -234,7 +244,10 @@ class DiskLog:
         self._watch = self._reactor.callLater(1, self._look, 1)
 
     def _look(self, seconds: int) -> None:
-        """A batch has taken so many seconds; a pause of this process counts as one."""
+        """Check on a batch that has been under way for `seconds`: warn if the disk is slow, and fail at the limit.
+
+        It runs once a second, so a pause of this process counts as only one second.
+        """
         self._watch = None
         if seconds >= self._longest:
             self.fail(f"a sync has taken {seconds} s")
@@ -275,7 +288,7 @@ class DiskLog:
             self._go_on()
 
     def sync_within(self, seconds: float) -> None:
-        """Sync what is only written within that time, whatever `delay` is."""
+        """Schedule a sync of the written entries within `seconds`, whatever `delay` is."""
         if self._later is None and self._written:
             self._later = self._reactor.callLater(seconds, self._sync)
         elif self._later is not None and self._later.getTime() > self._reactor.seconds() + seconds:
@@ -288,7 +301,8 @@ class DiskLog:
             self._go_on()
 
     def _is_full(self, wanted: str) -> None:
-        """The disk is full until so many MiB are free; empty: there is room again."""
+        """Process the writer's report on disk space. `wanted` is the MiB that must be free, or "" once there is
+        room."""
         self.full = wanted != ""
         self.on_full(self.full)
         if self.full:
@@ -351,7 +365,7 @@ class DiskLog:
 
 
 def _open_folder(path: str, me: Member, config: Config, shard: str, replaces: str) -> DataFolder:
-    """Return the folder, once the process that wrote for the node's former life has ended."""
+    """Open the data folder, after waiting for the log writer of the node's previous run to exit."""
     return wait_for_folder(path, "storage", me.id, replaces, replica=me.replica, cluster=config.cluster, shard=shard)
 
 
@@ -365,10 +379,10 @@ def open_log(
     longest: float,
     replaces: str = "",
 ) -> tuple[DiskLog, Recovered]:
-    """Return the log in the folder of a node, and the node's former life. Raises UserError if it can't be used.
+    """Open a node's data folder, and return its log and the recovered state. Raises UserError if it is unusable.
 
-    A folder that can't be read any more is put aside, and the node begins with an empty one: the others have its state.
-    Not if it is alone in its shard: then nobody has.
+    A corrupt folder is renamed, and the node begins with an empty one, since the others have its state. If the node is
+    alone in its shard, corruption is an error instead.
     """
     shard = shards.of_replica(me.replica)
     folder = _open_folder(path, me, config, shards.label(me.replica), replaces)
@@ -395,7 +409,7 @@ def open_log(
 
 
 class _Writer(Protocol):
-    """The process that writes, as `dida.storage.disk.writer` describes it, at the other end of a socket."""
+    """The socket connection to the log writer process, whose protocol `dida.storage.disk.writer` describes."""
 
     def __init__(
         self,
@@ -450,12 +464,12 @@ class _Writer(Protocol):
                 self._failed(text)
 
     def kill(self) -> None:
-        """End the process, unless it waits for a disk that does not answer."""
+        """Kill the writer process. It lingers if it is blocked on an unresponsive disk."""
         assert self._process is not None
         self._process.kill()
 
     async def stop(self) -> None:
-        """Let the process end."""
+        """Close the connection, and wait for the writer process to exit."""
         assert self.transport is not None
         self._ended = Deferred()
         self.transport.loseConnection()

@@ -1,8 +1,8 @@
-"""The fast path: a line `read KEY` or `write KEY VALUE` with plain words, executed without decoding it.
+"""Executes simple `read KEY` and `write KEY VALUE` requests on a storage node without the general decoder.
 
-Most clients send nothing else most of the time. A line that is not plain takes the general path (`Replica.on_request`),
-and so does a request that has an obstacle (`dida.storage.replication.clients.requests`, `obstacle` and
-`write_obstacle`: the predicates of both paths). Both give the same replies.
+Most clients send nothing else most of the time. Any other line takes the general path (`Replica.on_request`), and so
+does a request that cannot be served at once. Both paths decide that with `obstacle` and `write_obstacle` in
+`dida.storage.replication.clients.requests`, and both give the same replies.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ from dida.storage.replication.base.outputs import Output
 from dida.storage.replication.replica import Replica
 
 Turn = Callable[[Callable[[], list[Output]]], None]
-"""Gives the replica an input, and acts on its outputs."""
+"""A function that runs one call into the replica's state machines, and acts on the outputs that the call returns."""
 
 
 _log = Logger("dida.storage.fast_path")
 
 
 class Token(LateReply):
-    """A request that came over a connection, and its reply."""
+    """Identifies a request while the replica processes it, and carries the reply back to the connection."""
 
     __slots__ = ("on_gone", "reply")
 
@@ -55,22 +55,25 @@ class Token(LateReply):
 
 
 class FastPath:
-    """The fast path of one replica; `turn` acts on its outputs, `now` is the clock of the node, in seconds."""
+    """Serves simple reads and writes for one replica.
+
+    `turn` calls the replica and acts on its outputs. `now` is the node's clock, in seconds.
+    """
 
     def __init__(self, replica: Replica, turn: Turn, now: Callable[[], float]) -> None:
         self._replica = replica
         self._turn = turn
         self._now = now
         self.reads = self.writes = 0
-        """Replies that were given at once."""
+        """The numbers of reads and of writes that the fast path has answered immediately."""
         self._after: Timestamp = {}
         self._encoded_after = b' {"after":{}}'
 
     def answer(self, line: bytes) -> bytes | LateReply | None:
-        """Return the reply to a line, without its end, or one that waits for the disk; None if the line takes the
-        general path.
+        """Return the encoded reply to a request line, or None if the line needs the general path.
 
-        A value that is read far more often than it is written is encoded once.
+        The reply has no line terminator, and is a `LateReply` if it must wait for the disk. The encoding of a value
+        that is read is cached, unless memory is short.
         """
         if not line.startswith(b"read "):
             return self._write(line) if line.startswith(b"write ") else None

@@ -25,7 +25,7 @@ _log = Logger("dida.storage.node")
 
 @define(eq=False)
 class _Crash:
-    """An open `crash-at`."""
+    """A crash that a pending `crash-at` request has armed."""
 
     request: CrashAt
     connection: LineServer
@@ -39,9 +39,9 @@ class Faults:
 
     def __init__(self, failpoints: Failpoints, recorder: Recorder) -> None:
         self.is_armed = bool(failpoints)
-        """False if `at` has nothing to do."""
+        """True if any failpoint or crash is armed. Otherwise callers may skip `at`."""
         self.before_halt: Callable[[], None] = lambda: None
-        """Called before a kill or a pause, so that what the node has sent until then leaves it."""
+        """Called before a kill or a pause, to flush the messages that the node has already sent."""
         self._failpoints = failpoints
         self._recorder = recorder
         self._crashes: list[_Crash] = []
@@ -71,7 +71,8 @@ class Faults:
         return self._hit_failpoint(name)
 
     def on_processed(self, message: Request) -> str | None:
-        """Return the action of `--failpoint` for the step `reply`, which does not wait until the reply is ready."""
+        """Return the `--failpoint` action for a message's `reply` step, which triggers even before the reply is
+        ready."""
         return self._hit_failpoint(name_of(type(message), "reply"))
 
     def before_reply(self, reply: Reply, message: Request) -> Reply:

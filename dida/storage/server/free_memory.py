@@ -12,7 +12,7 @@ from dida.storage.replication.records.executed import split
 MIN_FREED = 8 * 2**20
 """The fewest bytes that are worth giving back."""
 MIN_SHARE = 1 / 8
-"""The same as a share of the state, since the time that it takes grows with the heap."""
+"""The smallest fraction of the peak usage that is worth giving back, since trimming takes longer on a larger heap."""
 
 
 def trim_heap() -> None:
@@ -30,7 +30,7 @@ class FreeMemory:
         self._peak = 0
 
     def tick(self, used: int) -> None:
-        """Note how many bytes the state takes now."""
+        """Record the node's memory use in bytes, and trim the heap if it has fallen far enough below its peak."""
         self._peak = max(self._peak, used)
         if self._peak - used >= max(MIN_FREED, MIN_SHARE * self._peak):
             split.cache_clear()  # each id that it holds may keep a whole arena of Python's small objects resident

@@ -1,4 +1,4 @@
-"""Tells a node's monitors when it holds an update or a request for its dependencies, and when it applies updates.
+"""Reports to monitors when a replica holds back an update or request until its dependencies arrive, and releases it.
 
 No message shows that, so this module compares what the replica holds before and after each input. It keeps nothing in
 between, and a monitor that starts late still sees the end of a hold.
@@ -29,17 +29,17 @@ from dida.storage.replication.records.operations import ReplicaRequest
 from dida.storage.replication.replica import Replica
 
 MAX_FOLLOWED = 100
-"""Only so many of the oldest entries of each queue are followed, so that a long queue costs little."""
+"""How many of each queue's oldest entries are inspected, so that a long queue costs little."""
 
 _log = Logger("dida.monitor")
 
 
 class _Held(NamedTuple):
-    """What waits for its dependencies at one moment."""
+    """The updates and requests that are waiting for their dependencies at one moment."""
 
     updates: Mapping[Place, Record]
     requests: Mapping[Any, ReplicaRequest]
-    """By their tokens."""
+    """The waiting requests, by token."""
     view: str
 
 
@@ -85,7 +85,10 @@ class Holds:
         return _Held(updates, requests, replica.context.view_name)
 
     def _missing(self, needed: Timestamp) -> Timestamp:
-        """Return the entries that are not applied here. Nothing waits for those of former members or other groups."""
+        """Return the entries of the timestamp `needed` that are not applied here yet.
+
+        Entries of former members and of other groups are left out, since nothing waits for them.
+        """
         streams = lacking(self._replica.state.value_ts, needed)
         return {each: needed[each] for each in streams if self._replica.context.member(incarnation_of(each))}
 
@@ -102,7 +105,7 @@ class Holds:
         return f"until it has {timestamp(self._missing(needed) or needed, self._names)}"
 
     def _report_released(self, before: _Held, applied: list[Record]) -> None:
-        """Report the updates that were held or awaited in the order of their application, and then the dropped ones."""
+        """Report the applied updates that were held back or awaited, and then the held updates that were dropped."""
         awaited = {place for record in before.updates.values() for place in record.prev.items()}
         awaited.update(place for request in before.requests.values() for place in request.after.items())
         still_held = self._replica.state.held.records

@@ -1,6 +1,6 @@
-"""A storage node: the replica's state machines, with its clients and its peers on connections.
+"""A storage node's server, which connects the replica's state machines to clients, peers, timers and the disk.
 
-The node has no rules. It gives the replica its clients' requests and the ticks, and acts on its outputs in their order.
+The node makes no decisions. It passes client requests and ticks to the replica, and acts on its outputs in sequence.
 `peers` does the same for the messages of other storage nodes.
 """
 
@@ -109,19 +109,22 @@ class StorageNode(NodeCommands):
         disk: tuple[DiskLog, Recovered] | None = None,
         served: ServedMark | None = None,
     ) -> None:
-        """`named` are the members of the first view. `drain`: seconds that a graceful shutdown may take; None: none is
-        tried, the process ends at once. `die` ends a process whose invariants do not hold. `disk` has
-        the log on disk, and this node's former life; None: nothing survives."""
+        """Set up the node, with `named` as the members of the first view.
+
+        `drain` is the seconds that a graceful shutdown may take; with None, the process exits at once. `die` exits the
+        process, as when an invariant is broken. `disk` is the log and the state recovered from it, or None for a
+        memory-only node.
+        """
         self._reactor = reactor
         self._die = die
         self._debug = debug
         self._schedulers = Schedulers()
         self._gone: set[Token] = set()
-        """Requests of clients that are gone."""
+        """The pending requests whose clients have disconnected. The next tick abandons them."""
         named = tuple(named)
         self._drain = drain
         self._leaving: Deferred[Any] | None = None
-        """While it shuts down: fires when it has left."""
+        """During a graceful shutdown, a Deferred that fires when the node has left its group."""
         now = reactor.seconds()
         self._disk = disk[0] if disk is not None else None
         recovered = disk[1] if disk is not None else None
@@ -141,7 +144,8 @@ class StorageNode(NodeCommands):
             self._disk.on_corrupt = self._on_corrupt
         self._shard = self.replica.shards.label(me.replica)
         self._identity = {"id": me.id, "replica": me.replica, "cluster": config.cluster, "shard": self._shard}
-        """What its backups say about it. The replica's own name for the cluster includes the shard."""
+        """The description of this node that goes into its backups. It has the plain cluster name, whereas the replica's
+        includes the shard."""
         self._discarded = DiscardedStates(reactor, self.replica, self._disk, self._identity)
         self._snapshots = Snapshots(self.replica)
         self._free_memory = FreeMemory()
@@ -157,7 +161,10 @@ class StorageNode(NodeCommands):
         self._turn(lambda: self.replica.on_synced(mark, self._reactor.seconds(), for_certain))
 
     def _on_corrupt(self, problem: str) -> None:
-        """End, so that the next start gets the state from another member. Until there is one, stay read-only."""
+        """Handle a corrupt log by exiting, so that the next start gets the state from another member.
+
+        While there is no other member, save a backup and stay read-only.
+        """
         assert self._disk is not None
         context = self.replica.context
         if context.others() and context.complete:
@@ -214,7 +221,8 @@ class StorageNode(NodeCommands):
         self._peers.disconnect(servers.former)
 
     def leave(self) -> Deferred[Any] | None:
-        """Shut down in order; the Deferred fires when another node has the state, or after `drain` seconds."""
+        """Shut down gracefully. The Deferred fires when another node has the state, or after `drain` seconds at
+        most."""
         if self._drain is None:
             return None
         drain = self._drain

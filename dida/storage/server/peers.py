@@ -33,10 +33,10 @@ from dida.storage.server.fast_path import Token
 from dida.storage.server.faults import Faults
 
 Turn = Callable[[Callable[[], list[Output]]], None]
-"""Gives the replica one input, and acts on its outputs."""
+"""A function that runs one call into the replica's state machines, and acts on the outputs that the call returns."""
 
 NOT_VOUCHED = "{} does not vouch for this connection"
-"""All releases refuse a peer with these words if they cannot connect back to it."""
+"""The error text with which a node refuses a peer that it cannot connect back to. It is the same in all releases."""
 
 _log = Logger("dida.storage.node")
 
@@ -60,10 +60,11 @@ class Peers:
         self._faults = faults
         self._recorder = recorder
         self._word = token_hex(16)
-        """Identifies this node's own connections. Nobody can guess it."""
+        """A random secret in this node's greetings, by which it recognizes its own connections when a peer asks it to
+        vouch."""
         self._links: dict[str, ReconnectingClient] = {}
         self._accepted: dict[str, LineClient | None] = {}
-        """The connection on which each peer has last taken a request."""
+        """For each peer's URL, the connection on which that peer last accepted a request."""
         self._vouchers = ConnectionPool(reactor, barrier=recorder.barrier)
         self._incoming: Collection[LineServer] = ()
         """All connections to this node's port, including those of clients, once a peer has connected to it."""
@@ -100,7 +101,7 @@ class Peers:
             link.send(send.message, send.timeout, lambda outcome: None)
 
     def flush(self) -> None:
-        """Write all messages of this turn now."""
+        """Write the buffered messages to all peers now."""
         for link in self._links.values():
             link.flush()
 
@@ -139,7 +140,10 @@ class Peers:
             _log.failure("a bug while processing a reply")
 
     def _on_timeout(self, send: Send, now: float) -> None:
-        """Tell a slow peer from a broken link, whose connection is replaced: TCP would be late to notice a repair."""
+        """Handle a request's timeout: report a slow peer to the replica, or close the connection of a broken link.
+
+        The connection is then replaced, because TCP would be late to notice a repair.
+        """
         link = self._links.get(send.url)
         client = link.client if link is not None else None
         if client is None:
@@ -164,7 +168,7 @@ class Peers:
         return Ok() if request.word == self._word else No()
 
     def on_request(self, request: Peer | PeerMessage, connection: LineServer) -> Answer:
-        """Handle an introduction, or a message on a connection that has had one."""
+        """Handle a peer's introduction (`peer`), or a replication message that follows one on the same connection."""
         certified = connection.visit.identity if connection.visit is not None else None
         if certified is not None and certified.kind != "storage":
             return Error(FORBIDDEN, (f"{verb_of(type(request))} is for storage nodes, not for {certified}",))
@@ -221,7 +225,10 @@ class Peers:
         return token.reply if token.reply is not None else token
 
     def _reply_with_faults(self, message: PeerMessage, token: Token) -> Answer:
-        """Pass the step `reply`. The reply itself may still wait for the disk, a lock or other nodes."""
+        """Return the answer to a peer's message, subject to the faults that are armed for its `reply` step.
+
+        The reply itself may still wait for the disk, a lock or other nodes.
+        """
         if self._faults.on_processed(message) == "drop":
             return Deferred()
         if token.reply is not None:
@@ -251,7 +258,8 @@ class Peers:
         )
 
     def _refuse(self, refusal: str) -> Reply:
-        """Refuse an incompatible storage node. Neither then begins a view beside the other's."""
+        """Return the error for an incompatible storage node, and tell the replica, so that the two form no rival
+        groups."""
         self._replica.on_stranger(refusal, self._reactor.seconds())
         return Error(BAD_REQUEST, (refusal,), {"view": self._replica.context.view_name})
 

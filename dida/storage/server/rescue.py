@@ -14,7 +14,8 @@ from dida.errors import UserError
 from dida.storage.replication.state.replica_state import ReplicaState
 
 DISCARDED_SUFFIX = ".discarded"
-"""Marks the backup of a losing side. It is not `.backup`, which a node whose log is corrupt recommends."""
+"""The file suffix for the backup of a state that was discarded after a partition. It differs from `.backup`, because a
+node with a corrupt log recommends restoring such files."""
 
 _log = Logger("dida.storage.rescue")
 
@@ -32,7 +33,7 @@ class StateCopy:
         self.contents = ", ".join([f"{len(state.store):,} records", *ledger_of(state.store)])
 
     def write(self, name: str, directories: Sequence[Path]) -> Path:
-        """Write a backup into the first directory that takes it, and return its path. Blocks, and raises UserError."""
+        """Write a backup into the first usable directory, and return its path. Blocks, and raises UserError."""
         from dida.storage.disk.archive import save
 
         problems = []

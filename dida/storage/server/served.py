@@ -1,4 +1,4 @@
-"""Records on disk when a storage node last served, which tells how old the records of a survivor are."""
+"""Records on disk the time at which a storage node last served, which shows how old a surviving node's records are."""
 
 from __future__ import annotations
 

@@ -24,7 +24,10 @@ class Snapshots:
         self._open: dict[str, tuple[Iterator[dict[str, Any]], float]] = {}
 
     def answer(self, request: BackupRecords, shard: str, now: float) -> Ok:
-        """`shard` is the label of this node's group. Raises Unavailable."""
+        """Answer a backup's request to begin, continue or end a snapshot, or to report the node's position.
+
+        `shard` is the label of this node's group. Raises Unavailable.
+        """
         opened = self._open.pop(request.id, None)
         if request.action == "end":
             return Ok()

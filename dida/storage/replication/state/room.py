@@ -1,9 +1,9 @@
-"""How much memory the state of a replica takes, about, and whether there is room for a write.
+"""Estimates the memory that a replica uses, and decides whether there is room for a write.
 
-It is computed from the counts and sizes of records, log and remembered replies, and from what their objects take in
-this Python: that costs nothing, and the same writes are refused wherever they come from. The service measures what a
-node takes before it has a record (`Config.own_memory`). Replication goes on however much is used: a member that refused
-what the others have would not be a member.
+The estimate comes from the counts and sizes of records, log entries and cached replies, and from the size of their
+objects in this Python. That costs nothing, and the same writes are refused wherever they come from. The service
+measures what an empty node uses (`Config.own_memory`). Replication ignores the limit, since every member must accept
+the updates that the others have.
 """
 
 from __future__ import annotations
@@ -17,27 +17,31 @@ from dida.storage.replication.state.replica_state import ReplicaState
 
 MIB = 2**20
 WARN_AT = 0.8
-"""Share of the limit from which on the node warns."""
+"""The fraction of `--max-memory` at which the node logs a warning."""
 CALM_AT = 0.7
-"""Share of the limit below which it may warn again."""
+"""The fraction of `--max-memory` below which usage must fall before the node repeats a warning."""
 OVERWRITING = 1.05
-"""Share of the limit up to which writes go on that only replace a version: the log has both for a while."""
+"""The multiple of `--max-memory` up to which writes that only replace a version are accepted. The log holds both
+versions for a while."""
 LEDGER_RESERVE = 1.15
-"""Share of the limit up to which the ledger may grow, so that accepted runs can finish in a full store."""
+"""The multiple of `--max-memory` up to which the scheduler's ledger may grow, so that accepted runs can finish in a
+full store."""
 LEDGER_BRAKE = 1.1
-"""Share of the limit above which the ledger starts nothing, so that it can still record outcomes and cancellations."""
+"""The multiple of `--max-memory` at which the scheduler starts no more work, so that its ledger still has room for
+outcomes and cancellations."""
 SHORTAGE = 60.0
-"""Seconds that memory still counts as short after it was above `WARN_AT`, so that a bulk delete frees all of it."""
+"""Seconds for which tombstones are still collected early after usage was above `WARN_AT`, so that a bulk delete frees
+all its memory."""
 LOGGED = 500
-"""Bytes that a record in the log takes beside its key, its value and the 100 bytes that the log counts."""
+"""The overhead in bytes of a record in the log, beyond its key, its value and the 100 bytes that the log counts."""
 ANSWERED = 600
-"""Bytes that the reply to an update takes beside its words."""
+"""The overhead in bytes of one cached reply to an update, beyond the reply's text."""
 SESSION = 450
-"""Bytes of a session of update ids, beside its replies; and of the name of an expired one, at most."""
+"""The overhead in bytes of a client session in the reply cache. The name of an expired session uses at most as much."""
 
 
 def used(state: ReplicaState) -> int:
-    """Return how many bytes this node takes, about."""
+    """Return an estimate of this node's memory use, in bytes."""
     log, executed = state.log, state.executed
     records = state.store.bytes + log.bytes + LOGGED * log.size
     answers = executed.bytes + ANSWERED * executed.size + SESSION * executed.sessions
@@ -78,7 +82,10 @@ def _growth(store: Store, key: str, value: str | None) -> int:
 
 
 def with_capacity(state: ReplicaState, op: ReplicaRequest, reply: Reply) -> Reply:
-    """Return the reply; the `ok` of a ledger commit also says whether the store is full, and whether it lacks disks."""
+    """Return the reply, with flags added if it is the `ok` of a commit to the scheduler's ledger.
+
+    The flags say whether the store is full, and whether no member has a disk.
+    """
     if op.transaction is None or not op.ledger or not isinstance(reply, Ok):
         return reply
     most, view = state.context.config.max_memory, state.context.view
@@ -99,7 +106,7 @@ def _out_of_memory(state: ReplicaState, taken: int, most: int) -> str:
 
 @define
 class Gauge:
-    """The lines for the log as memory fills."""
+    """Produces log warnings as memory fills up, once for each level that is reached."""
 
     _level: float = 0.0
 
@@ -123,6 +130,6 @@ class Gauge:
 
 
 def warns(state: ReplicaState) -> bool:
-    """Return True if the node is near its limit, or above."""
+    """Return True if the node uses at least `WARN_AT` of its memory limit."""
     most = state.context.config.max_memory
     return most is not None and used(state) >= WARN_AT * most

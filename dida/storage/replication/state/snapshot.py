@@ -1,4 +1,4 @@
-"""Snapshots: the state of a replica as one atomic copy for a node that joins, in parts that fit on a line."""
+"""Snapshots: atomic copies of a replica's state for joining nodes, split into parts that each fit in one message."""
 
 from __future__ import annotations
 
@@ -21,13 +21,14 @@ from dida.storage.replication.records.stream_ends import StreamEnds
 from dida.storage.replication.state.replica_state import ReplicaState
 
 NOT_STORED = ("before_heartbeats", "certain", "last_ids")
-"""The members of the last part that the receiver keeps only in memory."""
+"""The fields of a snapshot's last part that the receiver does not write to disk."""
 
 
 def parts_of(state: ReplicaState, now: float, changed: Iterable[str] | None = None) -> Iterator[dict[str, Any]]:
-    """Return the parts of a snapshot taken now; each is made when it is asked for.
+    """Take a snapshot now, and return an iterator that builds its parts lazily.
 
-    `changed`: the keys of the records that are not as the receiver has them from its disk; None: all.
+    `changed` limits the records to these keys, because the receiver has the others on its disk. None includes all
+    records.
     """
     dropped: Iterator[dict[str, Any]] = iter(())
     if changed is not None:
@@ -68,7 +69,7 @@ class Snapshot:
     value_ts: Timestamp = field(factory=dict)
     have: Timestamp = field(factory=dict)
     changed: set[str] | None = None
-    """The keys whose records it replaces; None: all."""
+    """The keys whose records this snapshot replaces, or None if it replaces all records."""
     highest_deleted: int = 0
     highest_deleted_row: int = 0
     transactions: bool = False
@@ -80,7 +81,7 @@ class Snapshot:
         return cls(Store(state.store.max_versions), ReplyCache(state.executed.ttl))
 
     def take(self, part: Mapping[str, Any], held: Iterable[Record], now: float) -> None:
-        """Add the next part; `held` are the records that it has under that name."""
+        """Add the next part to the snapshot. `held` are the decoded records of the part's `held` field."""
         if "changed" in part:
             self.changed = (self.changed or set()).union(part["changed"])
         self.store.load(part.get("records", []))
@@ -104,7 +105,7 @@ class Snapshot:
         return self.stream_ends.counts(self.have)
 
     def lacks(self, state: ReplicaState) -> Iterator[dict[str, str | None]]:
-        """Return the versions that are gone when this snapshot replaces `state`; also those that are just too old."""
+        """Yield the record versions that `state` has and this snapshot lacks, including merely outdated ones."""
         keys = state.store if self.changed is None else sorted(self.changed)
         stored = ((key, entry) for key in keys for entry in reversed(state.store.versions(key)))
         unapplied = (*state.held.records.values(), *(each.record for each in state.prepared.by_key.values()))
@@ -139,7 +140,7 @@ class Snapshot:
         state.apply_held(now)
 
     def install_beside(self, state: ReplicaState, now: float) -> ReplicaState:
-        """Return what `install` would make of `state`, which keeps its records."""
+        """Return a new state with this snapshot installed, and leave the records of `state` unchanged."""
         new = ReplicaState(state.context, self.store, self.executed)
         if self.changed is not None:
             new.store = state.store.copy()

@@ -1,1 +1,4 @@
-"""Who the members are: changes of the view, joining, leaving and rival sides. Read `membership` first."""
+"""Agreement on which storage nodes form the group: view changes, joining, leaving and partitions.
+
+Read `membership` first.
+"""

@@ -1,4 +1,4 @@
-"""What a node remembers of the view that a broken link keeps it out of.
+"""Remembers the view (the group's membership) that a storage node cannot join because of a broken network link.
 
 Invariant: **a node that a link has kept out begins no view, unless a member of the view that kept it out is present.**
 Its own state may be days old. A view that began from that would have a higher era, and its first update would discard
@@ -19,7 +19,7 @@ from dida.storage.replication.base.entries import Noted
 from dida.storage.replication.state.recovery import Recovered
 
 UNKNOWN_VIEW = "?"
-"""Stands for the predecessor of a view that an excluded node knows only from outside."""
+"""A placeholder for `View.previous` in a view that this node has only heard about, and could not join."""
 
 
 def is_exclusion(noted: View) -> bool:
@@ -29,14 +29,17 @@ def is_exclusion(noted: View) -> bool:
 
 @define
 class Exclusion:
-    """One replica's exclusion. It lasts until the replica gets a snapshot or enters a view."""
+    """Tracks the view that this replica is kept out of, until the replica gets a snapshot or enters a view."""
 
     context: ReplicaContext
     view: View | None = None
     """The serving view that this node was last kept out of. Only its rank and its members are known."""
 
     def on_kept_out(self, reply: Heard, recovered: Recovered | None) -> None:
-        """Remember the view that a reply to `join` or a probe names. A node with a disk keeps it across a restart."""
+        """Remember the view that excludes this node, as named in a probe or a reply to `join`.
+
+        A node with a disk remembers it across a restart.
+        """
         number, _, leader = reply.view.partition("@")
         if not number.isdecimal() or (self.view is not None and self.view.name == reply.view):
             return
@@ -55,7 +58,7 @@ class Exclusion:
             self.context.disk.put(Noted(self.view))
 
     def restore(self, recovered: Recovered) -> None:
-        """Continue an exclusion that the disk has."""
+        """Restore an exclusion that was recorded on disk before a restart."""
         if recovered.noted is not None and is_exclusion(recovered.noted) and not self.context.config.majority:
             self.view = recovered.noted
 
@@ -63,7 +66,10 @@ class Exclusion:
         self.view = None
 
     def awaited(self, present: Iterable[Join]) -> tuple[Member, ...]:
-        """Return the members of which one must return before this node begins a view, or none if it may begin."""
+        """Return the excluding view's members, one of which must be present before this node begins a view.
+
+        The result is empty if the node need not wait.
+        """
         if self.view is None:
             return ()
         replicas = {request.member.replica for request in present}

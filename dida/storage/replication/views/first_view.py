@@ -1,6 +1,6 @@
-"""How nodes that are in no view begin one: a new group, or one that goes on from its disks.
+"""Chooses the members of a view (the agreed set of storage nodes) for nodes that are in none, as after a start.
 
-A new group waits for all named nodes until the start deadline. A group that has stopped goes on from the last view that
+A new group waits for all named nodes until the start deadline. A group that has stopped resumes from the last view that
 its nodes have recovered, which is an ordinary change of that view. In a cluster, witnesses can break a tie
 (`dida.protocols.replication.quorums`). They get a snapshot first and become members of the new view, which serves only
 once they have entered it. Like other joiners, they have no say in which prepared records are committed.
@@ -23,7 +23,7 @@ from dida.storage.replication.views.sides import gives_way
 PATIENCE = 2.0
 """Seconds after which a node reports which others it waits for."""
 LOOK_AROUND = 1.0
-"""Seconds that a node looks for named nodes that are not there before it begins without them."""
+"""Seconds for which a node waits to hear from absent configured nodes before it resumes without them."""
 ON_THEIR_DISKS = "the folders that they had in the last view are missing (lost for good: dida data force on {newest})"
 ON_THEIR_VOLUMES = "they may have the latest records (if their data is gone for good, see dida recover)"
 KEPT_OUT = "they went on while a broken link kept this node out (lost for good: {remedy})"
@@ -45,26 +45,29 @@ class FirstView:
     context: ReplicaContext
     joining: Joining
     era: int = 0
-    """That of the view whose members were chosen last."""
+    """The era of the view whose members were chosen last. A view of a higher era outranks all of a lower one."""
     awaited: tuple[str, ...] = ()
-    """The ids of the nodes without which this one does not begin yet."""
+    """The ids of the nodes that this node is waiting for before it begins a view."""
     endless_wait: str = ""
-    """For the status: whom an excluded node waits for, and how to go on without them."""
+    """The status message of a node that a broken link keeps out: whom it waits for, and how to proceed without them."""
     _holders: tuple[Member, ...] = ()
-    """The chosen members that have recovered the view which is changed."""
+    """The chosen members that have recovered the state of the previous view."""
     _is_complete: bool = False
-    """True if one of them knows that this view was complete."""
+    """True if some node that has recovered the previous view knows that all its members had entered it."""
     _outranked: float = -FOREVER
     """When a node with a newer view on its disk was last present."""
     _excluded_at: float = -FOREVER
     """When this node last waited for the members of a view that a broken link had kept it out of."""
 
     def returning(self) -> frozenset[str]:
-        """Return the incarnations of the chosen members that were members of the view which is changed."""
+        """Return the incarnations of the chosen members that were also members of the previous view."""
         return frozenset(member.component for member in self._holders)
 
     def voters(self) -> tuple[Voters, ...]:
-        """Return whose quorums the change needs. Before the first view, any incarnation of a named node counts."""
+        """Return the sets of voters whose quorums the view change needs.
+
+        Before the very first view, any incarnation of a configured node may vote.
+        """
         if not self.context.config.majority:
             return ()
         if (view := self._recovered_view) is not None:
@@ -72,9 +75,10 @@ class FirstView:
         return (Voters(tuple(map(str, sorted({self.context.me.replica, *self._others_named})))),)
 
     def members(self, started: float, fenced: bool, now: float) -> tuple[Member, ...] | None:
-        """Return the members of the view that this node begins, or None if it has to wait or another one begins it.
+        """Return the members of the view that this node begins, or None if it must wait or another node leads.
 
-        `started` is when this incarnation began to ask, and `fenced` is True if an earlier one was in this process.
+        `started` is when this incarnation began to ask to join. `fenced` is True if this process had an earlier
+        incarnation.
         """
         config = self.context.config
         self.joining.witnesses = self._holders = ()
@@ -115,14 +119,14 @@ class FirstView:
         return {named.replica for named in self.joining.named if str(named.address) != self.context.me.url}
 
     def _is_outranked(self, others: Sequence[Join]) -> bool:
-        """Return True if another node has recovered a newer view than this one, and does not give way."""
+        """Return True if another node has recovered a newer view than this node, and need not yield to a rival."""
         mine = self._recovered_view
         if any(each.counts is not None for each in others):
             others = _contenders([self.joining.request(), *others])
         return any(mine is None or view.rank > mine.rank for view in _views_of(others))
 
     def _leads_in_vain(self, other: Join, others: Sequence[Join]) -> bool:
-        """Return True if this node would wait for another to lead, which reports that it reaches no quorum.
+        """Return True if `other` would lead the change instead of this node, but reports that it cannot reach a quorum.
 
         It then counts as absent. That is safe under `majority`, since its requests might as well have been lost.
         """
@@ -140,9 +144,10 @@ class FirstView:
     # --- a new group ----------------------------------------------------------------------------
 
     def _new_group(self, others: Sequence[Join], waited: float, fenced: bool) -> tuple[Member, ...] | None:
-        """Choose all named nodes, or those that are present at the start deadline.
+        """Return the members of a new group: all configured nodes, or those present at the start deadline.
 
-        A fenced node waits for the deadline. A node with a disk waits for all whose disks may have a state.
+        Return None if this node must wait or does not lead. A fenced node waits for the deadline. A node with a disk
+        waits for all nodes whose disks may have a state.
         """
         context, joining = self.context, self.joining
         present = {request.member.replica: request.member for request in others}
@@ -154,6 +159,7 @@ class FirstView:
             if waited >= PATIENCE and not joining.loaded:
                 context.note_once(NEVER_EMPTY if context.servers is not None else DAMAGED)
             return None
+
         is_late = waited >= context.config.start_deadline
         if context.disk is not None and not context.config.begin:
             is_late = joining.loaded != "" and waited >= context.config.older_deadline
@@ -176,9 +182,9 @@ class FirstView:
     # --- going on from the disks ----------------------------------------------------------------
 
     def _go_on_with_any(self, requests: Sequence[Join], waited: float, now: float) -> tuple[Member, ...] | None:
-        """With `available`: go on from the newest view that is present and gives way to no other.
+        """Under `available`, choose the members that resume from the newest recovered view that yields to no rival.
 
-        It begins a new era if some members are missing, or if a higher view gives way.
+        A new era begins if some members are missing, or if a higher view yields.
         """
         contenders = _contenders(requests)
         newest = _views_of(contenders)[0]
@@ -225,7 +231,7 @@ class FirstView:
         return max(self.context.config.start_deadline, self.context.config.ping_timeout)
 
     def _go_on_with_quorum(self, requests: Sequence[Join], waited: float, now: float) -> tuple[Member, ...] | None:
-        """With `majority`: go on from the newest view whose quorum is present.
+        """Under `majority`, choose the members that resume from the newest recovered view whose quorum is present.
 
         An older view may be chosen, since its quorum shows that no later one has served: a member of such a view would
         be among the voters, and would have recovered that view instead.
@@ -244,6 +250,7 @@ class FirstView:
                 why = f"{full} cannot step in until there is room on the full disk"
             self._wait_for(_missing(view, requests) or self._absent(requests), why, waited)
             return None
+
         self.context.speeds.allow_for(each.sync for each in requests)
         # A member that cannot be heard may hold a lease for one timeout after this node last answered it. After a stop
         # of the whole group, the missing members also get time to return, since they may have the latest plain writes.
@@ -252,6 +259,7 @@ class FirstView:
             wait = max(wait, config.start_deadline)
         if not self._has_waited(view, requests, waited, wait, "they were in the last view", now):
             return None
+
         holders = _holders_of(view, requests)
         self.era = view.era
         self._is_complete = any(each.complete for each in holders)
@@ -262,7 +270,7 @@ class FirstView:
         return _in_order([*members, *loaded]) if _has_quorum(view, requests, loaded) else None
 
     def _load(self, witnesses: Sequence[Join], now: float) -> list[Member]:
-        """Give the witnesses their snapshots, and return those that have theirs."""
+        """Send snapshots to the nodes that break a tie (witnesses), and return the witnesses that are ready."""
         joiners = self.joining.joiners
         ids = ", ".join(each.member.id for each in witnesses)
         self.context.note_once(f"goes on without the other half of its view once {ids} has a copy of the records")
@@ -275,7 +283,7 @@ class FirstView:
         return [member for member in joiners.ready() if member.component in self.joining.witnesses]
 
     def _lead(self, holders: Sequence[Join]) -> tuple[Member, ...] | None:
-        """Return these nodes if this one is the lowest of them, and so leads the change."""
+        """Return the `holders` as members if this node leads, by having the lowest replica number; else None."""
         members = _in_order([each.member for each in holders])
         if members[0] is not self.context.me:
             return None
@@ -319,12 +327,12 @@ class FirstView:
         return any(each.rank != view.rank for each in on_its_disk)
 
     def _absent(self, requests: Sequence[Join]) -> list[str]:
-        """Return the ids of the named nodes that are not among these."""
+        """Return the ids of the configured nodes that have sent none of the `requests`."""
         absent = self._others_named - {each.member.replica for each in requests}
         return [named.id for named in self.joining.named if named.replica in absent]
 
     def _wait_for_excluding(self, members: Sequence[Member], waited: float, now: float) -> None:
-        """Report that this node waits, without a deadline, for one of the members that went on without it."""
+        """Report that this node waits, without a deadline, for a member of the view that continued without it."""
         remedy = "restart this node, which then has no records"
         if self.context.disk is not None and self.joining.last_view != NO_VIEW:
             remedy = "stop this node and run dida data force on its directory, without their later commits"
@@ -335,7 +343,10 @@ class FirstView:
         self.endless_wait = f"{self.context.me.id} waits for {', '.join(ids)}: {why}"
 
     def _reason_without_force(self, missing: Sequence[Member], now: float) -> str:
-        """Return the reason for a wait while a missing node may be running, so that nobody is told to force a start."""
+        """Return the reason to report for a wait if a missing node may still be running, or else "".
+
+        It replaces the usual advice to force a start.
+        """
         reach = self.joining.detection.reach
         missing = [member for member in missing if not self.joining.is_back_damaged(member, now)]
         if running := [member.id for member in missing if reach.is_running(member.url, now)]:
@@ -364,7 +375,7 @@ def _views_of(requests: Sequence[Join]) -> list[View]:
 
 
 def _contenders(requests: Sequence[Join]) -> list[Join]:
-    """Return the nodes that have recovered a view, except those that must give way to another of them."""
+    """Return the nodes that have recovered a view, except those whose state must yield to another's."""
     recovered = [each for each in requests if each.recovered is not None]
     return [each for each in recovered if not gives_way(each, recovered)] or recovered
 
@@ -411,7 +422,7 @@ def _may_witness(request: Join, view: View) -> bool:
 
 
 def _missing(view: View, requests: Sequence[Join]) -> list[str]:
-    """Return the ids of the members of a view that are not among these nodes."""
+    """Return the ids of the view's members that have sent none of the `requests`."""
     present = {each.member.vote for each in requests}
     return [member.id for member in view.members if member.vote not in present]
 

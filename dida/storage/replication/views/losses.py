@@ -1,4 +1,4 @@
-"""What a replica has that others may lack, and what it discards when they go on without it."""
+"""Counts the updates that only this replica may have, and reports those that it discards after a partition."""
 
 from __future__ import annotations
 
@@ -25,24 +25,25 @@ class Losses:
     """The updates of one replica that are lost if another side of a partition prevails."""
 
     discarded: int = 0
-    """Updates that this process has discarded, at most."""
+    """An upper bound on the number of updates that this process has discarded."""
     discarded_at: float = -inf
-    """When this node last discarded any, which may have been before its restart."""
+    """When this node last discarded updates, which may have been before its restart."""
     backup: str = ""
-    """The file in which the owner has saved the state that was discarded then, if it has saved all of it."""
+    """The path of the backup of the state that was discarded last, or empty if there is no complete one."""
     backups: int = 0
-    """How many such files it has saved since the report began."""
+    """The number of backups of discarded states since the status began to report the loss."""
     alone: int = 0
-    """Updates in the view in force that replicas removed for their silence may lack."""
+    """The number of updates that the current view has, and that replicas removed as unresponsive may lack."""
     _silent: set[int] = Factory(set)
-    """Replicas that were removed for their silence and are not back: they may be alive, in another view."""
+    """The replicas that were removed as unresponsive and have not returned. They may be alive in another view."""
 
     def enter(
         self, view: View, base: Timestamp, old_base: Timestamp | None, confirmed: Mapping[int, Timestamp]
     ) -> None:
-        """A view begins with `base`; the one before began with `old_base` (None: there was none).
+        """Update the count of updates that removed replicas may lack, when this replica enters a view.
 
-        `confirmed`: replica removed for its silence to what it has confirmed.
+        `base` is the timestamp at which the view begins, and `old_base` that of the previous view, if any. `confirmed`
+        maps each replica that was removed as unresponsive to the timestamp that it had confirmed.
         """
         if not self._silent:
             self.alone = max((beyond(base, has) for has in confirmed.values()), default=0)
@@ -52,11 +53,11 @@ class Losses:
         self._silent -= {m.replica for m in view.members}
 
     def lacking_elsewhere(self, is_view_complete: bool) -> int:
-        """Return `alone`, or 0 once all removed replicas are known to have entered the view again."""
+        """Return how many updates removed replicas may lack, or 0 once all are known to have rejoined."""
         return self.alone if self._silent or not is_view_complete else 0
 
     def discard(self, updates: int, now: float) -> None:
-        """This replica forgets its state, with so many updates that nobody else may have."""
+        """Record that this replica drops its state, with `updates` updates that perhaps no other node has."""
         self.alone = 0
         self._silent.clear()
         self.discarded += updates
@@ -66,7 +67,7 @@ class Losses:
             self.backup = ""
 
     def on_saved(self, file: str, now: float) -> None:
-        """Note a backup of a discarded state. It is reported for the whole time, even if it has succeeded late."""
+        """Record the backup of a discarded state. The reporting period restarts, in case the backup came late."""
         self.backup = file
         self.backups += 1
         self.discarded_at = now
@@ -76,7 +77,7 @@ class Losses:
         return now < self.discarded_at + REPORTED_SECONDS
 
     def report(self, has_disk: bool, now: float) -> dict[str, list[str]]:
-        """Return the member of the node's status that makes the system `degraded`, if any."""
+        """Return the `problems` field for the node's status if updates were discarded recently, or else `{}`."""
         if not self.is_recent(now):
             return {}
         minutes = ceil((REPORTED_SECONDS - (now - self.discarded_at)) / 60)

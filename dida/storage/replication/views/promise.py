@@ -1,4 +1,4 @@
-"""Which ballot a node follows, as an acceptor does in Paxos."""
+"""Tracks which ballot (attempt to change the view) a storage node follows, as an acceptor does in Paxos."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class Promise:
             self._context.disk.put(Promised(*ballot))
 
     def learn(self, ballot: Ballot) -> None:
-        """Follow no ballot below this one either. Nobody relies on that as a new promise, so it is not persisted."""
+        """Raise the promise to a ballot that was seen elsewhere. Nobody relies on this, so it is not persisted."""
         self.ballot = max(self.ballot, ballot)
 
     def forget(self) -> None:
@@ -43,9 +43,9 @@ class Promise:
         self._bound.discard(leader)
 
     def is_bound(self, besides: str = "") -> bool:
-        """Return True if some leader, other than that one, may still need this node's vote and state."""
+        """Return True if some leader other than `besides` may still need this node's vote and state."""
         return bool(self._bound - {besides})
 
     def on_view_left(self) -> None:
-        """Forget the changes of the view that this node has just left."""
+        """Forget which leaders have this node's vote, because it has left the view that they were changing."""
         self._bound.clear()

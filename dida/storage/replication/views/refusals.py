@@ -1,4 +1,4 @@
-"""Storage nodes that reach each other but cannot be one group, and what both of them report."""
+"""Reports storage nodes that can reach each other but refuse to form one group, for example because their ids clash."""
 
 from __future__ import annotations
 

@@ -26,14 +26,14 @@ class Copy:
     view: View | None = None
     """The node's last view, if it was in one."""
     updates: Timestamp = Factory(dict)
-    """The updates that it has of that view's streams."""
+    """The timestamp of the node's log: how many updates it has from each stream of its last view."""
     earlier_updates: Timestamp = Factory(dict)
     has_left: bool = False
     """True if others continued after the node had shut down, or while a broken link kept it out."""
     shard: str = UNSHARDED
     is_readable: bool = True
     prepared: frozenset[object] = frozenset()
-    """The names of the commits that it holds without knowing their outcome."""
+    """The names of the commits that the node has prepared without knowing their outcome."""
 
     @property
     def lineage(self) -> str | None:
@@ -42,11 +42,11 @@ class Copy:
 
 @frozen
 class Plan:
-    """The changes to make. By default there are none."""
+    """The changes to make to the data directories. By default there are none."""
 
     set_aside: tuple[str, ...] = ()
     source: str = ""
-    """The copy with which the first node begins a new group, if it has to."""
+    """The name of the copy from which the first storage node begins a new group, or empty if none is needed."""
 
 
 @frozen
@@ -55,11 +55,11 @@ class Refusal:
 
     reason: str
     advice: str = ""
-    """What to do, unless it is enough to start and stop all nodes once more."""
+    """Advice for the user, or empty if it is enough to start and stop all nodes once more."""
 
 
 def plan_shrinking(copies: Sequence[Copy], staying: Collection[str], shards: int, is_clean: bool) -> Plan | Refusal:
-    """Plan a start with only the `staying` nodes, in so many shards. `is_clean` describes the last stop."""
+    """Plan a start with only the `staying` nodes, in `shards` shards. `is_clean` is True if the last stop was clean."""
     current = _current(copies, staying)
     if any(each.shard != UNSHARDED for each in current):
         return _plan_shards(copies, staying, shards, is_clean)
@@ -86,7 +86,10 @@ def plan_founding(copies: Sequence[Copy], first: str) -> Plan | Refusal:
 
 
 def _plan_shards(copies: Sequence[Copy], staying: Collection[str], shards: int, is_clean: bool) -> Plan | Refusal:
-    """Records never move between shards, so each shard must keep a node that has all of its updates."""
+    """Plan the start of a sharded system, and refuse unless each shard keeps a node with all its updates.
+
+    Records never move between shards.
+    """
     for shard in sorted({each.shard for each in copies if each.view}):
         current = _current([each for each in copies if each.shard == shard], staying)
         if not shard.endswith(f" of {shards}"):
@@ -119,7 +122,7 @@ def _last_view(copies: Sequence[Copy]) -> View | None:
 
 
 def _can_resume(current: Sequence[Copy], staying: Collection[str]) -> bool:
-    """Return True if the group was already serving without the other nodes."""
+    """Return True if all members of the group's last view are among the `staying` nodes."""
     view = _last_view(current)
     return view is not None and all(member.id in staying for member in view.members)
 

@@ -1,7 +1,7 @@
-"""Which of two sides keeps its state when they meet under `available`.
+"""Decides which side of a healed partition keeps its state under `available`, by comparing their counts of updates.
 
-A side that has no updates of its own gives way, whatever its rank. Rank decides only if both have some, or neither.
-A scheduler's heartbeats are not updates, since it writes them to whichever side it reaches. Between groups that began
+A side that has no updates of its own gives way, whatever its rank. Rank decides only if both have some, or neither. A
+scheduler's heartbeats are not updates, since it writes them to whichever side it reaches. Between groups that began
 apart, whose ranks say nothing about each other, the one with more updates wins. A loser saves what it gives up.
 
 Everything else relies on rank, also after a restart. So the side that prevails moves to a higher era, and the other
@@ -20,11 +20,12 @@ from dida.storage.replication.state.replica_state import ReplicaState
 from dida.storage.replication.views.losses import beyond
 
 NOTHING, DOUBTFUL, CERTAIN = range(3)
-"""What a side has that the other lacks. A commit is doubtful if only its absent coordinator knows the outcome."""
+"""The levels of what one side has that the other lacks: nothing, only doubtful commits, or certain updates. A commit is
+doubtful if only its absent coordinator knows the outcome."""
 
 
 def are_rivals(one: View, other: View) -> bool:
-    """Return True if two views have gone on apart.
+    """Return True if two views have diverged: they share no member, and differ in era or are unrelated.
 
     A member that has merely missed changes of its group is no rival, even with a write that was never gossiped. Clients
     may have been told that this write is lost.
@@ -47,7 +48,7 @@ def logged_counts(state: ReplicaState) -> Counts:
 
 
 def own_counts(state: ReplicaState) -> Counts:
-    """Return the counts of a state with its prepared records, which their coordinators may have acknowledged."""
+    """Return a state's update counts including its prepared records, which may have been acknowledged."""
     counts = logged_counts(state)
     for prepared in state.prepared.by_key.values():
         if prepared.record.is_heartbeat:
@@ -62,7 +63,7 @@ def own_counts(state: ReplicaState) -> Counts:
 
 
 def side_counts(state: ReplicaState) -> Counts:
-    """Return the counts of a member's whole view, including the plain writes that others have not gossiped yet."""
+    """Return the update counts of a member's whole view, including plain writes that others have not yet gossiped."""
     counts = own_counts(state)
     for member in state.context.others():
         reported = state.table.known[member.component]
@@ -107,7 +108,7 @@ def has_gone_on_apart(state: ReplicaState, other: Counts) -> bool:
 
 
 def joiner_prevails(request: Join, view: View, counts: Counts) -> bool:
-    """Return True if a view with these counts must give way to the state that a joiner has recovered."""
+    """Return True if `view`, which has these update counts, must yield to the state that a joiner has recovered."""
     if request.recovered is None or request.counts is None:
         return False
     return are_rivals(request.recovered, view) and prevails(request.counts, counts)

@@ -1,4 +1,4 @@
-"""When a member steps down from a view that cannot be changed, under `majority`.
+"""Decides when a storage node leaves a view (membership) that lacks the quorum to be changed, under `majority`.
 
 Nodes in different views, or in a view and outside it, cannot vote together. Once all of them are outside, they compare
 what their disks have, and may find a quorum that way. Stepping down is as safe as a restart.
@@ -18,12 +18,12 @@ class Stall:
         self._context = context
         self._since = inf
         self._outsider_met = -inf
-        """When this node last heard from one that is not in its view."""
+        """When this node last heard from a node outside its view."""
         self.lacking: tuple[str, ...] = ()
         """The ids of the silent members without which the view cannot be changed."""
 
     def on_pause(self, seconds: float) -> None:
-        """Leave out a time in which this process was not running."""
+        """Exclude from the stall's duration the seconds for which this process was paused."""
         self._since += seconds
 
     def on_outsider(self, now: float) -> None:
@@ -41,12 +41,13 @@ class Stall:
         self.lacking = lacking
 
     def must_step_down(self, now: float) -> bool:
-        """Return True if the stall has lasted, and there is an outsider with which this node might go on instead."""
+        """Return True if the stall has lasted too long, and a node outside the view might form a quorum with this
+        one."""
         context = self._context
         is_due = now - self._since >= context.reply_time and self._outsider_met >= self._since
         return is_due and context.disk is not None and not context.leaves  # without a disk it would lose its state
 
     def end(self) -> None:
-        """Forget the stall, because this node has left that view."""
+        """Forget the stall, because this node has left the stalled view."""
         self.lacking = ()
         self._since = inf

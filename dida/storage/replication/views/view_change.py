@@ -1,6 +1,8 @@
-"""A change of the view, as its leader sees it. The leader is the lowest member that is not suspected.
+"""The leader's side of one view change, which moves the storage nodes to a new membership with the same updates.
 
-1. FLUSH stops the old view at all nodes that go on or leave in order. Each reports what it has logged and prepared.
+The leader is the lowest member that is not suspected.
+
+1. FLUSH stops the old view at all nodes that stay or leave gracefully. Each reports what it has logged and prepared.
 2. The union of what they have logged becomes the *base* of the new view. The streams of dead incarnations end there.
 3. LEVEL gives each member what it lacks of the base, and the leader fetches what it lacks itself.
 
@@ -38,34 +40,36 @@ class ViewChange:
     state: ReplicaState
     number: int
     members: tuple[Member, ...]
-    """Of the new view; this node is one of them."""
+    """The members of the new view, including this node."""
     leaving: tuple[Member, ...]
-    """Members of the old view that leave in order: what they have is in the new one."""
+    """The members of the old view that are leaving gracefully. The new view includes their updates."""
     begun: float
     returning: Collection[str] = ()
-    """Members of the new view that were in the old one as other incarnations, and have its state from their disks."""
+    """The incarnations of restarted members of the old view, which have recovered its state and will be in the new
+    one."""
     promises: Mapping[str, Mapping[str, Epoch]] = Factory(dict)
-    """Of nodes that join, by incarnation: the epochs to which runs were fenced since their snapshots."""
+    """For each joiner's incarnation, the runs that were fenced since its snapshot, with their epochs."""
     era: int = 0
-    """Of the new view."""
+    """The era of the new view. A view of a higher era outranks all of a lower one."""
     have: dict[str, Timestamp] = Factory(dict)
-    """Incarnation to what it has, once it has stopped the old view."""
+    """The log timestamp of each node that has stopped the old view, by incarnation."""
     prepared: dict[str, set[PreparedId]] = Factory(dict)
-    """Incarnation to what it has prepared."""
+    """The ids of the records that each node has prepared, by incarnation."""
     base: Timestamp | None = None
-    """What all members of the new view will have logged; None until all have answered the FLUSH."""
+    """The log timestamp at which the new view begins, or None until all nodes have answered the FLUSH."""
     found: tuple[PreparedId, ...] = ()
-    """What they will commit as prepared, beyond that."""
+    """The prepared records that the new view commits as it begins, on top of `base`."""
     asked: dict[str, float] = Factory(dict)
-    """Incarnation to when it was sent a message of the present phase last."""
+    """When each node was last sent a message of the current phase, by incarnation."""
     answered: set[str] = Factory(set)
-    """Of those that may be in a view without this node, which leaves: who has promised to enter none, or cannot."""
+    """The heirs that have promised not to enter a view without this node, or cannot enter one. An heir is a member of
+    an earlier proposed view that leaves this node out."""
     supports_transactions: bool = True
-    """False if a member has answered the FLUSH with a release that has none."""
+    """False if a node's reply to the FLUSH shows that its release does not support transactions."""
     outdated: set[str] = Factory(set)
-    """The members that have answered the FLUSH without saying that they keep the list of servers."""
+    """The nodes whose replies to the FLUSH did not confirm that they keep the cluster's list of servers in views."""
     lost: bool = False
-    """True if it can never be completed: one of its members has gone to another view."""
+    """True if this change can never be completed, because one of its members has moved on to another view or ballot."""
 
     def __attrs_post_init__(self) -> None:
         self._look_here()
@@ -81,9 +85,10 @@ class ViewChange:
         return [m for m in self.members if m.component != self.context.incarnation]
 
     def advance(self, now: float, heirs: Sequence[Member] = ()) -> bool:
-        """Send what is needed next to those that have not answered; return True when all members have the base.
+        """Send the messages that are due, and return True once all members have the new view's initial state.
 
-        `heirs` may be in a view without this node, which leaves: they must promise to follow this change.
+        `heirs` are nodes that may be in a view without this node, which is shutting down. They must promise to follow
+        this change.
         """
         if self.lost:
             return False
@@ -113,7 +118,7 @@ class ViewChange:
             self.outdated.add(peer)
 
     def on_heir_answered(self, peer: str) -> None:
-        """Note that a node will enter no view without this one."""
+        """Note that `peer` will not enter a proposed view that leaves this node out."""
         self.answered.add(peer)
 
     def on_levelled(self, peer: str, has: Has) -> None:
@@ -134,7 +139,7 @@ class ViewChange:
         self.lost = True
 
     def _is_member(self, peer: str) -> bool:
-        """Return True if it is in the view that is changed, or was."""
+        """Return True if `peer` is a member of the old view, or was one before it restarted."""
         return self.context.member(peer) is not None or peer in self.returning
 
     def _flush(self, others: list[Member], again: float, now: float) -> None:
@@ -179,7 +184,7 @@ class ViewChange:
 
     @property
     def _levelled(self) -> tuple[Member, ...]:
-        """Those that get all that the new view begins with; of the leaving ones those that keep it on disk."""
+        """The nodes that must receive the new view's initial state: its members, and the leaving nodes with a disk."""
         return (*self.members, *(m for m in self.leaving if m.folder))
 
     def _lacks(self, peer: str) -> set[PreparedId]:
