@@ -11,7 +11,7 @@ from dida.errors import UserError
 
 @frozen
 class Application:
-    """A chain: the class names of its operators, in order."""
+    """A parsed application file: the class names of the chain's operators, in order."""
 
     operators: tuple[str, ...]
 

@@ -6,17 +6,23 @@ from dida.console.tables import printable
 from dida.errors import NO_SUCH_RUN, DidaError
 
 CANCEL_WAIT = 1.0
-"""Seconds for which they wait for the run to end."""
+"""How many seconds a cancel command waits for the run to finish."""
 _ENDS = {"done": "was done before it could be cancelled", "failed": "failed before it could be cancelled"}
 
 
 def ended(run: str, phase: str) -> str:
-    """Return the line for a run that has ended. Its last step may have succeeded, or its flow may have failed."""
+    """Return the message for a run that has finished after a request to cancel it.
+
+    It may have succeeded or failed before the cancellation took effect.
+    """
     return f"run {run} {_ENDS.get(phase, 'is cancelled')}"
 
 
 def requested(run: str, problem: DidaError) -> str:
-    """Return the line for a run whose outcome did not come. A `timed-out` error has its status."""
+    """Return the message for a cancelled run whose outcome has not arrived.
+
+    `problem` is the error of the wait. If that is `timed-out`, it carries the run's status.
+    """
     if problem.code == NO_SUCH_RUN:  # only ended runs are dropped
         return f"run {run} has ended"
     status = problem.object

@@ -1,4 +1,4 @@
-"""A commit as users write it on the command line, in the console and over HTTP."""
+"""Parses a storage transaction as users write it on the command line, in the console and over HTTP."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Completion of a line by Tab: the commands, node ids or files that its last word may become.
+"""Tab completion for the console: finds the commands, node ids or files that the last word may become.
 
-The usage line of a command says what may stand at a place, so a new command needs no code here.
+A command's usage line says what is allowed at each position, so a new command needs no code here.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ class Completion:
     """The words that the last word of a line may become."""
 
     start: int
-    """Place of the last word in the line."""
+    """The index in the line at which the last word begins."""
     words: tuple[str, ...]
 
     def common(self) -> str:
@@ -31,7 +31,7 @@ class Completion:
 
 
 def expected(before: Sequence[str], usages: Iterable[str]) -> tuple[str, tuple[str, ...]]:
-    """Return what comes after these words, as the usage line names it ("": nothing), and the possible flags."""
+    """Return the usage line's placeholder for the word after `before` ("" if none), and the unused flags."""
     if not before:
         return COMMAND, ()
     for usage in usages:
@@ -49,7 +49,7 @@ def expected(before: Sequence[str], usages: Iterable[str]) -> tuple[str, tuple[s
 def complete(text: str, known: Callable[[str, str, str], Iterable[str]]) -> Completion:
     """Return the words that the last word of `text` may become.
 
-    `known` returns the words for a command, a place of its usage line, and the beginning of the word. For the place
+    `known(command, placeholder, prefix)` returns the candidates for a placeholder of a usage line. For the placeholder
     `USAGE`, it returns the usage lines of all commands.
     """
     words = words_of(text)

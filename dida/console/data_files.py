@@ -1,4 +1,4 @@
-"""Parsers of data files, of files of inputs, and of the lines of any file that a command names."""
+"""Parses the files that commands name: data files of keys and values, files of inputs, and plain lines."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ _SEPARATOR_HINT = re.compile(r'("?)sep=([^\w" ])\1(?:\2| )*', re.IGNORECASE)
 
 
 def decoded_lines(data: bytes) -> Iterator[tuple[int, str, str]]:
-    """Yield (number, text, problem of its bytes) of each line, with any line ending.
+    """Yield each line's number, text and decoding error, which is empty if there is none.
 
-    A byte-order mark indicates UTF-16.
+    Any line ending is accepted. A byte-order mark indicates UTF-16.
     """
     for number, raw in enumerate(without_bom(data).splitlines(), start=1):
         try:
@@ -35,7 +35,7 @@ def decoded_lines(data: bytes) -> Iterator[tuple[int, str, str]]:
 
 
 class Row(NamedTuple):
-    """A line of a data file: its number, from 1, and its record."""
+    """One record of a data file, with its line number, counted from 1."""
 
     line: int
     key: str
@@ -45,10 +45,11 @@ class Row(NamedTuple):
 def parse_data(
     data: bytes, name: str, form: str = "", warn: Callable[[str], None] = lambda text: None
 ) -> tuple[Row, ...]:
-    """Return the rows of a data file, skipping empty ones. UserError names file and line.
+    """Return the rows of a data file, skipping empty ones. Raises UserError, which names the file and line.
 
-    `form` is a key of `CSV_SEPARATORS` for CSV. Otherwise each line is split at its first comma, and unless `form` is
-    `RAW`, CSV quotes are refused, `warn` is told if the file looks like CSV, and a first line `sep=X` selects CSV.
+    For CSV, `form` is a key of `CSV_SEPARATORS`. Otherwise each line is split at its first comma. Unless `form` is
+    `RAW`, CSV quotes are then refused, `warn` is called if the file looks like CSV, and a first line `sep=X` selects
+    CSV.
     """
     lines, hint = [], None
     for number, text, problem in decoded_lines(data):
@@ -58,6 +59,7 @@ def parse_data(
             hint = _SEPARATOR_HINT.fullmatch(text)
         if text.replace(",", "").strip():
             lines.append((number, text.strip()))
+
     if hint:
         if form not in ("", "--csv") and CSV_SEPARATORS[form] != hint[2]:
             raise UserError(f"{name} line 1: the file says that its separator is {hint[2]!r}: leave out {form}")
@@ -68,6 +70,7 @@ def parse_data(
         warn(doubt)
     if form in CSV_SEPARATORS:
         return tuple(_csv_rows(decode_text(data, name), name, CSV_SEPARATORS[form]))
+
     rows: list[Row] = []
     for number, text in lines:
         if form != RAW and _CSV_QUOTING.fullmatch(text):
@@ -97,7 +100,7 @@ def title_rows(rows: Sequence[Row]) -> Sequence[Row]:
 
 
 def _other_separator(lines: list[tuple[int, str]], name: str) -> str:
-    """Return a message if every line has another separator before its first comma."""
+    """Return a message if the file seems to be separated by semicolons or tabs, and otherwise ""."""
     for form, separators in (("--csv=;", "semicolons"), ("--csv=tab", "tabs")):
         keys = (re.sub(r'^"[^"]*"', "", text).partition(",")[0].rstrip() for _, text in lines)
         if all(CSV_SEPARATORS[form] in key for key in keys):

@@ -1,8 +1,8 @@
 """The line editor: text, cursor, history, search. `dida.console.terminal` binds the keys and draws the line.
 
-Its own code, as readline and prompt_toolkit read the terminal themselves and block: here the line is a value, and the
-reactor goes on between two keys. The commands have readline's names. Lines of the history may be edited before they
-are entered; the history itself stays as it was.
+readline and prompt_toolkit are not used, since they read the terminal themselves and block. Here the line is a value,
+and the reactor runs between two keys. The commands have readline's names. Lines of the history may be edited before
+they are entered, which does not change the history itself.
 """
 
 from __future__ import annotations
@@ -12,9 +12,9 @@ from attrs import define, field
 from dida.console.style import columns, graphemes
 
 MAX_TYPED = 10_000
-"""Characters of a typed line."""
+"""The maximum length of a typed line, in characters."""
 MAX_HISTORY = 1000
-"""Lines of the history."""
+"""The maximum number of lines in the history."""
 
 
 @define
@@ -22,19 +22,19 @@ class EditedLine:
     """The line being typed."""
 
     history: list[str] = field(factory=list)
-    """Oldest first."""
+    """The lines that were entered earlier, oldest first."""
     text: str = ""
     cursor: int = 0
-    """In front of which character it stands."""
+    """The index in `text` of the character after the cursor."""
     overlong: bool = False
-    """More than MAX_TYPED characters were typed: some are missing."""
+    """True if more than MAX_TYPED characters were typed, so that some were dropped."""
     sought: str | None = None
-    """What is being searched for in the history; None: nothing."""
+    """The text being searched for in the history, or None outside a search."""
     _killed: str = ""
     _place: int = 0
-    """In the history; its length for the line that is new."""
+    """The index of the history line being shown, or `len(history)` for the new line."""
     _drafts: dict[int, str] = field(factory=dict)
-    """Lines of the history as they were edited, by place."""
+    """The edited versions of history lines, by index."""
 
     def __attrs_post_init__(self) -> None:
         self._place = len(self.history)
@@ -42,7 +42,7 @@ class EditedLine:
     # --- text -----------------------------------------------------------------------------------
 
     def put(self, text: str) -> None:
-        """Put a text at the cursor, without what is not printable; in a search it is what is sought."""
+        """Insert the printable characters of a text at the cursor, or during a search add them to the search text."""
         text = "".join(char for char in text if char.isprintable())
         if self.sought is not None:
             self.sought += text
@@ -55,7 +55,7 @@ class EditedLine:
         self.cursor += len(text)
 
     def replace(self, start: int, text: str) -> None:
-        """Put a text in place of what stands between `start` and the cursor."""
+        """Replace the characters between the index `start` and the cursor with `text`."""
         self._cut(start, self.cursor)
         self.put(text)
 
@@ -82,7 +82,7 @@ class EditedLine:
         self._kill(self.cursor, self._word_right())
 
     def yank(self) -> None:
-        """Put what was killed last at the cursor."""
+        """Insert the most recently killed (cut) text at the cursor."""
         self.put(self._killed)
 
     def transpose(self) -> None:
@@ -134,12 +134,12 @@ class EditedLine:
     # --- history --------------------------------------------------------------------------------
 
     def older(self) -> None:
-        """The line before this one in the history."""
+        """Show the previous line of the history."""
         if self._place > 0:
             self._go(self._place - 1)
 
     def newer(self) -> None:
-        """The line after this one, in the end the new one."""
+        """Show the next line of the history, or after the last one the new line."""
         if self._place < len(self.history):
             self._go(self._place + 1)
 
@@ -153,7 +153,7 @@ class EditedLine:
         self.cursor = len(text)
 
     def search(self) -> None:
-        """Begin to search the history backwards, or go on to the next older line that has what is sought."""
+        """Start a backward search of the history, or move to the next older match."""
         if self.sought is None:
             self.sought = ""
         elif self.sought:
@@ -168,11 +168,14 @@ class EditedLine:
                 return
 
     def found(self) -> None:
-        """End the search: the line that it has found is edited from now on."""
+        """Leave search mode, and keep the matched line for editing."""
         self.sought = None
 
     def take(self) -> str:
-        """The line, and begin a new one; it is the newest of the history unless it is blank, or there again."""
+        """Return the finished line, and start a new one.
+
+        It is added to the history unless it is blank, too long, or the same as the last entry.
+        """
         text = self.text
         if text.strip() and not self.overlong and self.history[-1:] != [text.strip()]:
             self.history.append(text.strip())
@@ -181,7 +184,7 @@ class EditedLine:
         return text
 
     def drop(self) -> None:
-        """Begin a new line in place of this one."""
+        """Discard the current line, and start an empty one."""
         self._show("")
         self.sought = None
         self.overlong = False
@@ -191,7 +194,7 @@ class EditedLine:
     # --- drawing --------------------------------------------------------------------------------
 
     def window(self, room: int) -> tuple[str, int]:
-        """As much of the text as fits `room` columns, the cursor among them; and the cursor's column."""
+        """Return the part of the text around the cursor that fits `room` columns, and the cursor's column in it."""
         at = columns(self.text[: self.cursor])
         room = max(2, room)
         half = room // 2

@@ -1,4 +1,4 @@
-"""The parsers of a command's words: each returns the value of one word, or raises UserError with what to write."""
+"""Parsers for the arguments of console commands. Each returns a word's value, or raises UserError with advice."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def milliseconds(word: str) -> int:
 
 
 def flag(name: str, word: str) -> bool:
-    """Return True for the flag of that name."""
+    """Return True if `word` is the flag `name`, and raise UserError otherwise."""
     if word != name:
         raise UserError(f"unexpected {shown(word)}: only {name} may follow")
     return True
@@ -53,14 +53,14 @@ def data_format(word: str) -> str:
 
 
 def scheduler_mode(word: str) -> str:
-    """Accept `standby`, or the further number that scripts in the wild have."""
+    """Accept the word after a scheduler's URL: `standby`, or an extra number, which some existing scripts have."""
     if word != "standby" and not (word.isascii() and word.isdigit()):
         raise UserError(f"unexpected {shown(word)} after the scheduler's URL: only a number may follow")
     return word
 
 
 def client_number(word: str) -> int:
-    """Return the number of a client command, from 1; 0 for LAST."""
+    """Parse a reference to a `client` command: its number, counted from 1, or LAST, which gives 0."""
     if word.lower() == "last":
         return 0
     if not (word.isascii() and word.isdigit() and 0 < len(word) < 8 and int(word)):
@@ -76,7 +76,7 @@ def outcome(word: str) -> str:
 
 
 def version(word: str) -> Version:
-    """Return a version."""
+    """Parse a record's version."""
     try:
         return Version.parse(word)
     except ValueError as problem:

@@ -1,4 +1,4 @@
-"""The tables of `dida failures` and `dida tasks --since`. Names are never cut."""
+"""Formats the tables of `dida failures` and `dida tasks --since`. Names are never truncated."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Summarizes the work log of operators that produce more than a person can read.
+"""Rate-limits the displayed log of task events, and summarizes operators that produce more than a person can read.
 
 Each operator has its own allowance of lines, so a busy one never hides the others. Once that is spent, its events are
 only counted, until it has calmed down. The first failure of each kind is still shown, as is the end of every attempt
@@ -40,7 +40,7 @@ class Floods:
         """When to call `summarize`, if anything is being counted."""
         self._operators: dict[str, _Operator] = {}
         self._open: dict[tuple[str, int | None], bool] = {}
-        """The attempts whose start was shown, each with whether all of its output was."""
+        """The unfinished attempts whose start was shown. The value is True if all their output was shown too."""
 
     def admit(self, event: WorkEvent, now: float) -> WorkEvent | None:
         """Return the event as it is to be shown, or None if it is only counted."""

@@ -1,4 +1,4 @@
-"""A flow as a tree, of bounded size however many children it has."""
+"""Loads and draws a flow and its calls as a tree, whose size is bounded however many children there are."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from dida.protocols.wire.records import short_id
 PER_FLOW = 30
 """The most children shown for one flow."""
 MAX_FLOWS = 20
-"""The most flows that are expanded."""
+"""The maximum number of flows in one tree whose children are loaded."""
 NOTABLE = ("parked", "failed", "compensating", "running", "waiting", "queued")
 """The phases that are shown in preference to others."""
 ENDED = ("done", "failed", "cancelled")
@@ -23,7 +23,7 @@ Fetch = Callable[..., Mapping[str, Any]]
 
 
 def load_tree(run: str, fetch: Fetch) -> dict[str, Any]:
-    """Return a flow's `children`, `total` and `counts`. Child flows get the same members, breadth first."""
+    """Fetch a flow's `children`, `total` and `counts`, and those of its child flows, breadth first."""
     flows: list[dict[str, Any]] = [{"run": run}]
     for flow in flows:
         page = fetch(flow["run"], limit=PER_FLOW)
@@ -39,7 +39,7 @@ def load_tree(run: str, fetch: Fetch) -> dict[str, Any]:
 
 
 def tree_lines(flow: Mapping[str, Any], indent: str = "  ") -> Iterator[str]:
-    """Draw what `load_tree` has returned."""
+    """Yield the lines of text that draw a tree from `load_tree`."""
     children = flow.get("children", ())
     hidden = flow.get("total", 0) - len(children)
     notes = []

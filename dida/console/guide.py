@@ -9,13 +9,13 @@ from dida.console.syntax import Syntax
 from dida.console.tables import WIDTH
 
 NARROW = 20
-"""Width below which a command's description stands below its usage, in columns."""
+"""The minimum columns for a command's description beside its usage. With fewer, it goes below."""
 
 
 def help_lines(
     commands: Sequence[type[Syntax]], topic: str = "", width: int | None = None, palette: Style = PLAIN
 ) -> list[str]:
-    """Return the list of commands or, of the command `topic`, its usage, details and examples."""
+    """Return the list of all commands, or the usage, details and examples of the command named `topic`."""
     if not topic:
         longest = max(len(kind.usage) for kind in commands)
         lines = [

@@ -11,17 +11,17 @@ from dida.console.tables import counted, printable
 
 
 def json_text(value: Any) -> str:
-    """Return a value as JSON, in which a text and a number stay apart."""
+    """Return a value as JSON, so that a string can be told from a number."""
     return json.encode(value).decode()
 
 
 def bare_text(value: Any) -> str:
-    """Return a text as it is and any other value as JSON, like the output of a run."""
+    """Return a string unchanged and any other value as JSON, as a run's output is shown."""
     return value if isinstance(value, str) else json_text(value)
 
 
 def notice_text(item: Mapping[str, Any]) -> str:
-    """Return what a notice in a stream means."""
+    """Return the text for a stream's notice of dropped or superseded items."""
     if item["kind"] == "gap":
         return f"gap: {counted(item['missing'], 'item')} dropped"
     ranges = (str(first) if first == last else f"{first}-{last}" for first, last in item["superseded"])

@@ -1,4 +1,4 @@
-"""The reason of a failure as lists show it. They cut long texts at the end, so the exception has to come first.
+"""Reorders a failure's reason for lists, so that the exception comes first and survives truncation.
 
 Replies keep their order of words, which programs may parse. The dashboard does the same in format.js.
 """
@@ -13,9 +13,9 @@ from dida.protocols.wire.reasons import ReasonParts
 
 
 def exception_first(reason: str, parts: Mapping[str, Any] | None = None) -> str:
-    """Return a text such as `ConnectionError: mail server down (boom, on w1)`.
+    """Return a reason with its exception first, as in `ConnectionError: mail server down (boom, on w1)`.
 
-    `parts` is the member `reason_parts` of the reply. A reason that names no step or flow is returned unchanged.
+    `parts` is the field `reason_parts` of the reply. A reason that names no step or flow is returned unchanged.
     """
     found = ReasonParts(parts["error_start"], parts["origin"]) if parts else older_texts.reason_parts(reason)
     if found is None or found.error_start >= len(reason):  # a listing may have cut the reason before its error

@@ -1,4 +1,4 @@
-"""The report of a run as text for people: what `result RUN` returns to programs. Pure text."""
+"""Formats the reply to `result RUN` as a report for people. It does no I/O."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ MAX_KEY = 40
 PRINTED_LINES = 15
 """How many lines are shown from each end of a step's output."""
 MAX_TEXT = 2000
-"""Longest part of a text that a terminal shows, in characters, over several lines."""
+"""The maximum number of characters of one wrapped text that a terminal shows."""
 INDENT = "      "
 
 
 @frozen(kw_only=True)
 class Outcome:
-    """The object of a `result` reply, as far as the report shows it."""
+    """The fields of a `result` reply that the report shows."""
 
     run: str = ""
     input: str = ""
@@ -151,7 +151,10 @@ def _shown(outcome: Outcome, value: str) -> str:
 
 
 def _steps(outcome: Outcome, tree: Mapping[str, Any], width: int | None) -> list[str]:
-    """Return the table of steps. The tree is under the row of its flow, which has one even if it has not returned."""
+    """Return the lines of the table of steps, with a flow's tree below the flow's row.
+
+    The flow has a row even if it has not returned yet.
+    """
     flow = tree.get("step")
     drawn = [cut(printable(line), width) for line in tree_lines(tree, INDENT if flow else "  ")]
     if not (flow or outcome.steps):
@@ -203,7 +206,7 @@ def _printed(text: str, width: int | None, indent: str = "  ") -> list[str]:
 
 
 def _paragraph(name: str, text: str, width: int | None, indent: str = "  ") -> list[str]:
-    """Return the text after its name, over as many lines as it needs."""
+    """Return a text with `name` as its label, wrapped over as many lines as it needs."""
     start = f"{indent}{name:<9} "
     text = printable(text) or '""'
     if width is None or max(len(text), columns(start + text)) <= width:

@@ -24,7 +24,7 @@ class ConsoleListener:
     """Receives what comes in from a console. Each method does nothing unless it is overridden."""
 
     def script_read(self, data: bytes) -> None:
-        """Standard input was a script, and has ended."""
+        """Called with the whole script, once standard input has ended."""
 
     def line_typed(self, text: str) -> None:
         """A line was typed."""
@@ -42,12 +42,12 @@ class ConsoleListener:
         """Ctrl-Z was typed."""
 
     def words_at(self, command: str, place: str, last: str) -> Iterable[str]:
-        """Return the words that a command takes at a place of its usage line; the last word is typed up to `last`."""
+        """Return the completions for the placeholder `place` of a command's usage, given the typed prefix `last`."""
         return ()
 
 
 class Console(Protocol):
-    """The base of all consoles: `say`, and what happens when the streams close. Not all have a prompt."""
+    """The base class of all consoles, which prints lines and handles closed streams. Not all have a prompt."""
 
     def __init__(self, listener: ConsoleListener) -> None:
         self.listener = listener
@@ -66,7 +66,7 @@ class Console(Protocol):
         """Show the prompt and the typed text again."""
 
     def rest(self) -> None:
-        """Remove the prompt and the progress; show no more of them."""
+        """Remove the prompt and the progress line, and stop showing them."""
 
     def _write(self, text: str) -> None:
         if self.transport is not None:
@@ -81,7 +81,10 @@ class Console(Protocol):
 
 
 class ScriptConsole(Console):
-    """Reads a script from standard input, whole, up to one byte more than a script may have."""
+    """Reads a whole script from standard input.
+
+    It buffers at most one byte over the size limit, so that an oversized script can be detected.
+    """
 
     def __init__(self, listener: ConsoleListener) -> None:
         super().__init__(listener)
@@ -107,7 +110,7 @@ class ScriptConsole(Console):
 
 
 class TypedConsole(Console):
-    """Reads lines from a terminal, at a prompt. Output that comes meanwhile stands after the prompt."""
+    """Reads lines at a prompt, edited by the terminal itself. Output during typing appears below the prompt."""
 
     def __init__(self, listener: ConsoleListener) -> None:
         super().__init__(listener)
@@ -144,7 +147,7 @@ class TypedConsole(Console):
 
 
 class KeyReader(Protocol):
-    """Calls `on_key` at each press of Enter, on a terminal beside a script on standard input."""
+    """Calls `on_key` at each press of Enter on the terminal, while standard input supplies a script."""
 
     def __init__(self, on_key: Callable[[], None]) -> None:
         self._on_key = on_key

@@ -1,4 +1,4 @@
-"""What the console prints on: its width, its colours, the columns of a text, and its lines.
+"""Helpers for terminal output: colours, and measuring, padding, truncating and wrapping text.
 
 wcwidth measures and wraps text that is not ASCII. It is imported when it is first needed, as few processes need it.
 """
@@ -12,7 +12,7 @@ from msgspec import Struct
 from dida.base.text import escape_controls
 
 GOOD, BAD, ODD = "32", "31", "33"
-"""Success; failure; something to look at."""
+"""The ANSI colour codes for success, failure, and something that needs attention."""
 STRONG, FAINT = "1", "2"
 _COLOUR = re.compile(rf"(\x1b\[(?:0|{GOOD}|{BAD}|{ODD}|{STRONG}|{FAINT})m)")
 
@@ -31,17 +31,17 @@ class Style(Struct, frozen=True):
         return self(tone, word) + blank + rest
 
     def escaped(self, line: str) -> str:
-        """Return the line with escapes for all control characters but the colours of this style."""
+        """Return the line with all control characters escaped, except this style's own colour codes."""
         parts = _COLOUR.split(line) if self.colours else [line]
         return "".join(part if place % 2 else escape_controls(part) for place, part in enumerate(parts))
 
 
 PLAIN = Style()
-"""No colours."""
+"""The style for output without colours."""
 
 
 class Page(Struct):
-    """A terminal, whose width may change; or another output, with no width and no colours."""
+    """The width and colour style of an output. A terminal's width may change, and other outputs have neither."""
 
     width: int | None = None
     paint: Style = PLAIN
@@ -57,7 +57,10 @@ def columns(text: str) -> int:
 
 
 def graphemes(text: str) -> list[tuple[str, int]]:
-    """Return the characters as a terminal shows them, an emoji of several as one, each with its columns."""
+    """Split a text into the characters that a terminal shows, each with its width in columns.
+
+    An emoji of several code points is one character.
+    """
     if text.isascii():
         return [(char, 1) for char in text]
     from wcwidth import iter_graphemes, width
@@ -66,13 +69,13 @@ def graphemes(text: str) -> list[tuple[str, int]]:
 
 
 def padded(text: str, width: int, right: bool = False) -> str:
-    """Return the text with blanks up to `width` columns: before it if it stands at the right."""
+    """Pad a text with spaces to `width` columns. With `right`, it is aligned to the right."""
     blanks = " " * (width - columns(text))
     return blanks + text if right else text + blanks
 
 
 def cut(text: str, width: int | None) -> str:
-    """Return the text, cut to at most `width` columns; None: all of it."""
+    """Truncate a text to `width` columns, ending it with an ellipsis. None means no limit."""
     if width is None or columns(text) <= width:
         return text
     room = max(0, width - 1)
@@ -84,7 +87,7 @@ def cut(text: str, width: int | None) -> str:
 
 
 def wrapped(text: str, width: int, first: str = "", other: str = "") -> list[str]:
-    """Return the text in lines of at most `width` columns, the first one after `first`, the others after `other`."""
+    """Wrap a text to lines of at most `width` columns. `first` prefixes the first line, and `other` the rest."""
     from wcwidth import wrap
 
     lines = wrap(" ".join(text.split()), max(1, width - columns(other)), break_on_hyphens=False)

@@ -14,7 +14,7 @@ from dida.console.words import Word, literal_words, words_of
 from dida.errors import SHOWN, UserError
 
 SCRIPT = "script"
-"""Name of a script whose file is unknown."""
+"""The file name that messages show for a script whose file is unknown."""
 
 
 @frozen
@@ -31,7 +31,7 @@ class Syntax:
     examples: ClassVar[tuple[str, ...]] = ()
     aliases: ClassVar[tuple[str, ...]] = ()
     suggested_for: ClassVar[tuple[str, ...]] = ()
-    """The names that other consoles have for it. They are refused with a pointer to this command."""
+    """The names that other consoles use for this command. Typing one gives an error that suggests this command."""
 
     @classmethod
     def name(cls) -> str:
@@ -49,7 +49,7 @@ class Syntax:
 
     @classmethod
     def parse(cls, name: str, words: Sequence[str]) -> Self:
-        """Make the command from the words after `name`. Flags may stand anywhere. UserError says what to write."""
+        """Build the command from the words after `name`. Flags may be anywhere. Raises UserError with advice."""
         given = sorted(words, key=lambda word: word.startswith("--") and "[--" in cls.usage)
         places = attrs.fields(attrs.resolve_types(cls))
         if cls.usage.endswith("…") and len(given) > len(places):
@@ -63,16 +63,16 @@ class Syntax:
 
 @frozen
 class Line:
-    """A line that is neither blank nor a comment: its command, or what is wrong with it."""
+    """A parsed input line that is neither blank nor a comment. It holds its command, or its syntax error."""
 
     number: int
-    """From 1; 0 for a line typed on a terminal."""
+    """The line number in the script, from 1, or 0 for a line typed on a terminal."""
     text: str
     command: Syntax | None
     problem: str = ""
     file: str = SCRIPT
 
     def __str__(self) -> str:
-        """Return the line as messages name it."""
+        """Return the line for an error message: shortened, escaped, and after its file and number, if any."""
         text = self.text if len(self.text) <= SHOWN else self.text[:SHOWN] + "…"
         return escape_controls(f"{self.file} line {self.number}: {text}" if self.number else text)

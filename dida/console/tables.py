@@ -1,4 +1,4 @@
-"""What the console prints: aligned tables and lines, cut to a width. Pure text.
+"""Formats the console's tables and status lines, aligned and truncated to a width. It does no I/O.
 
 Tables are laid out here and not by rich.table: it takes 0.9 ms a row, and a listing of 10,000 records would stop the
 console for nine seconds.
@@ -24,7 +24,7 @@ WIDTH = 80
 UNBOUNDED = 10**6
 """Width of an output that is not a terminal."""
 MAX_CELL = 30
-"""Maximum width of a cell, but for the last one of a row."""
+"""The maximum width of a table cell, except for the last cell of a row."""
 NARROW = 24
 """Width below which the last cell of a status row moves to separate lines."""
 SHORT_NAME = 6
@@ -32,10 +32,10 @@ SHORT_NAME = 6
 SHORT_INPUT = 8
 """Minimum width of the input or the arguments in a list of runs."""
 NEWEST = " *"
-"""The mark behind the newest version of a record."""
+"""The suffix that marks the newest version of a record."""
 
 Records = Mapping[str, Sequence[tuple[Version, str]]]
-"""Key to its versions with their values, newest first."""
+"""Maps each record's key to its (version, value) pairs, newest first."""
 
 
 def printable(text: str) -> str:
@@ -46,7 +46,10 @@ def printable(text: str) -> str:
 def _aligned(
     rows: Iterable[Sequence[str]], right: Collection[int], width: int | None, whole: Collection[int] = ()
 ) -> tuple[list[str], list[str]]:
-    """Return the aligned columns of each row but the last one, and the last columns. The first row is the head."""
+    """Return two lists: each row's aligned cells except the last, as one string, and each row's last cell.
+
+    The first row is the header.
+    """
     cells = [[printable(cell) for cell in row] for row in rows]
     most = None if width is None else MAX_CELL
     cells = [
@@ -66,9 +69,9 @@ def table(
     tones: Mapping[int, str] | None = None,
     right: Collection[int] = (),
 ) -> list[str]:
-    """Lines of aligned columns, the first row being the head; the last column takes what is left of `width`.
+    """Return the lines of a table whose first row is the header. The last column gets the rest of `width`.
 
-    `tones` has the colours of rows, `right` the columns of numbers.
+    `tones` has the colours of rows by index, and `right` the columns that are aligned to the right.
     """
     lines = []
     for place, (start, last) in enumerate(zip(*_aligned(rows, right, width), strict=True)):
@@ -78,7 +81,7 @@ def table(
 
 
 def in_columns(words: Sequence[str], width: int | None = WIDTH, rows: int = 20) -> list[str]:
-    """Words side by side, at most so many rows of them."""
+    """Return lines that show the words side by side in columns, with at most `rows` rows and a count of the rest."""
     words = [printable(word) for word in words]
     space = max(map(columns, words), default=0) + 2
     beside = max(1, (width or WIDTH) // space)
@@ -91,12 +94,12 @@ def in_columns(words: Sequence[str], width: int | None = WIDTH, rows: int = 20) 
 
 
 def counted(number: int, noun: str) -> str:
-    """`1 run`, `2 runs`"""
+    """Return a number with its noun in singular or plural, as in `1 run` or `2 runs`."""
     return f"{number} {noun}{'' if number == 1 else 's'}"
 
 
 def numbered(noun: str, numbers: Collection[int]) -> str:
-    """`line 7`, `lines 1, 3-5`: three and more in a row as their first and last."""
+    """Return a noun with a list of numbers, as in `lines 1, 3-5`. Three or more in a row become a range."""
     runs: list[list[int]] = []
     for number in sorted(numbers):
         if runs and number == runs[-1][-1] + 1:
@@ -111,13 +114,13 @@ def numbered(noun: str, numbers: Collection[int]) -> str:
 
 
 def _natural(key: str) -> tuple[int, int, str]:
-    """Numbers in their order, before words in theirs."""
+    """Return a sort key that puts numeric keys first, in numeric order, and then the others alphabetically."""
     plain = key.isascii() and key.isdigit() and len(key) < 20
     return (0, int(key), "") if plain else (1, 0, key)
 
 
 def record_rows(records: Records) -> list[list[str]]:
-    """A row per version: key, version (the newest with a star), value."""
+    """Return a header and a table row for each version: key, version and value. The newest has a star."""
     rows = [["key", "version", "value"]]
     for key in sorted(records, key=_natural):
         for place, (version, value) in enumerate(records[key]):
@@ -127,7 +130,7 @@ def record_rows(records: Records) -> list[list[str]]:
 
 @frozen
 class Held:
-    """A version of a record, and on which nodes it is."""
+    """One version of a record, and the storage nodes that hold it."""
 
     key: str
     version: Version
@@ -135,12 +138,12 @@ class Held:
     on: tuple[str, ...]
     newest: bool
     everywhere: bool
-    """Whether all nodes have it, or all of its group."""
+    """True if every node of the record's storage group has this version."""
     group: int
 
 
 def held_versions(nodes: Mapping[str, Records], groups: Mapping[str, int]) -> list[Held]:
-    """Every version that any of the nodes has, key by key, newest first; `groups` says in which group each node is."""
+    """Return every record version that any node has, by key and newest first. `groups` has each node's group."""
     sizes = Counter(groups.get(id, 1) for id in nodes)
     holders: dict[str, dict[tuple[Version, str], list[str]]] = {}
     for id, records in nodes.items():
@@ -157,7 +160,10 @@ def held_versions(nodes: Mapping[str, Records], groups: Mapping[str, int]) -> li
 
 
 def global_rows(held: Sequence[Held], groups: bool = False) -> list[list[str]]:
-    """A row per version, the newest with a star, and on which nodes it is; with `groups` the group that holds it."""
+    """Return a header and a table row for each record version, with the nodes that hold it.
+
+    The newest version has a star. With `groups`, a column shows the storage group.
+    """
     rows = [["key", "version", *(["group"] if groups else []), "on", "value"]]
     for each in held:
         key, star = (each.key, NEWEST) if each.newest else ("", "")
@@ -167,7 +173,7 @@ def global_rows(held: Sequence[Held], groups: bool = False) -> list[list[str]]:
 
 
 def newest_rows(rows: Sequence[Sequence[str]]) -> dict[int, str]:
-    """The tones of a table of records: what is the newest stands out."""
+    """Return the colours, by row index, that highlight the newest versions in a table of records."""
     return {place: STRONG for place, row in enumerate(rows) if row[1].endswith(NEWEST)}
 
 
@@ -183,9 +189,9 @@ def run_line(
     ms: float,
     width: int | None,
 ) -> str:
-    """A run that is done: id, input, application, output, the worker of each step, milliseconds.
+    """Return one line for a successful run: id, input, application, output, each step's worker, and milliseconds.
 
-    Where there is no room for all, the application's name is cut before the output is.
+    If it does not fit, the application's name is truncated before the output is.
     """
     end = f"  {' '.join(step.worker for step in steps):<8} {ms:5.{0 if ms >= 100 else 1}f} ms"
     start = f"run      {short_id(run):<9} "
@@ -227,9 +233,10 @@ def runs_table(
     dated: bool = False,
     now: float | None = None,
 ) -> list[str]:
-    """A row per run, in the order given. If `dated`, it says when each was submitted, and with `now` how long ago.
+    """Return a table with a row for each run, in the order given.
 
-    Names and queues are never cut. Where they leave no room for a run's details, those get a line of their own.
+    `dated` adds the time of submission, and `now` the age. Names and queues are never truncated. Where they leave no
+    room for a run's details, those get a line of their own.
     """
     cells = {
         "run": [short_id(run["run"]) for run in runs],
@@ -269,7 +276,7 @@ def _run_state(run: Mapping[str, Any]) -> str:
 
 
 def _table_width(cells: Mapping[str, Sequence[str]]) -> int:
-    """Return where a further column would begin."""
+    """Return the total width of these columns, which is where another column would begin."""
     return 2 + sum(2 + max(map(columns, [name, *texts])) for name, texts in cells.items())
 
 
@@ -309,7 +316,7 @@ def _detail_cells(runs: Sequence[Mapping[str, Any]], with_task_ids: bool) -> dic
 
 
 def progress_bar(name: str, done: int, failed: int, size: int, width: int) -> str:
-    """How far something is that consists of `size` parts."""
+    """Return a labelled progress bar for `size` items, of which `done` have succeeded and `failed` have failed."""
     ended = done + failed
     start, end = f"{name:<8} [", f"] {ended}/{size}" + (f", {failed} failed" if failed else "")
     room = max(1, min(40, width - len(start) - len(end) - 1))
@@ -336,10 +343,10 @@ def status_lines(
     groups: bool = False,
     verbose: bool = True,
 ) -> list[str]:
-    """A row per node: state, view, how many nodes it sees alive of those it knows, lag, and what it did.
+    """Return the status table, with a row for each node: state, view, living and known peers, lag, and counters.
 
-    Below: which nodes consider others dead. The counters of a node are wrapped, and move to separate lines if the row
-    has no room for them. Unless it is `verbose`, a row has only the state and what is worth noting.
+    Lines below it say which nodes consider others dead. The counters of a node are wrapped, and move to separate lines
+    if the row has no room for them. Without `verbose`, a row has only the state and what is worth noting.
     """
     hosts = {node.address.rpartition(":")[0] for node in nodes}
     host = hosts.pop() if len(hosts) == 1 else ""
@@ -364,7 +371,7 @@ def status_lines(
 
 
 def _trailing(text: str, beside: str) -> int:
-    """Blanks between the end of the text and what stands beside it."""
+    """Return the number of trailing spaces in `text`, or 0 if no text follows it (`beside`)."""
     return len(text) - len(text.rstrip()) if beside else 0
 
 
@@ -408,13 +415,13 @@ _HIDDEN = {
     "pcs": ("failed", "activity"),
     "worker": ("runners",),
 }
-"""By role, what says nothing to a person."""
+"""The status fields that the table omits because they mean nothing to a person, by role."""
 _NOTEWORTHY = (
     *("insecure_network", "auth_problems", "debug", "nearly_full", "waits_for", "discarded", "leaving", "awaited"),
     *("build", "engines", "stuck_threads", "import_overdue", "undelivered", "restarting", "replacing", "restarts"),
     *("draining", "drain_left", "unrepeatable", "durable_steps", "plain_steps"),
 )
-"""What a row shows even if it is not verbose."""
+"""The status fields that the table shows even without `verbose`."""
 _COUNTED = {
     "records": "record",
     "reads": "read",
@@ -467,7 +474,10 @@ def _brief(value: object) -> str:
 
 
 def progress_line(starting: Sequence[str], runs: int, wait: float | None, seconds: float, width: int | None) -> str:
-    """What is being waited for, in one line; nothing: empty. `wait` are the seconds left of a wait."""
+    """Return a one-line spinner that says what the console is waiting for, or "" if nothing.
+
+    `wait` is the seconds left of a `wait` command.
+    """
     parts = [f"waiting for {' '.join(starting)}"] if starting else []
     parts += [f"{counted(runs, 'run')} in progress"] if runs else []
     parts += [f"wait, {wait:.1f} s left"] if wait is not None else []

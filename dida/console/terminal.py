@@ -21,7 +21,7 @@ from dida.console.tables import WIDTH, in_columns
 
 BELL = "\x07"
 PASTES_MARKED, PASTES_PLAIN = "\x1b[?2004h", "\x1b[?2004l"
-"""Have the terminal mark where a paste begins and ends, or not."""
+"""The escape sequences that turn the terminal's bracketed paste mode on and off."""
 PASTE, PASTED = b"\x1b[200~", b"\x1b[201~"
 MAX_SEQUENCE = 32
 """Longest sequence that one key sends, in bytes."""
@@ -108,13 +108,13 @@ class EditedConsole(Console):
     # --- output -------------------------------------------------------------------------------
 
     def prompt(self) -> None:
-        """Show the prompt, until `rest`."""
+        """Show the prompt, and keep it on the screen until `rest` is called."""
         self._prompting = self._marked = True
         self._write(PASTES_MARKED)
         self.draw()
 
     def rest(self) -> None:
-        """Remove the line from the terminal; keys have no effect any more."""
+        """Remove the prompt and the typed line, and ignore further keys."""
         if self._prompting:
             self._prompting = False
             self._write(CLEAR_LINE)
@@ -130,12 +130,12 @@ class EditedConsole(Console):
             self._write(text + "\n")
 
     def progress(self, text: str) -> None:
-        """Show it in place of the prompt, while nothing is typed."""
+        """Show a progress text in place of the prompt, while nothing is typed."""
         self._progress = text
         self.draw()
 
     def draw(self) -> None:
-        """Show the prompt and the line in place of what stood there."""
+        """Redraw the prompt and the typed line in the terminal's current row."""
         if not self._prompting:
             return
         if self._progress and not self.line.text and self.line.sought is None:

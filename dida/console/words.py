@@ -1,7 +1,7 @@
-"""The words of a console's line: separated by blanks, or JSON strings, as on the line protocol.
+"""Splits a console line into words, which are separated by blanks or are JSON strings, as in the line protocol.
 
-A word that begins with a double quote is a JSON string, so that it may have blanks in it, or be empty. All other
-words are taken as they stand. A word that begins with `#` begins a comment.
+A word that begins with a double quote is a JSON string, so that it may have blanks in it, or be empty. All other words
+are taken literally. A word that begins with `#` begins a comment.
 """
 
 from __future__ import annotations
@@ -24,13 +24,13 @@ class Word:
     """A word of a line."""
 
     start: int
-    """Its place in the line."""
+    """The index in the line at which the word begins."""
     written: str
     """The word as written."""
     text: str
-    """Its value; the content of a JSON string."""
+    """The word's value. For a JSON string, this is the decoded content."""
     problem: str = ""
-    """What is wrong with it."""
+    """The word's syntax error, or empty if it is valid."""
 
 
 def words_of(line: str) -> list[Word]:

@@ -1,4 +1,7 @@
-"""Formats the work log as text or JSON. Every line names its run, and users' text cannot pose as another line."""
+"""Formats the work log, the events and output of tasks, as text or JSON.
+
+Every line names its run, and users' text cannot pose as another line.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,10 @@ _LEVELS_OF_EVENTS = {"failed": "error", "interrupted": "warn"}
 
 
 def event_as_text(event: WorkEvent, is_narrow: bool = False) -> str:
-    """Return the lines for an event, each with its newline. Narrow ones name the operator only at the start and end."""
+    """Return the lines for an event, each with its newline.
+
+    With `is_narrow`, the time is shorter, and lines of output and traceback omit the operator's name.
+    """
     prefix = f"{_timestamp(event.time, is_narrow)} {event.run} "
     heading = f"{prefix}{event.operator} "
     if not is_narrow:

@@ -1,4 +1,4 @@
-"""The troubles that no node sees by itself, because they show only when the replies to `status` are compared."""
+"""Finds problems that no node can see alone, by comparing the nodes' replies to `status`."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ def host_of(node: Node) -> str:
 
 
 def located(nodes: Iterable[Node]) -> str:
-    """Return the ids of nodes, each with its machine."""
+    """Return a text that lists the nodes, each as "ID on HOST"."""
     return ", ".join(f"{node['id']} on {host_of(node)}" for node in nodes)
 
 
 def split_storage(nodes: Sequence[Node]) -> Iterator[str]:
-    """Describe each group whose nodes serve different histories."""
+    """Yield a message for each storage group that is split: its nodes serve unrelated histories (lineages)."""
     groups: dict[int, dict[str, list[Node]]] = {}
     for node in nodes:
         if node.get("lineage") and node["state"] == "ready":
@@ -40,7 +40,7 @@ def split_storage(nodes: Sequence[Node]) -> Iterator[str]:
 
 
 def awaiting(servers: Sequence[str]) -> str:
-    """Return the end of a sentence that begins with "waits for": the servers, and what to do about them."""
+    """Return the rest of a message after "waits for": the servers' names, and advice on starting them."""
     *others, last = servers
     if not others:
         return f"{last}: start it with its data, or use dida recover if that is gone for good"
@@ -48,10 +48,10 @@ def awaiting(servers: Sequence[str]) -> str:
 
 
 def stalled_storage(nodes: Sequence[Node]) -> Iterator[str]:
-    """Name the servers without which a cluster's storage cannot go on.
+    """If no storage node of a cluster is ready, yield a message that names the servers they wait for.
 
-    A node that is behind also waits for nodes that are running, and that wait themselves. So the silent ones are named,
-    and if all answer, as when one has lost its data, those that the most nodes wait for.
+    A node that is behind also waits for running nodes that are waiting themselves. So the silent ones are named. If all
+    answer, as when one has lost its data, those that the most nodes wait for are named.
     """
     storage = {node["id"]: node for node in nodes if node["role"] == "storage"}
     is_cluster = any("servers" in node for node in nodes if node["role"] == "pcs")
@@ -65,7 +65,7 @@ def stalled_storage(nodes: Sequence[Node]) -> Iterator[str]:
 
 
 def failed_election(nodes: Sequence[Node]) -> Iterator[str]:
-    """Say so if several schedulers lead, or if none has for longer than an election takes."""
+    """Yield a message if several schedulers lead, or if none has led for longer than an election takes."""
     leaders = [node for node in nodes if node.get("leading")]
     silence = min((node["leader_silent"] for node in nodes if "leader_silent" in node), default=0.0)
     if len(leaders) > 1:
@@ -75,7 +75,10 @@ def failed_election(nodes: Sequence[Node]) -> Iterator[str]:
 
 
 def differing_clocks(nodes: Sequence[Node]) -> Iterator[str]:
-    """Name the machines whose clocks differ from the median. Without a majority for that, neither side is blamed."""
+    """Yield a message for each machine whose clock is far from the median.
+
+    Unless a majority agrees with the median, the message blames neither side.
+    """
     readings: dict[str, list[float]] = {}
     for node in nodes:
         if "clock" in node:
@@ -96,7 +99,7 @@ def differing_clocks(nodes: Sequence[Node]) -> Iterator[str]:
 
 
 def last_majority(nodes: Iterable[Node]) -> Iterator[str]:
-    """Say so if a group would stop if it lost a member."""
+    """Yield a warning for each storage group that would stop if it lost one more node."""
     for node in nodes:
         if node.get("membership") == "majority" and node["state"] == "ready" and len(node["alive"]) < 3:
             yield f"no further loss is tolerated: keep {' and '.join(node['alive'])} running"

@@ -1,4 +1,4 @@
-"""A client's knowledge of a system. One address is enough, since the nodes name each other (`system`)."""
+"""Discovers the nodes of a system for a client. One address is enough, since nodes list each other in `system`."""
 
 from __future__ import annotations
 
@@ -44,11 +44,11 @@ if TYPE_CHECKING:
     from dida.client.requests.health import Health
 
 GRACE = 1.0
-"""Time past its deadline in which the error of a node still arrives, in seconds."""
+"""Extra seconds that a client waits past a request's deadline, so that the node's own error can arrive."""
 MAX_AHEAD = 32
-"""The most further nodes that are asked at a time."""
+"""The maximum number of additional nodes that discovery queries in parallel."""
 FIND = 3.0
-"""Time-out for one node that is asked for the system, in seconds."""
+"""The default timeout, in seconds, for one node to answer a query such as `system` or `status`."""
 BACKOFF = (0.05, 0.1, 0.2, 0.4, 0.8)
 """Pauses between retries, in seconds; the last one repeats."""
 MAX_WARNINGS = 1000
@@ -59,11 +59,11 @@ class Nodes(Struct, eq=False):
     """The nodes of a system, as its clients know them."""
 
     urls: tuple[Address, ...]
-    """Those that were given."""
+    """The node addresses that the client was created with."""
     replicas: ReplicaDirectory = field(default_factory=ReplicaDirectory)
     schedulers: list[Address] = []
     others: dict[str, dict[str, str]] = {}
-    """Role to the ids and URLs of all but the storage nodes."""
+    """The URLs of all nodes except storage nodes, by role and then by id."""
     unreachable: set[str] = set()
     """The hosts to which the last search could not connect at all."""
     servers: KnownServers = field(default_factory=KnownServers)
@@ -81,11 +81,13 @@ class Discovery:
     def __init__(
         self, urls: Iterable[str] | None, session: str, now: Callable[[], float], deadline: Duration = DEFAULT_DEADLINE
     ) -> None:
-        """`urls`: of one or more nodes, whichever they are. `session`: a name that no other client has. `now`: a clock
-        that does not go back, in seconds."""
+        """Start from the addresses of one or more nodes of any role (`urls`).
+
+        `session` is a name that no other client has, and `now` is a monotonic clock in seconds.
+        """
         self.deadline = as_seconds(deadline, "deadline")
         self.probe_time = FIND
-        """Seconds for one node to say what it knows of the system, or of itself."""
+        """The timeout, in seconds, for one node's reply to `system` or `status`."""
         self.seen = CausalContext()
         self.nodes = Nodes(tuple(map(entry_address, urls or ())))
         if urls is not None and not self.nodes.urls:
@@ -94,12 +96,12 @@ class Discovery:
         self._numbers = count(1)
         self._now = now
         self.options: Mapping[str, Any] = {}
-        """Defaults for its runs, as `dida.protocols.wire.options.to_members` returns them."""
+        """Default options for this client's runs, as `dida.protocols.wire.options.to_members` returns them."""
         self.token = ""
         """In a gateway, the caller's token. It is sent with admin verbs, which a gateway may not use itself."""
         self._warned: set[str] = set()
         self.slow_nodes = 0
-        """The number of nodes that were too late for the last search."""
+        """The number of nodes that accepted a connection in the last discovery, but answered too late."""
         self._shared = False
         """True if the session is shared by many clients, as in a gateway."""
 
@@ -109,7 +111,7 @@ class Discovery:
         return self.deadline is not DEFAULT_DEADLINE
 
     def after(self, after: Timestamp) -> Self:
-        """Return the conversation of another client, which has seen `after`, over the same connections."""
+        """Return a copy for another client, which shares the connections and has seen the timestamp `after`."""
         other = copy(self)
         other.seen = CausalContext(after)
         other._shared = True
@@ -120,11 +122,14 @@ class Discovery:
         return self._now()
 
     def new_id(self) -> str:
-        """Return an id for a request that no other one has."""
+        """Return a new, unique request id."""
         return f"{self._ids.session}:{next(self._numbers)}"
 
     def new_call_id(self) -> str:
-        """Return an id for a change that starts no run. Its number is random, so that runs keep consecutive ones."""
+        """Return a unique id for a request that changes something but starts no run.
+
+        Its number is random, so that the ids of runs stay consecutive.
+        """
         return f"{self._ids.session}:{int.from_bytes(os.urandom(6))}"
 
     def _backoff(self, ends: float) -> Iterator[Pause]:
@@ -143,10 +148,10 @@ class Discovery:
             logging.getLogger("dida").warning("dida: warning: %s", escape_controls(text))
 
     def find(self, everywhere: bool = False, timeout: float | None = None) -> Call[None]:
-        """Ask the nodes for each other, until storage nodes and a scheduler are known, or (`everywhere`) all have.
+        """Discover nodes until storage nodes and a scheduler are known, or with `everywhere` until all were asked.
 
-        Raises unavailable if none replies. Nodes that are there but slow are asked again within the deadline, unless
-        the caller gives its own `timeout` for one node.
+        Raises unavailable if none replies. Slow nodes are asked again within the deadline, unless the caller gives its
+        own `timeout` for one node.
         """
         if timeout is not None:
             return (yield from self._ask_around(everywhere, timeout))
@@ -173,6 +178,7 @@ class Discovery:
         others: dict[str, dict[str, str]] = {}
         problem = DidaError(errors.UNAVAILABLE, "no node is known")
         schedulers: dict[Address, None] = {}
+
         while todo and (everywhere or not (schedulers and len(self.nodes.replicas))):
             address = todo.pop(0)
             if address in asked or address.host in unreachable:
@@ -190,6 +196,7 @@ class Discovery:
                     self.slow_nodes += 1
                 unreachable |= {address.host} if caught.object.get("host_is_down") else set()
                 continue
+
             self._learn_servers(address, nodes)
             for member in nodes.storage:
                 self.nodes.replicas.add(StorageAddress(member.replica, member.id, Address.parse(member.url)))
@@ -198,6 +205,7 @@ class Discovery:
                 others.setdefault(role, {}).update((node.id, node.url) for node in getattr(nodes, role))
             todo += [*schedulers, *(each.address for each in self.nodes.replicas.living)]
             todo += [Address.parse(node.url) for node in nodes.pcs if everywhere and node.id]
+
         self.nodes.unreachable = unreachable
         if servers.former:  # other nodes go on naming their nodes for a while
             self.nodes.replicas.forget(servers.former)
@@ -211,11 +219,12 @@ class Discovery:
             self.nodes.others[role] = found if is_complete else self.nodes.others.get(role, {}) | found
         if schedulers:
             self.nodes.schedulers = sorted(schedulers, key=silent.__contains__)
+
         if not (self.nodes.schedulers or len(self.nodes.replicas) or is_complete):
             raise self._with_advice(problem)
 
     def _find_again(self) -> Call[None]:
-        """Look for other storage nodes: none of the known ones could serve."""
+        """Repeat the discovery, because no known storage node could serve a request. Errors are ignored."""
         with suppress(DidaError):  # the operation goes on until its deadline, and raises what it has heard
             yield from self.find()
 
@@ -237,14 +246,17 @@ class Discovery:
         return Unreachable(f"cannot reach a DIDA node at {urls} ({problem}): {advice}")
 
     def _learn_servers(self, source: Address, nodes: KnownNodes) -> None:
-        """Take the list of servers from a reply, unless that is from some worker machine."""
+        """Adopt the list of servers in a reply, if `source` is a known server or an address that the user gave."""
         servers = self.nodes.servers
         if nodes.servers is not None and source in (*self.nodes.urls, *servers.pcs):
             servers.learn(nodes.servers, source.port)
             servers.refresh_at = self._now() + REFRESH
 
     def _refresh_servers(self) -> Call[None]:
-        """Ask for the list now and then, since it is too late for that once all known servers have gone."""
+        """Ask one server for the cluster's current list of servers.
+
+        This is done periodically, since nobody could be asked once all known servers have gone.
+        """
         servers = self.nodes.servers
         servers.refresh_at = self._now() + REFRESH
         source = servers.pcs[0]
@@ -259,7 +271,10 @@ class Discovery:
             yield from self._find_again()
 
     def _add_nodes_of_servers(self, nodes: KnownNodes) -> None:
-        """Learn the nodes of new servers. A client that knows of no other waits for a silent one until its deadline."""
+        """Add the storage nodes and schedulers of the listed servers to the known nodes.
+
+        A client that knows no other node would wait for a silent one until its deadline.
+        """
         listed = {each.host for each in self.nodes.servers.pcs}
         for member in nodes.storage:
             address = Address.parse(member.url)
@@ -282,7 +297,7 @@ class Discovery:
         return list(map(NodeInfo, with_the_dead(found)))
 
     def health(self) -> Call[Health]:
-        """Return the verdict on the system."""
+        """Return the system's health: healthy, degraded or down, with the reasons."""
         from dida.client.requests.health import health_of  # a sender does without
 
         return health_of((yield from self.status()))
@@ -303,9 +318,10 @@ class Discovery:
         ahead: Sequence[Address] = (),
         asked: float | None = None,
     ) -> Call[dict[str, Any]]:
-        """Return the state of one node, as `status` does; "silent" and its `problem` if it has none in time.
+        """Return one node's entry for `status`. Without a timely reply it is "silent", and has a `problem`.
 
-        The nodes `ahead` are asked at the same time. `asked` is the earliest time at which this one may have been.
+        The nodes `ahead` are asked in parallel. `asked` is the earliest time at which the request to this node may have
+        been sent.
         """
         node = {"id": id, "role": role, "url": f"http://{address}"}
         if address.host in self.nodes.unreachable:
@@ -322,10 +338,13 @@ class Discovery:
         return {**found, **node, "state": "ready" if found.get("ready") else "starting"}
 
     def ask(self, url: str, request: Request) -> Call[Ok]:
-        """Return the `ok` of one node."""
+        """Send a request to the node at `url`, and return its `ok` reply. An error reply is raised."""
         return expect_ok((yield Ask(Address.parse(url), request, request.deadline + GRACE)))
 
 
 def _together(request: Request, timeout: float, address: Address, ahead: Sequence[Address]) -> Ask:
-    """Return a request to one node, which the next ones get meanwhile. Silent nodes then cost one timeout together."""
+    """Return an `Ask` for one node that also sends the request to the nodes `ahead`.
+
+    Several silent nodes then cost only one timeout.
+    """
     return Ask(address, request, timeout, ahead=tuple(Ask(each, request, timeout) for each in ahead[:MAX_AHEAD]))

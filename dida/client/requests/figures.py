@@ -1,4 +1,4 @@
-"""Asks the leading scheduler for summaries of the history: failures by cause, and the figures of operators."""
+"""Asks the leading scheduler for summaries of past runs: failures by cause, and statistics per operator."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def failures(talk: Conversation, selection: ListRuns) -> Call[dict[str, Any]]:
 
 
 def operators(talk: Conversation, since: float) -> Call[dict[str, Any]]:
-    """Return the figures of the `operators` that have run since a Unix time, the busiest first."""
+    """Return statistics for each operator that has run since a Unix time, as `operators`, the busiest first."""
     total = TimesPage()
     request = OperatorTimes(since)
     while True:

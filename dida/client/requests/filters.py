@@ -1,4 +1,4 @@
-"""The keyword filters of a client's `runs`."""
+"""Turns the keyword filters of a client's `runs` method into requests."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ from dida.protocols.wire.runs import ListRuns
 from dida.protocols.wire.settings import Duration, build, seconds_of
 
 EARLIEST_TIME = 10**9
-"""A smaller number is not meant as a Unix time, but as an age."""
+"""The smallest positive number accepted as a Unix time. A smaller one was probably meant as an age."""
 AGES = {"since": "age", "until": "min_age"}
-"""The members of a listing that take a time, each with the one that takes an age in its place."""
+"""Maps each filter field that takes a Unix time to the field that takes an age instead."""
 
 
 class RunFilters(TypedDict, total=False):
-    """The keyword arguments of `runs`, which describes them."""
+    """The filters that a client's `runs` method accepts as keywords. See that method for their meaning."""
 
     state: Literal["running", "going on", "done", "failed"] | None
     phase: Phase | None
@@ -45,7 +45,10 @@ class RunFilters(TypedDict, total=False):
 
 
 def time_filter(name: str, value: Duration | date, flag: str = "") -> dict[str, float | None]:
-    """Return the members for `since` or `until`, given an age, a date or a Unix time. Raises BadRequest."""
+    """Return the request fields for a `since` or `until` that is an age, a date or a Unix time.
+
+    Raises BadRequest for an invalid value.
+    """
     if isinstance(value, date) or (isinstance(value, str) and re.match(r"\d{4}-", value)):
         try:
             return {name: unix_time(value)}
@@ -64,7 +67,7 @@ def time_filter(name: str, value: Duration | date, flag: str = "") -> dict[str, 
 
 
 def check_period(members: Mapping[str, Any]) -> None:
-    """Raise BadRequest if the members from `time_filter` describe a period that ends before it begins."""
+    """Raise BadRequest if the fields from `time_filter` describe a period that ends before it begins."""
     for less, more in (("since", "until"), ("min_age", "age")):
         if members.get(less) is not None and members.get(more) is not None and members[less] > members[more]:
             raise BadRequest("since is later than until, so no run can match: swap them")
@@ -92,7 +95,7 @@ def filtered(talk: Conversation, request: ListRuns | None, filters: RunFilters) 
 
 
 def deletion(request: ListRuns, all: bool, runs: Sequence[str]) -> DeleteRuns:
-    """Return the request that deletes those `runs`, or all pages of a listing. Raises BadRequest."""
+    """Return a request to delete the `runs` with these ids, or all that `request` matches. Raises BadRequest."""
     if wrong := [type(each).__name__ for each in runs if not isinstance(each, str)]:
         advice = "write delete_runs(run.id), delete_runs(*ids) or delete_runs(tags=...)"
         raise BadRequest(f"expected the id of a run, got {wrong[0]}: {advice}")

@@ -1,4 +1,4 @@
-"""The verdict on a system, from the `status` of its nodes. The command line and the dashboard show the same one."""
+"""Judges a system's health from its nodes' replies to `status`, for the command line and the dashboard."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from dida.protocols.wire.defaults import OLD_WORKERS
 from dida.protocols.wire.loading import LOADING, describe
 
 KEEPS_DYING = 3
-"""Failures in a row from which a node is said to keep dying."""
+"""The number of consecutive failures after which a node is reported as "keeps dying"."""
 MAX_REASONS = 20
 _ROLES = ("storage", "worker", "scheduler", "pcs", "http")
 _ESSENTIAL = {
@@ -36,17 +36,20 @@ _ESSENTIAL = {
     "worker": "no worker is ready",
 }
 _UNTIMELY = ("not yet valid", "not valid yet", "has expired", "certificate expired")
-"""What TLS says about a certificate that one side's clock rules out."""
+"""Phrases in TLS errors which mean that a certificate is expired or not yet valid by one side's clock."""
 _FAULTS = {"runs": "cannot save runs", "history": "cannot write its history", "blobs": "cannot sweep the blob store"}
 
 
 class Health(Struct, frozen=True):
-    """`down`: runs cannot start or finish. `degraded`: they can, but something needs attention."""
+    """A system's health verdict, with the reasons for it.
+
+    `down`: runs cannot start or finish. `degraded`: they can, but something needs attention.
+    """
 
     verdict: Literal["healthy", "degraded", "down"]
     reasons: tuple[str, ...] = ()
     notes: tuple[str, ...] = ()
-    """What is worth knowing, but does not change the verdict."""
+    """Informational messages that do not affect the verdict."""
 
     def members(self) -> dict[str, object]:
         """Return the verdict as a JSON object. It has `notes` only if there are any."""
@@ -57,10 +60,11 @@ class Health(Struct, frozen=True):
 
 
 def with_the_dead(nodes: Sequence[Node]) -> list[Node]:
-    """Return the nodes together with those that their PCS reports as dead, which get the state `dead`.
+    """Return the nodes, plus those that their process manager (PCS) reports as dead, with the state `dead`.
 
-    Gateways get what they have told their PCS. A `dida worker` that no scheduler can reach either is left out.
-    A worker in a planned restart gets the member `restarting`, and counts as `starting` while it is away.
+    A gateway's entry gets the status that it has reported to its PCS. A silent `dida worker` that no scheduler can
+    reach either is left out. A worker in a planned restart gets the field `restarting`, and counts as `starting` while
+    it is away.
     """
     alive = {id for node in nodes if node["role"] == "scheduler" for id in node.get("alive", ())}
     nodes = [node for node in nodes if node["state"] != "silent" or node["id"] in alive or not is_transient(node["id"])]
@@ -69,6 +73,7 @@ def with_the_dead(nodes: Sequence[Node]) -> list[Node]:
         for id, told in node.get("gateways", {}).items():
             if ("http", id) in found:
                 found["http", id] = {**found["http", id], **told}
+
     for entry in (entry for node in nodes if node["role"] == "pcs" for entry in node.get("failed", ())):
         known = found.get(key := (entry["role"], entry["id"]))
         if entry["state"] == "ended" and (known is None or "pid" not in known or known["pid"] == entry["pid"]):
@@ -84,6 +89,7 @@ def with_the_dead(nodes: Sequence[Node]) -> list[Node]:
                 known if known and "pid" in known else {"id": entry["id"], "role": entry["role"], "url": entry["url"]}
             )
             found[key] = {**base, "state": "starting", "problem": _cause(entry)}
+
     for pcs in (node for node in nodes if node["role"] == "pcs"):
         for id in pcs.get("restarting", ()):
             known = found.get(("worker", id))
@@ -95,7 +101,7 @@ def with_the_dead(nodes: Sequence[Node]) -> list[Node]:
 
 
 def _cause(entry: Node) -> str:
-    """Describe why a row of a PCS's table is not ready."""
+    """Describe why a node is not ready, given its entry in the table of its process manager (PCS)."""
     last = entry.get("last_failure", "")
     if entry.get("failures", 0) >= KEEPS_DYING:
         return f"it keeps dying, last with {last}"
@@ -107,7 +113,7 @@ def _cause(entry: Node) -> str:
 
 
 def health_of(nodes: Sequence[Node]) -> Health:
-    """Return the verdict on nodes that `with_the_dead` has completed."""
+    """Return the system's health, given the node statuses that `with_the_dead` returns."""
     outages = list(_outages(nodes)) if any("pid" in node for node in nodes) else ["no node answers"]
     if any(node["role"] == "worker" and node.get("restarting") for node in nodes):
         nodes = [_without_worker_waits(node) for node in nodes]
@@ -115,6 +121,7 @@ def health_of(nodes: Sequence[Node]) -> Health:
     reasons = list(dict.fromkeys([*_stops(nodes), *outages, *links, *_problems(nodes)]))
     if len(reasons) > MAX_REASONS:
         reasons[MAX_REASONS:] = [f"and {len(reasons) - MAX_REASONS} more"]
+
     has_several_servers = any(len(node.get("servers", ())) > 1 for node in nodes if node["role"] == "pcs")
     notes = sorted(set(last_majority(nodes)) - set(reasons)) if has_several_servers else []
     if _is_scaled_to_zero(nodes):
@@ -137,7 +144,10 @@ def _stops(nodes: Sequence[Node]) -> Iterator[str]:
 
 
 def _without_worker_waits(node: Node) -> Node:
-    """Leave out a leader's advice to start a worker. The leader does not know that one is restarting."""
+    """Return a node's status without its problems about waiting for a worker.
+
+    The leader advises starting a worker, because it does not know that one is restarting.
+    """
     problems = node.get("problems", ())
     waits = node.get("worker_waits")
     if waits is None:
@@ -146,7 +156,7 @@ def _without_worker_waits(node: Node) -> Node:
 
 
 def _ignored_defaults(nodes: Sequence[Node]) -> list[str]:
-    """Name the workers that are too old for the application's `defaults`. They have no such member."""
+    """Return a note that names the workers too old to apply the application's `defaults`, if it has any."""
     workers = [node for node in nodes if node["role"] == "worker" and "pid" in node]
     old = [node["id"] for node in workers if "defaults" not in node]
     return [OLD_WORKERS.format(", ".join(old))] if old and any(node.get("defaults") for node in workers) else []
@@ -161,7 +171,10 @@ def _is_scaled_to_zero(nodes: Sequence[Node]) -> bool:
 
 
 def _outages(nodes: Sequence[Node]) -> Iterator[str]:
-    """Yield the reasons why the system is down. A role that it has never had, as in a storage alone, is not one."""
+    """Yield the reasons why the system is down.
+
+    A role that the system has never had, such as the scheduler in a storage-only system, is not missed.
+    """
     for role, text in _ESSENTIAL.items():
         if role == "worker" and _is_scaled_to_zero(nodes):
             continue
@@ -193,12 +206,14 @@ def _problems(nodes: Sequence[Node]) -> Iterator[str]:
     for name in members[0].get("unrevoked", ()) if members else ():
         if all(name in it.get("unrevoked", ()) for it in members):
             yield f"the former server {name} still has valid keys: unless it is just leaving, run dida remove {name}"
+
     hosts = {host_of(node) for node in nodes if node["role"] == "pcs" and members}
     off = hosts - {host_of(node) for node in nodes if "pid" in node and node["role"] != "http"}
     yield from (f"the machine {name} does not answer" for name in sorted(off))
     for node in nodes:
         if any(text in node.get("problem", "") for text in _UNTIMELY):
             yield f"the certificate of {host_of(node)} is not valid at this time: check its clock, and this machine's"
+
     observers = [node for node in nodes if node["role"] in ("storage", "scheduler")]
     presumed_dead = dict.fromkeys(id for node in observers for id in (*node.get("dead", ()), *node.get("awaited", ())))
     places = {node["id"]: located([node]) for node in nodes if node["role"] == "storage" and members}
@@ -208,6 +223,7 @@ def _problems(nodes: Sequence[Node]) -> Iterator[str]:
     if not members:  # the workers of a cluster come and go with their machines
         known = {node["id"] for node in nodes} | _retired(machines) | alive_behind_links(nodes)
         yield from (f"{id} is dead" for id in presumed_dead if id not in known)
+
     if (leaders := [node for node in nodes if "leading" in node]) and not any(node["leading"] for node in leaders):
         yield from [*failed_election(nodes), *_loading(nodes)] or ["no scheduler leads"]
     yield from differing_clocks(nodes)

@@ -16,11 +16,14 @@ from dida.protocols.wire.messages import Counter, expect_ok
 from dida.protocols.wire.runs import GOING_ON
 
 MAX_PAGES = 20
-"""The most pages of one worker in one round."""
+"""The maximum number of log pages read from one worker in one polling round."""
 
 
 class LogReader:
-    """Asks all workers in rounds. Without `follow` there is one round; with it, the last follows the run's end."""
+    """Reads a run's log by polling all workers, one round at a time.
+
+    Without `follow` there is one round. With it, rounds continue until the run has finished.
+    """
 
     def __init__(self, talk: Conversation, run: str, follow: bool = False) -> None:
         self.ended = False
@@ -28,17 +31,17 @@ class LogReader:
         """The run's traceback, if it had failed by the last round."""
         self._talk, self._run, self._follow = talk, run, follow
         self._cursors: dict[str, tuple[str, int]] = {}
-        """By worker: its incarnation, and the number of lines that were read."""
+        """The read position at each worker: the worker's incarnation, and the number of lines read."""
         self._silent: set[str] = set()
         self._time = self._began = 0.0
         self._rounds = 0
 
     def cursor(self) -> str:
-        """Return how far this reader has come, for `resume` of another one."""
+        """Return this reader's position as an opaque string, from which another reader can `resume`."""
         return urlsafe_b64encode(json.encode([self._cursors, sorted(self._silent), self._time])).decode().rstrip("=")
 
     def resume(self, cursor: str) -> None:
-        """Skip the lines that the reader of a `cursor` has read. Raises BadRequest if it is not one."""
+        """Continue from a position that `cursor()` has returned. Raises BadRequest if it is invalid."""
         try:
             data = urlsafe_b64decode(cursor + "=" * (-len(cursor) % 4))
             state = decoding.decode(data, type=tuple[dict[str, tuple[str, Counter]], set[str], float])
@@ -47,7 +50,7 @@ class LogReader:
         self._cursors, self._silent, self._time = state
 
     def poll(self) -> Call[list[LogLine]]:
-        """Return the new lines of one round, by time. There may be none. Raises no-such-run."""
+        """Poll every worker once, and return the new lines, if any, sorted by time. Raises no-such-run."""
         if self._rounds:
             yield from self._talk.await_news(self._run)
         self._rounds += 1
@@ -71,9 +74,10 @@ class LogReader:
         return lines
 
     def _forget_all_but(self, listed: set[str], used: set[str]) -> list[LogLine]:
-        """Forget the workers that are gone, and return a gap for each `dida worker` among them that the run has `used`.
+        """Forget the workers that are no longer `listed`, and return notices about the lines lost with them.
 
-        The cursor of one that had lines stays, so that they are not repeated if it was only cut off.
+        There is one notice for each vanished `dida worker` that the run has `used`. The cursor of a worker that had
+        lines stays, so that they are not repeated if it was only cut off.
         """
         gone = {id for id in used - listed if id and is_transient(id)}
         news = sorted(gone - self._silent)

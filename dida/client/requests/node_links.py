@@ -1,4 +1,4 @@
-"""What the verdict says about the broken links of schedulers and workers."""
+"""Describes the broken network links of schedulers and workers, for the health report."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ MAX_NOTES = 10
 
 
 def node_link_problems(nodes: Sequence[Node]) -> list[str]:
-    """Name the links that delay work, which make the system `degraded`."""
+    """Return a message for each broken link that delays work. These make the system `degraded`."""
     links = [link for link, delays_work in _broken_links(nodes).items() if delays_work]
     return [f"{link} is broken, and delays work: check the network and the firewalls" for link in links]
 
 
 def node_link_notes(nodes: Sequence[Node]) -> list[str]:
-    """Name the other links. Some networks lack them on purpose."""
+    """Return notes on the broken links that delay no work. Some networks lack such links on purpose."""
     links = [link for link, delays_work in _broken_links(nodes).items() if not delays_work]
     notes = [f"{link} is broken, but delays no work" for link in links]
     if len(notes) > MAX_NOTES:
@@ -30,7 +30,7 @@ def alive_behind_links(nodes: Sequence[Node]) -> set[str]:
 
 
 def _broken_links(nodes: Sequence[Node]) -> dict[str, bool]:
-    """Return each link once, and whether either end says that it delays work."""
+    """Map the description of each broken link to whether either end says that it delays work."""
     dead = {node["id"] for node in nodes if node["state"] == "dead"}
     links: dict[str, bool] = {}
     for node in nodes:

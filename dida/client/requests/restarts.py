@@ -1,7 +1,7 @@
-"""The deadline of a sender's call. A user's timeout is a bound, and a default begins again while the system restarts.
+"""The deadline of a call that sends runs. A user's timeout is fixed, but a default one is extended during a restart.
 
-A new leader says how far it has loaded its ledger. A node that is being replaced cannot speak for itself, so the PCS of
-its machine is asked. Nothing is asked until a request has failed.
+A new leader says how far it has loaded its ledger. A node that is being replaced cannot answer, so the PCS of its
+machine is asked. Nothing is asked until a request has failed.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ from dida.protocols.wire.messages import Status
 
 PROBE_TIMEOUT = 0.5
 PROBE_INTERVAL = 0.5
-"""The least seconds between two questions of one call."""
+"""The minimum seconds between one call's checks of whether a node is restarting."""
 _TRANSIENT = (errors.UNAVAILABLE, errors.TIMED_OUT, errors.UNKNOWN_OUTCOME)
 RECONNECT_SECONDS = 0.5
 
 
 def pcs_beside(nodes: Nodes, address: Address) -> list[Address]:
-    """Return the known PCSs on a node's machine."""
+    """Return the addresses of the known process managers (PCS) on a node's machine."""
     known = [*nodes.servers.pcs, *map(Address.parse, nodes.others.get("pcs", {}).values())]
     return [each for each in known if each.host == address.host]
 
@@ -43,9 +43,9 @@ class Deadline(Struct):
     is_explicit: bool = False
     """True if the user has set the timeout."""
     latest: float = inf
-    """No renewal puts `ends` off beyond this."""
+    """The latest time to which `renew` may extend `ends`."""
     excused: float = 0.0
-    """The seconds by which `ends` has been put off."""
+    """The total seconds by which `ends` has been extended."""
     _asked: float = -inf
     _progress: int = 0
 
@@ -60,16 +60,16 @@ class Deadline(Struct):
         return self.ends - self.now()
 
     def renew(self, at: float) -> None:
-        """Let a default begin again at that time, unless it began later."""
+        """Restart a default deadline from the time `at`, if that extends it. A user's deadline never changes."""
         extra = min(at - self.began - self.excused, self.latest - self.ends)
         if extra > 0 and not self.is_explicit:
             self.excused += extra
             self.ends += extra
 
     def is_returning(self, problem: DidaError, find_pcs: Callable[[], Iterable[Address]]) -> Call[bool]:
-        """Return True if a request has failed because the system is on its way back.
+        """Return True if a request has failed because the system is restarting.
 
-        A leader counts only when it has got further than before, so one that is stuck or keeps dying holds up nobody.
+        A leader that is loading counts only if it has made progress, so one that is stuck or keeps dying delays nobody.
         """
         timeout = min(PROBE_TIMEOUT, self.left()) if self.is_explicit else PROBE_TIMEOUT
         if timeout <= 0 or problem.code not in _TRANSIENT or problem.object.get("host_is_down"):

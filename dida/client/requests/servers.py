@@ -1,4 +1,4 @@
-"""A cluster's servers as a running client knows them. It learns of changes from a PCS's reply to `system`."""
+"""Tracks a cluster's servers for a running client, from the `system` replies of their process managers (PCS)."""
 
 from __future__ import annotations
 
@@ -8,16 +8,16 @@ from dida.base.addresses import Address
 from dida.protocols.wire.servers import ServerList
 
 REFRESH = 2.0
-"""Seconds after which a client that is in use asks for the list again."""
+"""Seconds after which an active client asks for the list of servers again."""
 REFRESH_TIMEOUT = 0.5
 
 
 class KnownServers:
-    """It stays empty outside a cluster."""
+    """A client's copy of the cluster's list of servers. It stays empty outside a cluster."""
 
     def __init__(self) -> None:
         self.pcs: list[Address] = []
-        """The PCSs of the listed servers. The first one is asked for the list."""
+        """The address of each server's PCS. The first one is asked for updates of the list."""
         self.former: set[str] = set()
         """The names of the servers that have been removed."""
         self.refresh_at = float("inf")
@@ -26,17 +26,17 @@ class KnownServers:
         self._list: ServerList | None = None
 
     def learn(self, servers: ServerList, port: int) -> None:
-        """Take a list unless a newer one is known. `port` is that of every PCS."""
+        """Adopt a list of servers if it is newer than the known one. Every PCS listens on `port`."""
         if self._list is None or servers.version > self._list.version:
             self._list = self.exchange(servers)
             self.pcs = [Address(name, port) for name in self._list.names]
             self.former = self._list.former
 
     def reload(self) -> None:
-        """Take the list that another process on this machine may have saved while this client was idle."""
+        """Adopt any newer list that another process on this machine has saved while this client was idle."""
         if self._list is not None:
             self.learn(self.exchange(self._list), self.pcs[0].port)
 
     def ask_last(self, silent: Address) -> None:
-        """Prefer the other servers from now on."""
+        """Move a server that did not reply to the end of the list, so that the others are asked first."""
         self.pcs = sorted(self.pcs, key=lambda each: each == silent)

@@ -1,8 +1,8 @@
-"""Lets a key outlast a task's second parameter.
+"""Keeps an idempotency key valid after a task with one parameter has gained a second one.
 
 A task with one parameter takes the bare argument as its input, and one with several takes an object. So a call that
-gives only the first parameter also says which id it would have had before. The scheduler looks at that only where it
-would otherwise refuse the key.
+gives only the first parameter also says which run id it would have had before. The scheduler checks that id only where
+it would otherwise refuse the key.
 """
 
 from __future__ import annotations
@@ -18,7 +18,10 @@ from dida.protocols.wire.runs import EarlierEncoding, Input, Run
 
 
 def with_earlier_encoding(request: Run, target: object, input: Input) -> Run:
-    """Return the request for a call with a key. `input` is as it was before any of it went to the blob store."""
+    """Add to a keyed request the run ids that it would have had while its task had only one parameter.
+
+    `input` is as it was before any of it went to the blob store.
+    """
     if input.form != "named":
         return request
     signature = definition_of(target).signature
@@ -31,7 +34,7 @@ def with_earlier_encoding(request: Run, target: object, input: Input) -> Run:
 
 
 def _as_sent(text: str) -> list[str]:
-    """Return what may have stood for a text on the line, which depends on whether there was a blob store."""
+    """Return the forms in which an input may have been sent, with and without a blob store."""
     text = pack(text, "the input", MAX_ON_LINE)
     reference = value_reference(text)
     if reference and reference.size < MAX_LINE:

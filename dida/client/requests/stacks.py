@@ -1,4 +1,4 @@
-"""Asks where a running task is, for the command line and the gateway."""
+"""Fetches the stack traces of a running task, for the command line and the gateway."""
 
 from __future__ import annotations
 
@@ -11,7 +11,10 @@ from dida.protocols.wire.settings import build
 
 
 def read_stacks(talk: Conversation, run: str) -> Call[dict[str, Any]]:
-    """Return the members `run`, `stacks` and `note`. Raises NoSuchRun, and BadRequest if the scheduler is too old."""
+    """Return a run's current stack traces, as the fields `run`, `stacks` and `note`.
+
+    Raises NoSuchRun, or BadRequest if the scheduler is too old.
+    """
     try:
         reply = yield from talk.ask_leader(build(ReadStack, run=run), slow=True)
     except DidaError as problem:

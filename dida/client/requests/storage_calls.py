@@ -37,10 +37,10 @@ T = TypeVar("T")
 
 
 class StorageCalls(BlobCalls):
-    """The part of a conversation that concerns records."""
+    """The methods of `Conversation` that read, write and watch storage records."""
 
     def call(self, request: Request) -> Call[Any]:
-        """Execute a storage request; the result is that of its method in `dida.functions.storage`."""
+        """Execute a storage request, and return what the matching method in `dida.functions.storage` returns."""
         from dida.client.storage.operations import operation_of
         from dida.functions.state import AnyDeleted
         from dida.functions.transactions import Backoff
@@ -78,14 +78,17 @@ class StorageCalls(BlobCalls):
         return page
 
     def find_groups(self) -> Call[None]:
-        """Ask a storage node for the groups, which `system` does not name. Raises unavailable."""
+        """Ask a storage node for the replica groups, which discovery does not report. Raises unavailable."""
         from dida.client.storage.operations import GroupsOperation
 
         replicas = self.nodes.replicas
         replicas.on_groups(*(yield from self._storage(lambda ends: GroupsOperation(replicas, self.seen, ends))))
 
     def _ask_informant(self, informant: Address, seconds: float) -> Call[None]:
-        """Try to learn the groups from one node. A redirected update counts as a retry, which costs more."""
+        """Try to learn the replica groups from one storage node, so that updates go to the right group.
+
+        A redirected update counts as a retry, which costs more.
+        """
         from dida.client.storage.operations import groups_in
 
         with suppress(DidaError):
@@ -93,7 +96,7 @@ class StorageCalls(BlobCalls):
                 self.nodes.replicas.on_groups(*named)
 
     def poll_changes(self, request: WatchKey, group: int | None, seconds: float) -> Call[dict[str, Any]]:
-        """Return the members of a reply to `watch-key`, from one group or else from whichever has the key."""
+        """Send `watch-key` to one replica group, by default the key's own, and return the fields of the reply."""
         from dida.client.storage.operations import WatchOperation
 
         return self._storage(lambda _: WatchOperation(self._group(group), self.seen, self._now() + seconds, request))
@@ -101,7 +104,7 @@ class StorageCalls(BlobCalls):
     def newest_records(self, prefix: str, group: int | None, after: Timestamp) -> Call[list[Change]]:
         """Return the newest version of each of a group's records with a prefix, from a node that has reached `after`.
 
-        What else this client has seen does not count. Raises lost-update.
+        The node need not have the other updates that this client has seen. Raises lost-update.
         """
         from dida.client.storage.operations import ListOperation
         from dida.client.storage.sessions import CausalContext

@@ -1,4 +1,4 @@
-"""What the verdict says about broken links between storage nodes, and about the views that they can divide."""
+"""Describes broken links between storage nodes, and the split views that they can cause, for the health report."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from dida.client.requests.disagreements import Node, located
 
 
 def storage_link_problems(nodes: Sequence[Node]) -> Iterator[str]:
-    """Yield the reasons that make the system `degraded`."""
+    """Yield a message for each problem with the storage's links. These make the system `degraded`."""
     storage = [node for node in nodes if node["role"] == "storage"]
     groups = set()
     for one, other in _broken_links(storage):
@@ -24,7 +24,10 @@ def storage_link_problems(nodes: Sequence[Node]) -> Iterator[str]:
 
 
 def _broken_links(storage: Sequence[Node]) -> Iterator[tuple[Node, Node]]:
-    """Two nodes that have long missed each other are both alive, even if no third one can tell them so."""
+    """Yield the pairs of live storage nodes that cannot reach each other.
+
+    Two nodes that have long reported each other as unreached count, even if no third node can confirm it.
+    """
     by_url = {str(Address.parse(node["url"])): node for node in storage}  # as the nodes spell it
     for own_url, node in by_url.items():
         for url, id in node.get("broken_links", {}).items():
@@ -37,14 +40,20 @@ def _broken_links(storage: Sequence[Node]) -> Iterator[tuple[Node, Node]]:
 
 
 def _fatal_restarts(serving: Sequence[Node]) -> Iterator[str]:
-    """A node without a disk returns without its vote, which the other member of a view of two would need."""
+    """Warn against restarting a node that has no disk, while its view has fewer than three members.
+
+    The node would return without its vote, which the other member would need.
+    """
     needed = [node for node in serving if node.get("membership") == "majority" and len(node["alive"]) < 3]
     if ids := " or ".join(node["id"] for node in needed if "disk" not in node):
         yield f"do not restart {ids} before the link works: without --data, that would stop the storage for good"
 
 
 def _separate_views(serving: Sequence[Node]) -> Iterator[str]:
-    """The nodes answer at different moments, so one may not know yet of a member that a later view has added."""
+    """Yield a message if nodes of one storage group disagree about its membership (view).
+
+    The nodes answer at different moments, so it does not count if an older view lacks a member of a later one.
+    """
     for one, other in permutations(serving, 2):
         is_same_group = all(one.get(name) == other.get(name) for name in ("group", "lineage"))
         if is_same_group and other["id"] not in one["alive"] and one["view"] >= other["view"]:

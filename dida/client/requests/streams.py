@@ -1,4 +1,4 @@
-"""`map` and `watch` without I/O: the series of calls that each of them makes, for any driver."""
+"""The logic of a client's `map`, without I/O, so that blocking and asynchronous clients can share it."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from dida.protocols.wire.settings import Duration
 
 T = TypeVar("T")
 Mapped = Outcome | DidaError | None
-"""What became of one input; None if it was not submitted."""
+"""The result for one input of a `map`: its outcome, an error, or None if it was not submitted."""
 DEFAULT_CONCURRENCY = 50
 
 
 def map_concurrency(concurrency: int | None, at_once: int) -> int:
-    """Return the number of concurrent runs of a `map`, given its two names for that argument."""
+    """Return the number of concurrent runs of a `map`, from `concurrency` or its alias `at_once`."""
     if concurrency is not None and at_once not in (DEFAULT_CONCURRENCY, concurrency):
         raise TypeError("concurrency and at_once are the same argument: give only one")
     if concurrency is not None and (not isinstance(concurrency, int) or concurrency < 1):
@@ -28,7 +28,7 @@ def map_concurrency(concurrency: int | None, at_once: int) -> int:
 
 
 def check_map_options(options: Mapping[str, object]) -> None:
-    """Raise BadRequest for the run options that would make one run stand for all the inputs of a `map`."""
+    """Raise BadRequest for `unique` or `debounce`, with which all inputs of a `map` would share one run."""
     for name in ("unique", "debounce"):
         if options.get(name):
             raise BadRequest(
@@ -37,7 +37,10 @@ def check_map_options(options: Mapping[str, object]) -> None:
 
 
 class Map:
-    """One run per input. After an error nothing more is submitted, and the runs that started are still reported."""
+    """Starts one run per input, and reports their outcomes in order.
+
+    After an error nothing more is submitted, and the runs that started are still reported.
+    """
 
     def __init__(
         self, talk: Conversation, operators: Sequence[Operator], application: str, deadline: Duration | None
@@ -80,7 +83,10 @@ class Map:
             return problem
 
     def take(self, result: Mapped) -> list[Outcome]:
-        """Return the outcomes to report, given the next call's result. Errors wait until some run has an outcome."""
+        """Record the next call's result, and return the outcomes that can now be reported.
+
+        Errors are held back until some run has an outcome.
+        """
         if not isinstance(result, Outcome):
             self._held.append(result)
             return []

@@ -1,7 +1,7 @@
-"""A client's watch of a record or a prefix.
+"""Watches a storage record, or all records with a key prefix, for changes.
 
-Storage nodes report only rising versions. When one cannot continue from the watch's position, it lists the records.
-The watch then reports how those differ from what it has reported before, which includes deletions.
+Storage nodes report only rising versions. When one cannot continue from the watch's position, it lists the records. The
+watch then reports how those differ from what it has reported before, which includes deletions.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ if TYPE_CHECKING:
 MAX_REMEMBERED = 100_000
 """The most keys whose last change a watch remembers for each group. Beyond that, the oldest are forgotten."""
 POLL_SECONDS = 10.0
-"""The most time that a poll takes. It tries another node after half of that."""
+"""The maximum duration of one poll. After half of this time, another storage node is tried."""
 TURN_WAIT, TURN_SECONDS = 0.1, 1.0
-"""With several groups, each in turn waits so long for a change, and gets so long for its reply."""
+"""When several storage groups are polled in rotation: the seconds that each waits for a change, and its timeout."""
 REST_FACTOR, MAX_REST_SECONDS = 4, 8.0
-"""A group that has not answered misses its turns for so many times the seconds that it has cost the others."""
+"""A storage group that did not answer is skipped for this multiple of the time lost on it, up to the maximum."""
 
 SKIPPED = "some versions were skipped"
 LISTED = "changes may have been missed or undone, so the current records follow"
@@ -36,15 +36,15 @@ INTERRUPTED = "the watch of {!r} was interrupted by a cancellation or an excepti
 
 
 class Batch(NamedTuple):
-    """What one poll has found."""
+    """The changes that one poll has found."""
 
     changes: list[Change]
     gap: str = ""
-    """Why these do not simply continue the earlier changes, if they do not."""
+    """An explanation if changes may be missing before this batch, and otherwise empty."""
 
 
 class _Feed:
-    """The changes of one storage group. `group` is None for a single key, or if there is only one group."""
+    """Polls one storage group for changes. `group` is None for a single key, or if there is only one group."""
 
     def __init__(self, talk: Conversation, key: str, group: int | None) -> None:
         self.group = group
@@ -57,7 +57,7 @@ class _Feed:
         """The last version of each key, with a hash of its value unless it is a deletion."""
         self._listed: dict[str, Change] = {}
         self._next_key: str | None = None
-        """While the records are being listed, the key with which that goes on."""
+        """The key at which the next page begins while the records are being listed, and otherwise None."""
 
     def poll(self, seconds: float, wait: float | None = None) -> Call[Batch]:
         """Ask a storage node once. The first call only finds the starting point."""
@@ -81,7 +81,10 @@ class _Feed:
         return batch
 
     def _take_page(self, changes: list[Change], reply: dict[str, Any]) -> Batch:
-        """Take a page of the listing, and the changes of the records on earlier pages."""
+        """Collect one page of a full listing, and any changes to records on earlier pages.
+
+        The returned batch is empty until the last page.
+        """
         if reply.get("gap"):
             self._listed = {}
         self._listed.update((change.key, change) for change in (*changes, *_changes(reply.get("records", ()))))
@@ -90,13 +93,16 @@ class _Feed:
         return self._compare(self._listed.values()) if self._next_key is None else Batch([])
 
     def _list_at_older_node(self, changes: list[Change], has_gap: bool, position: Timestamp) -> Call[list[Change]]:
-        """Return all records. Release 0.11 reports a gap with only their first page."""
+        """List all watched records at a node of release 0.11, which reports a gap with only their first page."""
         if has_gap and not self._key.endswith("*"):
             return changes
         return (yield from self._talk.newest_records(self._key[:-1], self.group, position))
 
     def _compare(self, records: Iterable[Change]) -> Batch:
-        """End a listing. A record that it lacks has been deleted, at a version that nobody knows any more."""
+        """Finish a full listing, and return how it differs from what was reported before.
+
+        A record that it lacks has been deleted, at a version that is no longer known.
+        """
         listed = {record.key: record for record in records}
         self._listed, self._next_key = {}, None
         vanished = [
@@ -123,7 +129,7 @@ class Watch:
         (self._key,) = plain(key)
         self._on_disconnect = on_disconnect
         self._feeds: list[_Feed] = []
-        """The one whose turn is next comes first."""
+        """One feed per storage group, in the order in which they will be polled."""
         self._is_connected = True
 
     def start(self) -> Call[None]:
@@ -171,7 +177,10 @@ class Watch:
 
 
 class Changes:
-    """The iterator of a watch. After an exception it raises, where a bare generator would end its next loop quietly."""
+    """The blocking iterator of a watch.
+
+    After an exception, further use raises RuntimeError, whereas a bare generator would stop silently.
+    """
 
     def __init__(self, key: str, changes: Generator[Change, None, None]) -> None:
         self._key, self._changes, self._is_closed = key, changes, False
@@ -193,7 +202,7 @@ class Changes:
 
 
 class AwaitedChanges:
-    """The same for coroutines, where a timeout's cancellation is such an exception."""
+    """The async iterator of a watch. After an exception or a cancellation, further use raises RuntimeError."""
 
     def __init__(self, key: str, changes: AsyncGenerator[Change, None]) -> None:
         self._key, self._changes, self._is_closed = key, changes, False
@@ -219,5 +228,8 @@ def _changes(rows: Iterable[list[Any]]) -> list[Change]:
 
 
 def _summary(change: Change) -> tuple[Version, int | None]:
-    """Return what tells a change from others. After lost updates, a version can recur with another value."""
+    """Return a change's identity: its version, and a hash of its value.
+
+    After lost updates, a version can recur with another value.
+    """
     return change.version, None if change.value is None else hash(change.value)

@@ -1,8 +1,8 @@
-"""Stores runs in the order of their sending, and each of them once, with as few requests as possible.
+"""Submits runs to the scheduler in order, each only once, with as few requests as possible.
 
-A batch stores its first runs, up to one that needs more, such as a new queue or room in the backlog. That one is then
-sent alone, by the rules of an ordinary send. So the stored runs are always the first ones, and a batch whose reply was
-lost can simply be repeated.
+The scheduler stores a batch up to the first run that needs something more, such as a new queue or room in the backlog.
+That run is then sent alone, by the rules of an ordinary send. So the stored runs are always a prefix, and a batch whose
+reply was lost can simply be repeated.
 """
 
 from __future__ import annotations
@@ -23,17 +23,17 @@ if TYPE_CHECKING:
 
 MAX_BATCH = 500
 MAX_BATCH_SIZE = 192 * 1024
-"""In characters. Escaped, they still fit a line."""
+"""The maximum size of a batch in characters, chosen so that it still fits one message after escaping."""
 _OVERHEAD = 250
 
 Connect = Callable[[], "AbstractContextManager[Client]"]
-"""Returns a sender's client, for one call with its timeout."""
+"""A function that returns a context manager for a client, whose timeout covers one call."""
 Start = Callable[["Client", Run], str]
-"""Stores a run by itself, and returns its id."""
+"""A function that submits a single run outside a batch, and returns its id."""
 
 
 class Send:
-    """A run on its way. `request` has an id."""
+    """A run that is waiting to be submitted. Its `request` already has an id."""
 
     __slots__ = ("connect", "request", "size", "start", "system")
 
@@ -42,29 +42,30 @@ class Send:
         self.connect = connect
         self.start = start
         self.system: Hashable = client._talk.nodes.urls, client._drive.access().token
-        """It is equal for the sends that may share a request."""
+        """Identifies the target system and the token. Sends can share a batch only if this is equal."""
         call = request.call
         self.size = _OVERHEAD + len(request.input) + (len(call.shape) + len(call.arguments) if call else 0)
-        """About the characters that it takes."""
+        """The approximate number of characters that this run adds to a batch."""
 
 
 def own_error(problem: Exception) -> Exception:
-    """Return DIDA's error, if an adapter has wrapped it in that of its framework."""
+    """Return the DidaError that an adapter has wrapped in its framework's exception, or else `problem` itself."""
     return problem.__cause__ if isinstance(problem.__cause__, DidaError) else problem
 
 
 class BatchSender:
-    """Stores one series of sends."""
+    """Submits one sequence of runs in batches, and tracks how many of them have an unknown outcome."""
 
     def __init__(self) -> None:
         self.in_doubt = 0
-        """How many of the next sends may be stored already."""
+        """How many of the next sends may already be stored, because an attempt ended without a clear answer."""
         self._has_batches = True
 
     def store_first(self, sends: Iterable[Send], may_wait: bool = True) -> Stored:
-        """Store the first few sends, and return their runs. Raises the error of the very first one.
+        """Store as many of the first sends as one request allows, and return their run ids.
 
-        Unless it `may_wait`, it stores none while the system is away or full.
+        Raises an error only if the very first send fails. Unless `may_wait` is set, it stores none while the system is
+        unavailable or full.
         """
         batch = _first_batch(sends)
         stored = self._try_batch(batch) if self._has_batches and (len(batch) > 1 or not may_wait) else Stored([])

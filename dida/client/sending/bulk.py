@@ -1,4 +1,4 @@
-"""`dida.bulk`: a block whose sends return at once, while one thread stores them in batches."""
+"""Implements `dida.bulk`: a block in which sending a task returns at once, while a thread stores them in batches."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from dida.client.sync import Client
 
 MAX_PENDING = 1000
-"""The most sends that are not stored yet. The next one waits."""
+"""The maximum number of sends that may wait to be stored. A further send blocks until there is room."""
 MAX_PENDING_SIZE = 8 * 2**20
 
 
@@ -51,7 +51,7 @@ def bulk() -> Iterator[None]:
 
 
 class Bulk:
-    """The sends of one block."""
+    """Queues the sends of one `dida.bulk` block, and stores them from a background thread."""
 
     def __init__(self) -> None:
         self._owner = os.getpid(), get_ident(), current_run.get()
@@ -65,11 +65,17 @@ class Bulk:
         self._is_closed = False
 
     def takes_sends(self) -> bool:
-        """Return True in the block itself. Other threads, and the tasks that a test runs there, send as usual."""
+        """Return True if the caller is the code of the block itself, whose sends are batched.
+
+        Other threads, and the tasks that a test runs inside the block, send as usual.
+        """
         return not self._is_closed and self._owner == (os.getpid(), get_ident(), current_run.get())
 
     def add(self, client: Client, request: Run, connect: Connect, start: Start) -> int:
-        """Take a send as soon as there is room for it, and return its number. Raises the error of an earlier one."""
+        """Queue a send as soon as there is room, and return its sequence number.
+
+        Raises the error of an earlier send that has failed.
+        """
         check_send(request, has_key=request.retry)
         send = Send(client, request, connect, start)
         with self._changed:
@@ -105,7 +111,7 @@ class Bulk:
                 raise self._problem or UnknownOutcome("its bulk was interrupted before this send was acknowledged")
 
     def flush(self) -> None:
-        """Wait until the sends so far are stored. Raises the error of one that is not."""
+        """Wait until all sends so far are stored. If one has failed, raise its error."""
         if self._is_closed or os.getpid() != self._owner[0]:
             return
         with self._changed:
@@ -123,7 +129,7 @@ class Bulk:
             raise
 
     def close(self) -> None:
-        """Let the thread end. Sends that are still pending, as after an interrupt, are dropped."""
+        """Stop the background thread. Sends that are still pending, as after an interrupt, are dropped."""
         self._is_closed = True
         if os.getpid() == self._owner[0]:
             with self._changed:
@@ -158,7 +164,7 @@ class Bulk:
 
 
 def _with_account(problem: Exception, stored: int, in_doubt: int) -> Exception:
-    """Let the error of a send say what has become of the others."""
+    """Return a send's error, with a note on how many sends of the block are stored and how many in doubt."""
     doubt = f"the next {in_doubt:,} may be" if in_doubt else "none is in doubt"
     text = f"send {stored + 1:,} of the bulk has failed: the first {stored:,} are stored, {doubt}, and the rest are not"
     if isinstance(cause := own_error(problem), DidaError):

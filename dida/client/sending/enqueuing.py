@@ -1,4 +1,4 @@
-"""What `enqueue` and `find` of tasks and flows do, on the client that the whole process shares.
+"""Implements the `enqueue` and `find` methods of tasks and flows, on the client that the whole process shares.
 
 Sending blocks, so the awaitable methods do it in a thread. Their runs then wait on asyncio's own connections, since a
 wait may be long, and must be cancellable.
@@ -49,7 +49,10 @@ _asyncio_drives: WeakKeyDictionary[Driver, awaited.Drive] = WeakKeyDictionary()
 
 
 def enqueue(function: Function, options: _Options, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Run:
-    """See `Enqueuer.enqueue`. `options` has the arguments of each call of `options`."""
+    """Send a task and return its run, for `Enqueuer.enqueue`.
+
+    `options` holds the keywords of each chained call of `.options()`.
+    """
     check_sender(function)
     bulk = bulk_for_send()
     if bulk is not None and _has_known_id(members := members_of(options)):
@@ -60,12 +63,12 @@ def enqueue(function: Function, options: _Options, args: Sequence[Any], kwargs: 
 
 
 def members_of(options: _Options) -> Mapping[str, Any]:
-    """Return the run options of a send."""
+    """Merge the defaults, any `task_options` block and the given options into a send's request fields."""
     return reduce(merged_options, options, {"durable": True, **current_options()})
 
 
 def _has_known_id(members: Mapping[str, Any]) -> bool:
-    """Return True unless the scheduler chooses the id of the run."""
+    """Return True if the client can compute the run's id: it is durable, and has no `key` or `unique`."""
     return bool(members["durable"]) and members.get("key") is None and not members.get("unique")
 
 
@@ -87,12 +90,12 @@ def _enqueue_in_bulk(
 
 
 def connected_for(function: Function) -> AbstractContextManager[Client]:
-    """Return the client for a send that begins now."""
+    """Return a context manager for the shared client, to send `function` with a timeout that starts now."""
     return _connected(f"enqueue {name_of(function)}", monotonic())
 
 
 def stored_input(talk: Conversation, driver: Driver, input: Input) -> Input:
-    """Return an input as it is sent. A large one goes to the blob store."""
+    """Return an input in the form in which it is sent, after moving a large one to the blob store."""
     if type(input.text) is str and len(input.text) <= MAX_ON_LINE // ESCAPED and not input.text.startswith(PREFIX):
         return input
     stored: Input = driver(talk.stored_input(input))
@@ -100,32 +103,35 @@ def stored_input(talk: Conversation, driver: Driver, input: Input) -> Input:
 
 
 def start_alone(client: Client, request: RunRequest) -> str:
-    """Store a run that was meant for a batch, and return its id."""
+    """Submit one run outside the batch that it was meant for, and return its id."""
     return client._drive(client._talk.start(request, keep_id=request.durable)).id
 
 
 async def aenqueue(
     function: Function, options: _Options, args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> awaited.Run:
-    """See `Enqueuer.aenqueue`."""
+    """Send a task without blocking the event loop, for `Enqueuer.aenqueue`."""
     check_sender(function)
     return _awaited_run(*await off_loop(partial(_send, function, options, args, kwargs, monotonic())))
 
 
 def find(function: Function, options: _Options, run: str | None, key: str | None) -> Run:
-    """See `Enqueuer.find`."""
+    """Return an earlier run by its id or idempotency key, for `Enqueuer.find`."""
     _check_finder(function, run, key)
     return _blocking_run(*_find(function, options, run, key, monotonic()))
 
 
 async def afind(function: Function, options: _Options, run: str | None, key: str | None) -> awaited.Run:
-    """See `Enqueuer.afind`."""
+    """Find an earlier run without blocking the event loop, for `Enqueuer.afind`."""
     _check_finder(function, run, key)
     return _awaited_run(*await off_loop(partial(_find, function, options, run, key, monotonic())))
 
 
 def check_sender(function: Function) -> None:
-    """Raise UserError where a task must not be sent."""
+    """Raise UserError if the caller is a flow or an SQL step, which must not enqueue tasks.
+
+    Inside a Django transaction, it only warns.
+    """
     name = function.__name__
     if on_direct_call.get() is not None:
         raise UserError(f"a flow would enqueue {name} again at every replay: write await flow.call({name}, ...)")
@@ -163,7 +169,7 @@ def _find(function: Function, options: _Options, run: str | None, key: str | Non
 
 
 def _check_found(talk: Conversation, id: str, task: str) -> Call[None]:
-    """Raise NoSuchRun for an id that is not whole, and warn if the run belongs to another task."""
+    """Raise NoSuchRun for an abbreviated run id, and warn if the run belongs to another task."""
     is_long = isinstance(id, str) and is_run_id(id) and len(id.partition("-")[2]) >= LENGTH
     try:
         status = yield from talk.progress(id, 0.0, fetch=False)
@@ -193,12 +199,15 @@ def _connected(action: str, began: float) -> AbstractContextManager[Client]:
 
 
 def _is_under_pytest() -> bool:
-    """An application may import pytest, and the processes that a test starts inherit its variables."""
+    """Return True if this process is running pytest.
+
+    Neither sign is enough alone: an application may import pytest, and child processes inherit its variables.
+    """
     return "pytest" in sys.modules and ("PYTEST_CURRENT_TEST" in os.environ or "PYTEST_VERSION" in os.environ)
 
 
 async def off_loop(work: Callable[[], T]) -> T:
-    """Call a function that blocks, in the thread that suits the sender."""
+    """Call a blocking function in a thread, and return its result. Under a test client, the thread may differ."""
     if test_client() is not None and "django.db" in sys.modules and _running_loop():
         # The task runs at once, and needs the thread that has the test's transaction.
         result: T = await sys.modules["asgiref.sync"].sync_to_async(work)()
@@ -226,7 +235,7 @@ def _awaited_run(talk: Conversation, driver: Driver, started: Started) -> awaite
 
 
 def awaited_drive(talk: Conversation, driver: Driver) -> awaited.Drive:
-    """Return what carries out the calls of a shared client's conversation on the caller's event loop."""
+    """Return a function that executes a shared client's calls without blocking the caller's event loop."""
     if test_client() is not None or not _running_loop():  # a test's system has no sockets, and Twisted has no such loop
         drive: awaited.Drive = partial(_drive_in_thread, driver)
     else:
@@ -243,7 +252,7 @@ def _drive_on_asyncio(talk: Conversation, driver: Driver) -> awaited.Drive:
 
 
 def _drive_in_thread(drive: Driver, call: Call[T]) -> Awaitable[T]:
-    """As in `dida.aio`, the call begins before it is awaited."""
+    """Execute a call in a thread. On asyncio it starts before it is awaited, as in `dida.aio`."""
     work = off_loop(partial(drive, call))
     loop = _running_loop()
     begun: Awaitable[T] = loop.create_task(work) if loop else work

@@ -1,4 +1,4 @@
-"""What a map tells its user: which item has failed, which runs go on without it, and which paths may be mistaken."""
+"""The messages of `task.map` for its user: about failed items, runs left unfinished, and relative paths."""
 
 from __future__ import annotations
 
@@ -18,11 +18,14 @@ from dida.machine.project.locate import project_near
 from dida.protocols.wire.runs import MAP_TAG
 
 MAX_SHOWN = 200
-"""The most characters of an item's arguments in its error."""
+"""The maximum number of characters of an item's arguments that its error message shows."""
 
 
 def name_item(problem: RunFailed, number: int, map_name: str, advice: str) -> None:
-    """Begin an error's message with its item. With `advice`, it is the failure of an earlier start."""
+    """Prefix an error's message with the number and arguments of the item that has failed.
+
+    `advice` is given if the item failed in an earlier start of the map.
+    """
     members = problem.outcome.members
     parts = [f"item {number} of {map_name}"]
     if not members.get("sensitive") and (arguments := _arguments(members)):
@@ -42,7 +45,10 @@ def _arguments(members: Mapping[str, Any]) -> str:
 
 
 def log_open_runs(map_name: str, count: int, tag: str | None) -> None:
-    """Say that a map has ended while that many of its runs were open, as far as it knows. A `tag` finds only them."""
+    """Warn that a map was abandoned while `count` of its runs were unfinished, as far as it knows.
+
+    If `tag` is given, it selects exactly those runs, and the warning shows how to cancel them.
+    """
     runs, them = f"{count:,} runs were open, which go on", "them"
     if count == 1:
         runs, them = "1 run was open, which goes on", "it"
@@ -61,7 +67,10 @@ def log_no_spool(map_name: str, problem: OSError) -> None:
 
 
 class RelativePaths:
-    """Warns once if a relative `Path` means another file to the workers, which run in the project's directory."""
+    """Warns once if an argument is a relative `Path` that the workers would resolve differently.
+
+    Workers run in the project's directory.
+    """
 
     def __init__(self, map_name: str, function: Callable[..., Any]) -> None:
         self._map_name = map_name
@@ -69,7 +78,7 @@ class RelativePaths:
         self._has_seen_one = False
 
     def check(self, args: Sequence[Any]) -> None:
-        """Look at an item's arguments, and at the first element of each list among them."""
+        """Check an item's arguments, and the first element of each list among them, for a relative path."""
         if self._has_seen_one:
             return
         for argument in args:

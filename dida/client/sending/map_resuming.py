@@ -1,4 +1,4 @@
-"""The keys of a map's items, and what the map does about the runs that an earlier start has left under them."""
+"""Lets a `task.map` with a key resume: gives each item a key, and reuses or retries the runs of an earlier start."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from dida.protocols.wire.runs import KEY_ORDER
 
 MAX_KEY = 190
 MAX_PREFIX = 160
-"""The most characters of the map's key that begin the key of a named item. Its digest covers all of them."""
+"""How many characters of the map's key prefix the key of a named item. The digest covers the whole key."""
 UNSUCCESSFUL = ("failed", "cancelled")
 ENDED_EARLIER = ("done", "dropped", *UNSUCCESSFUL)
 
@@ -41,7 +41,10 @@ TOO_OLD = "the scheduler is too old for retry_failed: upgrade it, or use dida re
 
 
 class Resumption:
-    """One start of the map `name`. `members` are its run options, and without a `key` it resumes nothing."""
+    """Decides, for one start of the map `name`, which earlier runs to reuse or retry.
+
+    `members` are the map's run options. Without a `key` among them, nothing is resumed.
+    """
 
     def __init__(
         self, name: str, members: Mapping[str, Any], item_key: Callable[..., object] | None, retry_failed: bool
@@ -58,7 +61,8 @@ class Resumption:
             raise BadRequest("retry_failed needs durable runs: leave out durable=False")
 
         self.start = token_urlsafe(9) if self.key is not None else ""
-        """Identifies this start, so that the scheduler can tell its runs and its retries from earlier ones."""
+        """A random id for this start of the map, so that the scheduler can tell its runs and retries from earlier
+        ones."""
         self._name = name
         self._changer = BatchChanger()
         self._item_key = item_key
@@ -66,7 +70,10 @@ class Resumption:
         self._logged: set[str] = set()
         self._counts: Counter[str] = Counter()
         self._retried: set[str] = set()
-        """For the items that share a run. The scheduler's limit on kept failures bounds it."""
+        """The ids of the runs that this start has retried, needed because items may share a run.
+
+        The scheduler's limit on retained failures bounds its size.
+        """
 
     def key_of(self, number: int, args: Sequence[Any]) -> str | None:
         """Return an item's idempotency key. Raises what `item_key` raises."""
@@ -82,7 +89,10 @@ class Resumption:
         return f"{self.key[:MAX_PREFIX]}/{digest}"  # a positional key ends with a colon and digits
 
     def should_retry(self, run: Started) -> bool:
-        """Take what the scheduler has said about an item's run. Raises BadRequest."""
+        """Return True if an item's run failed or was cancelled in an earlier start, and `retry_failed` is set.
+
+        Otherwise count the item for the summary. Raises BadRequest if the scheduler is too old for `retry_failed`.
+        """
         earlier = run.earlier
         if earlier is None and self._retries_failed:
             raise BadRequest(TOO_OLD)
@@ -96,9 +106,9 @@ class Resumption:
         return False
 
     def retry(self, talk: Conversation, runs: tuple[str, ...]) -> Call[list[str]]:
-        """Retry the first few of the runs that an earlier start has left. Raises DidaError.
+        """Retry the first few of the `runs` that an earlier start left unsuccessful. Raises DidaError.
 
-        Return for each of those why it stays as it is, or an empty string.
+        For each run that was handled, return why it was not retried, or an empty string if it was.
         """
         if changed := (yield from self._changer.change_first(talk, RetryRuns(runs, self.start))):
             refusals = ["" if is_retried else EXPECTED for is_retried in changed]
@@ -121,20 +131,23 @@ class Resumption:
         return ""
 
     def advice(self, refusal: str, is_expected: bool) -> str:
-        """Say what becomes of a failure that an earlier start has left."""
+        """Return a hint on how `retry_failed` treats an item that failed in an earlier start."""
         if is_expected:
             return "retry_failed leaves expected errors as they are"
         return f"retry_failed was refused: {refusal}" if refusal else "retry_failed=True runs it again"
 
     def explain(self, problem: IdInUse, is_returned: bool) -> None:
-        """Replace the scheduler's advice with that for a map. It is logged if the error may never be looked at."""
+        """Replace the scheduler's advice in an IdInUse error with advice that suits a map.
+
+        If the error is yielded instead of raised, it may go unnoticed, so the advice is also logged.
+        """
         advice = SHIFTED if self._item_key is None else RENAMED
         problem.words = (*problem.words[:-1], f"{problem.words[-1].partition(': ')[0]}: {advice}")
         if is_returned:
             self._log_once(f"{self._name} yields IdInUse, because {advice}")
 
     def log_summary(self) -> None:
-        """Say what has become of the items that were sent, if an earlier start had any of them."""
+        """Log how many items were reused, retried or run anew, unless all were new."""
         counts = self._counts
         if counts.total() == counts["new"]:
             return

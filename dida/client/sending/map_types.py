@@ -1,4 +1,4 @@
-"""What type checkers see of `task.map` and `task.amap`. Nothing imports it at run time."""
+"""The static types of `task.map` and `task.amap`, for type checkers only. Nothing imports this at run time."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ class _Returning(_Options, total=False):
 
 
 class Mapper(Protocol[F_co]):
-    """The type of `map`. `F_co` is the task as its senders see it: without a context, and awaited."""
+    """The type of `task.map`. `F_co` is the task's signature without its context parameter and `Awaitable`."""
 
     @overload
     def __call__(self: Mapper[Callable[[A], R]], a: Iterable[A], /, **how: Unpack[_Raising]) -> Results[R]: ...
@@ -92,7 +92,7 @@ class Mapper(Protocol[F_co]):
 
 
 class AsyncMapper(Protocol[F_co]):
-    """The type of `amap`. `F_co` is the task as its senders see it: without a context, and awaited."""
+    """The type of `task.amap`. `F_co` is the task's signature without its context parameter and `Awaitable`."""
 
     @overload
     def __call__(self: AsyncMapper[Callable[[A], R]], a: Items[A], /, **how: Unpack[_Raising]) -> AsyncResults[R]: ...
@@ -141,7 +141,7 @@ class AsyncMapper(Protocol[F_co]):
 
 
 class MapMethod(Protocol):
-    """Gives a task its `Mapper`."""
+    """A descriptor type that derives the `Mapper` type of `task.map` from the task's signature."""
 
     @overload
     def __get__(
@@ -160,7 +160,7 @@ class MapMethod(Protocol):
 
 
 class AsyncMapMethod(Protocol):
-    """Gives a task its `AsyncMapper`."""
+    """A descriptor type that derives the `AsyncMapper` type of `task.amap` from the task's signature."""
 
     @overload
     def __get__(

@@ -1,4 +1,4 @@
-"""The items of one `task.map` between their input and their result. `dida.client.sending.mapping` drives it."""
+"""Tracks the items of one `task.map` from input to result. `dida.client.sending.mapping` drives it."""
 
 from __future__ import annotations
 
@@ -50,16 +50,19 @@ if TYPE_CHECKING:
     from dida.client.sync import Client
 
 MAX_AHEAD = 10_000
-"""The most items behind one that has not ended, unless the concurrency is higher."""
+"""The most items that a map holds while its oldest item is unfinished, or twice the concurrency if that is more."""
 MAX_UNSENT_SIZE = 8 * 2**20
 SPOOL_THRESHOLD = 4 * 2**20
-"""The bytes of results that wait for their turn in memory. Further ones wait in temporary files."""
+"""How many bytes of unread results stay in memory. Further results go to temporary files."""
 MAX_UNREAD_SIZE = 128 * 2**20
-"""The limit in memory if those files have no room. Beyond it, unread items count towards the concurrency."""
+"""The limit, in bytes, on unread results in memory when temporary files have no room.
+
+Beyond it, unread items count towards the concurrency.
+"""
 READING_TIME = 0.05
-"""The seconds for which it reads a slow input before it sends what it has, and looks for results."""
+"""How many seconds a map reads a slow input before it sends the items so far and checks for results."""
 ITEM_ERRORS = (RunFailed, InvalidValue, IdInUse, LineTooLong, NoSuchRun)
-"""The errors of DIDA that concern only their own item."""
+"""The errors that affect only one item, so that `return_exceptions` can yield them."""
 OUTAGES = (Unavailable, TimedOut, UnknownOutcome)
 
 
@@ -70,21 +73,24 @@ class _Item(Struct, eq=False):
     send: Send | None = None
     run: Started = field(default_factory=lambda: Started(""))
     retry_refusal: str = ""
-    """Why `retry_failed` has left its earlier failure as it is."""
+    """Why `retry_failed` did not retry the item's earlier failure, or empty."""
     has_ended: bool = False
     output: str | None = None
-    """Its output, if the news of its end has brought that."""
+    """The run's output, if it came with the reply that reported the run as finished."""
     size: int = 0
-    """The bytes of its result that are in memory."""
+    """How many bytes of memory the item's result occupies."""
     spooled: Spooled | None = None
-    """Its output and its run's outcome, while they are in a file."""
+    """The handle of the item's output and outcome, while they are in a temporary file."""
     problem: Exception | None = None
     is_returned: bool = False
     """True if `problem` is yielded instead of raised."""
 
 
 class MapWindow:
-    """`members` are the run options. An error takes the place of its item, so the earlier results come first."""
+    """The sliding window of a map: sends its items, awaits their runs, and hands out the results in order.
+
+    `members` are the run options. An error takes the position of its item, so the earlier results come first.
+    """
 
     def __init__(
         self,
@@ -101,12 +107,12 @@ class MapWindow:
         self._members = members
         self._resumption = resumption
         self._id = resumption.key or token_hex(5)
-        """The value of its items' tag."""
+        """The map's id, with which the runs of its items are tagged."""
         self._concurrency = concurrency
         self._returns_exceptions = return_exceptions
         self._paths = RelativePaths(name, function)
         self._items: deque[_Item] = deque()
-        """All that have not been taken, in order."""
+        """The items whose results have not been consumed yet, in input order."""
         self._unsent: deque[_Item] = deque()
         self._unsent_size = 0
         self._to_retry: deque[_Item] = deque()
@@ -119,9 +125,9 @@ class MapWindow:
         self._has_input = True
         self._read_at = self._reads_until = -inf
         self._is_input_slow = False
-        """True if the last input alone has taken all the time for reading. Results then come first."""
+        """True if reading the last input alone took `READING_TIME` or more. Ready results are then yielded first."""
         self._is_held_up = False
-        """True while the system takes no runs. The next try follows a wait for the open ones."""
+        """True while the system accepts no runs. Sending resumes after the next wait for unfinished runs."""
         self._sender = BatchSender()
 
     def connect(self) -> None:
@@ -137,7 +143,10 @@ class MapWindow:
 
     @property
     def _room(self) -> int:
-        """Behind a slow item, others take the place of those that have ended. A slow reader holds the map up."""
+        """How many more inputs may be read now.
+
+        While the oldest item is unfinished, new items replace finished ones. A slow consumer holds the map up.
+        """
         if not self._has_input or self._unsent_size >= MAX_UNSENT_SIZE:
             return 0
         if self.has_result or self._unread_size >= MAX_UNREAD_SIZE:
@@ -146,7 +155,10 @@ class MapWindow:
         return min(self._concurrency - unfinished, max(MAX_AHEAD, 2 * self._concurrency) - len(self._items))
 
     def begin_reading(self) -> bool:
-        """Return True if inputs should be read now. While there are results, that waits until it is worth a request."""
+        """Start a round of reading inputs and return True, unless none should be read now.
+
+        While results are ready, reading waits until there is room for enough items to be worth a request.
+        """
         if self.has_result and self._is_input_slow:
             return False
         if self._room < (max(1, self._concurrency // 4) if self.has_result else 1):
@@ -156,13 +168,13 @@ class MapWindow:
         return True
 
     def continue_reading(self) -> bool:
-        """Return True if one more input should be read, after one has been."""
+        """Record that an input was read, and return True if there is room and time for another."""
         before, self._read_at = self._read_at, monotonic()
         self._is_input_slow = self._read_at - before >= READING_TIME
         return self._room > 0 and self._read_at < self._reads_until
 
     def add(self, args: Sequence[Any]) -> None:
-        """Take the arguments of the next item. They are encoded at once, since their owner may change them."""
+        """Add the next item. Its arguments are encoded at once, since the caller may change them later."""
         item = self._new_item()
         try:
             item.input = self._encode(args)
@@ -226,7 +238,10 @@ class MapWindow:
         return bool(self._unsent or self._to_retry) and not self._is_held_up
 
     def send(self) -> None:
-        """Store the items that have been read. It blocks. A full system holds it up while its own runs make room."""
+        """Submit the items that have been read, and any that need a retry. It blocks.
+
+        If the system is full while this map has unfinished runs, it returns early, so that those can make room.
+        """
         if bulk := open_bulk.get():
             bulk.flush()
         while self.should_send:
@@ -282,7 +297,10 @@ class MapWindow:
             self._open[item.run] = item
 
     def _sends(self) -> list[Send]:
-        """Return the first unsent items. An error is raised only when it is that of the very first."""
+        """Return a `Send` for each of the first unsent items, stopping at one that fails.
+
+        That item's error is raised only if it is the very first.
+        """
         sends: list[Send] = []
         for item in islice(self._unsent, MAX_RUNS):
             try:
@@ -325,7 +343,7 @@ class MapWindow:
         return bool(self._items) and self._items[0].has_ended
 
     def wait(self) -> Call[None]:
-        """Wait a while for any item to end, or only look if there are inputs to read."""
+        """Wait a while for any item to finish, or just poll if more inputs can be read."""
         runs = list(islice(self._open, MAX_RUNS))
         ended = (yield from self._awaiter.some_ended(runs, 0.0 if self._room > 0 else inf)) if runs else {}
         items = [self._open.pop(run) for run in ended]
@@ -341,7 +359,7 @@ class MapWindow:
                     yield from self._fetch(item)
 
     def _fetch(self, item: _Item) -> Call[None]:
-        """Keep an item's outcome here, since the scheduler may drop it before its turn."""
+        """Fetch a finished item's outcome now, since the scheduler may drop it before it is consumed."""
         try:
             outcome = yield from self.talk.ended(item.run, 0.0)
         except DidaError as problem:
@@ -355,13 +373,13 @@ class MapWindow:
             self._keep(item, outcome.output)
 
     def _keep(self, item: _Item, *texts: str) -> None:
-        """Keep an item's result until its turn. `texts` are its parts that may be large."""
+        """Hold an item's result in memory or in a file until it is consumed. `texts` are its large parts."""
         if self._unread_size < SPOOL_THRESHOLD or not self._move_to_spool(item):
             item.size = sum(map(getsizeof, texts))
             self._unread_size += item.size
 
     def _move_to_spool(self, item: _Item) -> bool:
-        """Return False if the result has to stay in memory."""
+        """Move an item's result to a temporary file. Return False if it has to stay in memory."""
         fields = None if item.run.outcome is None else astuple(item.run.outcome)
         try:
             item.spooled = self._spool.write([item.output, fields])
@@ -375,7 +393,7 @@ class MapWindow:
         return True
 
     def _next_item(self) -> _Item:
-        """Return the item whose turn it is, with its result in memory."""
+        """Return the oldest unconsumed item, after loading its result back into memory."""
         item = self._items[0]
         if item.spooled is not None:
             item.output, fields = item.spooled.read()
@@ -384,7 +402,10 @@ class MapWindow:
         return item
 
     def take_at_once(self) -> list[Any]:
-        """Return the value of the next item in a list, if that needs no request. Raises as `take` does."""
+        """Consume the next item and return `[value]`, or return `[]` if that would need a request.
+
+        Raises the item's error, unless the map yields errors.
+        """
         item = self._next_item()
         if item.problem is None and (item.output is None or PREFIX in item.output):
             return []
@@ -399,7 +420,7 @@ class MapWindow:
             return [self._as_value(item, problem)]
 
     def take(self) -> Call[list[Any]]:
-        """Return the value of the next item in a list, or raise its error. The list is empty if it is being retried."""
+        """Consume the next item and return `[value]`, or raise its error. Return `[]` if its run is being retried."""
         item = self._next_item()
         try:
             if not (yield from self._failures.refresh(self.talk, item.run)):
@@ -412,7 +433,7 @@ class MapWindow:
         return [value]
 
     def _reopen(self, item: _Item) -> None:
-        """Wait for the next item again, while the later ones go on."""
+        """Mark the next item as unfinished again, because its run has been retried. Later items continue."""
         self._unread_size -= item.size
         item.size = 0
         item.has_ended = False
@@ -439,7 +460,7 @@ class MapWindow:
         self._items.clear()
 
     def on_left(self) -> None:
-        """Say what was resumed, and which runs go on although nobody reads their results any more."""
+        """When iteration stops, log what was resumed, and warn of runs whose results nobody will read."""
         self._resumption.log_summary()
         runs = {run.id: run for run in list(self._open) if run.earlier not in ENDED_EARLIER}
         if not runs:

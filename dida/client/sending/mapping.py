@@ -1,4 +1,4 @@
-"""What `map` and `amap` of tasks and flows return."""
+"""The iterators that the `map` and `amap` methods of tasks and flows return."""
 
 from __future__ import annotations
 
@@ -115,7 +115,7 @@ class Results(_Map, Generic[R]):
         return value
 
     def close(self) -> None:
-        """Send no more items. Those that have been sent go on."""
+        """Stop sending items. Runs that were already sent continue."""
         self._warning.detach()
         self._values.close()
         self._on_left()
@@ -143,14 +143,17 @@ class AsyncResults(_Map, Generic[R]):
         return value
 
     async def aclose(self) -> None:
-        """Send no more items. Those that have been sent go on."""
+        """Stop sending items. Runs that were already sent continue."""
         self._warning.detach()
         await self._values.aclose()
         self._on_left()
 
 
 class _WithLength:
-    """Only a map whose inputs all have a length may be `Sized`, since libraries take that as a promise."""
+    """A mixin that adds `len()` to a map whose inputs all have a length.
+
+    Other maps must not be `Sized`, since libraries rely on `len()` working then.
+    """
 
     _iterables: Sequence[Any]
 
@@ -184,7 +187,11 @@ def _is_progress_bar(items: object) -> bool:
 
 
 def _has_length(items: object) -> bool:
-    """Only a progress bar is asked, which is `Sized` even around a generator. Others may query or consume to count."""
+    """Return True if an input supports `len()`.
+
+    It is called only on a progress bar, which is `Sized` even around a generator. For other inputs, counting might run
+    a query or consume them.
+    """
     if not isinstance(items, Sized):
         return False
     if not _is_progress_bar(items):
@@ -204,11 +211,14 @@ def _place_of_caller() -> str:
 
 
 class _Meanwhile:
-    """Sends the items that have been read, in a thread, while the input blocks. The input stays in its own thread."""
+    """Sends the items read so far from a timer thread, while the input iterator blocks.
+
+    The input itself is still read in the caller's thread.
+    """
 
     def __init__(self, window: MapWindow, may_block: bool) -> None:
         self.turn = Lock()
-        """Whoever changes the window holds it."""
+        """The lock that the reader and the timer thread hold while they change the window."""
         self._window = window
         self._may_block = may_block
         self._timer: Timer | None = None
@@ -223,7 +233,7 @@ class _Meanwhile:
         return is_reading
 
     def take(self, args: Sequence[Any] | None, problem: Exception | None = None) -> bool:
-        """Take an item, or with None the end of the input. Return True if one more should be read."""
+        """Add an item's arguments to the window, or with None finish the input. Return True to read another."""
         with self.turn:
             if args is None:
                 self._window.end_input(problem)
@@ -234,7 +244,7 @@ class _Meanwhile:
             return is_reading
 
     def stop(self) -> None:
-        """Send nothing until the next reading."""
+        """Cancel the timer, so that nothing is sent in the background until the next round of reading."""
         timer, self._timer = self._timer, None
         if timer is not None:
             timer.cancel()
@@ -265,7 +275,10 @@ def _values(window: MapWindow, inputs: Any, meanwhile: _Meanwhile) -> Generator[
 
 
 def _check_attempt() -> None:
-    """Raise Unavailable in a task that has been given up. Unlike a coroutine, its thread cannot be cancelled."""
+    """Raise Unavailable inside a task that was cancelled or has timed out.
+
+    Unlike a coroutine, the task's thread cannot be cancelled.
+    """
     attempt = current_attempt.get()
     if attempt is not None and attempt.is_interrupted and not attempt.is_closed:
         raise Unavailable("the task was cancelled or has timed out, so its map sends no more")

@@ -1,4 +1,4 @@
-"""Warns of a task that is sent inside a Django transaction, which a worker's own connection cannot see into."""
+"""Warns when a task is sent inside a Django transaction, whose uncommitted changes a worker cannot see."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from dida.functions.warnings import DidaWarning
 _LIBRARIES = ("dida.", "django.tasks.", "django_tasks.", "django.db.")
 """The packages whose frames lie between the project's call of `enqueue` and this module."""
 _warned: set[tuple[str, int]] = set()
-"""The call sites that have had their warning."""
+"""The call sites, as file and line, that have already been warned about."""
 
 
 def connections_in_transaction() -> list[Any]:
@@ -24,7 +24,10 @@ def connections_in_transaction() -> list[Any]:
 
 
 def warn_if_in_transaction(task: str, advice: str) -> None:
-    """Warn once for each line that enqueues in a transaction. The one that wraps a `TestCase` does not count."""
+    """Warn once for each source line that enqueues inside a transaction.
+
+    The transaction that wraps a Django `TestCase` does not count.
+    """
     blocks = (block for connection in connections_in_transaction() for block in connection.atomic_blocks)
     if all(getattr(block, "_from_testcase", False) for block in blocks):
         return

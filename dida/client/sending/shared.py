@@ -1,4 +1,4 @@
-"""An adapter's client: it finds the system, is shared by all threads of a process, and keeps to its timeout."""
+"""The client that all threads of a process share for sending tasks. It finds the system, and enforces timeouts."""
 
 from __future__ import annotations
 
@@ -57,9 +57,9 @@ T = TypeVar("T")
 DEFAULT_URL = "localhost:2000"
 MAY_STILL_RUN = "the task may still run, so look at dida runs before you repeat it"
 TIMEOUT = 15.0
-"""The default for the seconds of one call, which outlasts the election of a new leader."""
+"""The default timeout of one call in seconds, long enough for the election of a new leader."""
 TIMEOUT_IN_TASK = 600.0
-"""The default inside a task, where a failure would lose the task's result or its canvas."""
+"""The default timeout inside a task, in seconds. A failure there would lose the task's result or Celery canvas."""
 SENDER_THREADS = 32
 
 
@@ -68,13 +68,13 @@ class Destination(msgspec.Struct, frozen=True):
 
     url: tuple[str, ...]
     timeout: float
-    """Seconds for one call, connecting and retries included."""
+    """The timeout of one call in seconds, including connecting and retries."""
     tls: str
     token: str
     setting: str
-    """Where the user gives the url, for errors."""
+    """Names the setting in which the user gives the URL, for error messages."""
     directory: str = ""
-    """A place in which to look for the project, besides the current directory."""
+    """A directory in which to search for the project, besides the current one."""
     retry_connecting: bool = False
     """True if the first connection is retried until the timeout. Otherwise only a slow node is tried again."""
     is_explicit: bool = False
@@ -82,16 +82,16 @@ class Destination(msgspec.Struct, frozen=True):
 
 
 class _Call(Deadline):
-    """One use of the client, with what its error will say."""
+    """The deadline of one call through the shared client, and the failures that its error will report."""
 
     problem: DidaError | None = None
-    """The latest `unavailable` reply of a node. If there was none, it is the first error of a connection."""
+    """The error to report: a node's latest `unavailable` reply, or else the first connection error."""
     uncertain: bool = False
     """True if a run may have been stored although no reply said so."""
     is_refused_in_doubt: bool = False
     """True if a scheduler has said that it may have stored the run before it lost the lead."""
     is_refused: bool = False
-    """True once a node has replied that it is unavailable. The success of other calls is then no reason to wait."""
+    """True once a node has replied `unavailable`. The success of other calls then no longer extends the deadline."""
 
     def limit(self, wanted: float) -> float:
         if (left := self.left()) <= 0:
@@ -101,31 +101,43 @@ class _Call(Deadline):
 
 _call: ContextVar[_Call | None] = ContextVar("call")
 _systems: dict[Destination, tuple[Conversation, _TimedDriver]] = {}
-"""Frameworks make a backend for every thread or asyncio task, so the connections are kept here."""
+"""The shared conversation and driver for each destination.
+
+They are cached here because frameworks create a backend for every thread or asyncio task.
+"""
 _were_local: set[Destination] = set()
-"""A development server that outlives `dida up --local` must not go on to send its tasks to the cluster."""
+"""The destinations that have reached a `dida up --local` system.
+
+A development server that outlives that system must not start sending its tasks to the cluster.
+"""
 _accepted_at: dict[tuple[str, ...], float] = {}
-"""By `Destination.url`, when the system has last accepted a run of this process."""
+"""When each system last accepted a run from this process, by `Destination.url`."""
 
 
 def _counted_time() -> float:
-    """The clock of the shared conversations. It leaves out the excused time, which puts off all their deadlines."""
+    """Return the monotonic time, minus the seconds by which the current call's deadline was extended.
+
+    This is the clock of the shared conversations, so all their deadlines are extended with it.
+    """
     call = _call.get(None)
     return monotonic() - (call.excused if call else 0.0)
 
 
 class _TimedDriver(Driver):
-    """Ends a call at its deadline. A conversation's own deadline is for one attempt, and allows for late replies."""
+    """A driver that aborts a call at the caller's overall deadline.
+
+    A conversation's own deadline covers one attempt, and allows for late replies.
+    """
 
     find_pcs: Callable[[Address], list[Address]] = staticmethod(lambda address: [])
-    """Returns the PCSs that could be restarting a node."""
+    """Returns the addresses of the process managers (PCS) that could be restarting a node."""
     stop_watcher: StopWatcher | None = None
-    """Set if the system is that of the project's `dida up`."""
+    """Detects that the project's `dida up` has stopped. None for any other system."""
     search: Callable[[], Location] | None = None
-    """Returns where the system is now. It is set if that may change, because `dida up` has chosen its ports."""
+    """Returns the system's current location. Set only if `dida up` has chosen the ports, which may then change."""
     restart_seen_at: float | None = None
     url: tuple[str, ...] = ()
-    """The URLs of its `Destination`."""
+    """The URLs of the `Destination` that this driver serves."""
 
     async def _reply(self, step: Ask) -> Reply:
         call = _call.get(None)
@@ -214,10 +226,12 @@ def test_client() -> Client | None:
 
 @contextmanager
 def shared_client(destination: Destination, ends: float, action: str, latest: float = inf) -> Iterator[Client]:
-    """Yield a client whose calls end by `ends`, on the monotonic clock. `action` is for errors, as in "enqueue x".
+    """Yield the shared client, whose calls give up at the monotonic time `ends`.
 
-    A default timeout is at least TIMEOUT_IN_TASK inside a task. It begins again during a restart, and whenever this
-    process has had a run accepted, since the call may have waited behind that. It never lasts beyond `latest`.
+    `action` is for errors, as in "enqueue x". A default timeout is at least TIMEOUT_IN_TASK inside a task. It begins
+    again during a restart, and whenever this process has had a run accepted, since the call may have waited behind that
+    run. It never lasts beyond `latest`.
+
     Raises Unavailable if the system does not answer, or UnknownOutcome if it may have stored a run nevertheless.
     """
     if (local := test_client()) is not None:
@@ -242,7 +256,10 @@ def shared_client(destination: Destination, ends: float, action: str, latest: fl
 
 
 def sender_threads(settings: Hashable) -> ThreadPoolExecutor:
-    """Return the threads for awaited calls with these settings. No call waits behind one with a longer timeout."""
+    """Return the thread pool for awaited calls with these settings.
+
+    Separate pools keep a call from waiting behind one with a longer timeout.
+    """
     return _threads(os.getpid(), settings, collector.get() is not None)
 
 
@@ -390,7 +407,10 @@ def _find_nodes(talk: Conversation, drive: _TimedDriver, timeout: float, retry: 
 
 
 def _pcs_of_project(root: Path | None, address: Address) -> list[Address]:
-    """Return the PCS of the project's `dida up`, if the node is one of its own. No other node knows of that PCS."""
+    """Return the address of the process manager (PCS) of the project's `dida up`, if the node belongs to it.
+
+    No other node knows of that PCS.
+    """
     try:
         state = recorded_system(root / FOLDER) if root else None
     except (OSError, UserError):

@@ -17,13 +17,16 @@ from weakref import WeakSet
 from attrs import frozen
 
 FILE_SIZE = 64 * 2**20
-"""The bytes at which a file takes no more values."""
+"""The size in bytes at which a spool file is full."""
 DISK_SHARE = 0.25
-"""The part that a spool may take of the space that would be free without it."""
+"""The fraction of the free disk space that a spool may use, counting its own files as free."""
 
 
 class _File:
-    """A fork shares the file and its position, so only its creator writes, and reading does not use the position."""
+    """An append-only temporary file.
+
+    A forked child shares the file and its position, so only the creator writes, and reads do not use the position.
+    """
 
     def __init__(self) -> None:
         self.size = 0
@@ -31,7 +34,7 @@ class _File:
         self._file = TemporaryFile(buffering=0)  # noqa: SIM115 - `__del__` closes it
 
     def __del__(self) -> None:
-        """Unlike `weakref.finalize`, this leaves the file open for the program's exit handlers."""
+        """Close the file. `weakref.finalize` would close it too early for the program's exit handlers."""
         if hasattr(self, "_file"):  # opening it may have failed
             self._file.close()
 
@@ -55,7 +58,7 @@ class _File:
 
 @frozen
 class Spooled:
-    """A value in a spool, which keeps its file open."""
+    """A handle to a value in a spool. It keeps the value's file open."""
 
     _file: _File
     _offset: int
@@ -73,7 +76,7 @@ class Spool:
         self._files: WeakSet[_File] = WeakSet()
 
     def write(self, value: Any) -> Spooled:
-        """Store a value. Raises OSError if there is no room for it, which leaves the others as they are."""
+        """Store a value, and return its handle. Raises OSError if there is no room; earlier values stay readable."""
         data = json.dumps(value, ensure_ascii=False).encode(errors="surrogatepass")
         used = sum(file.size for file in self._files)
         if used + len(data) > DISK_SHARE * (used + disk_usage(gettempdir()).free):

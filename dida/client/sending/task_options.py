@@ -1,6 +1,6 @@
-"""Run options for the tasks of Celery and Django, whose own calls have no place for them.
+"""Implements `dida.task_options`, which sets run options for Celery and Django tasks, whose calls cannot pass them.
 
-A block keeps its options in a context variable. An adapter reads them when the application sends a task, and takes
+A block stores its options in a context variable. An adapter reads them when the application sends a task, and takes
 them along if the task is stored later.
 """
 
@@ -34,7 +34,7 @@ class TaskOptions(TypedDict, total=False):
 class _Block(NamedTuple):
     members: Mapping[str, Any]
     attempt: object
-    """Identifies the step that has entered it, if any. In a test, a task runs inside the block of its sender."""
+    """Identifies the step that entered the block, if any. In a test, a task runs inside the block of its sender."""
     outer: _Block | None
 
 
@@ -56,7 +56,10 @@ def task_options(**options: Unpack[TaskOptions]) -> AbstractContextManager[None]
 
 
 class _Options(AbstractContextManager[None]):
-    """It keeps no state, so threads can share it. It is no decorator, which would miss the body of an `async def`."""
+    """The context manager that `task_options` returns. It has no mutable state, so threads can share it.
+
+    It is not a decorator, which would miss the body of an `async def`.
+    """
 
     def __init__(self, options: Mapping[str, Any]) -> None:
         self._options = options
@@ -93,13 +96,13 @@ def _prepare_commit_hooks() -> None:
 
 
 def current_options() -> Mapping[str, Any]:
-    """Return the options that are set for a task which is sent now, as members of its request."""
+    """Return the options of the enclosing `task_options` block, as fields for a run's request."""
     block = _block.get()
     return block.members if block is not None and block.attempt is collector.get_own() else {}
 
 
 def is_in_block() -> bool:
-    """Return True inside any block, even one whose options do not apply to the running step."""
+    """Return True inside any `task_options` block, even one whose options do not apply to the running step."""
     return _block.get() is not None
 
 

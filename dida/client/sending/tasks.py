@@ -1,7 +1,7 @@
-"""`@dida.task` and `@dida.flow`, and the methods with which those functions are sent.
+"""The decorators `@dida.task` and `@dida.flow`, and the methods, such as `enqueue`, that they add to a function.
 
-They are real functions, so the methods are attributes that belong to an `Enqueuer`. A worker that only runs them needs
-no client, so `dida.client.sending.enqueuing` is imported when a method is first called.
+The decorated functions remain real functions, so the methods are attributes that are bound to an `Enqueuer`. A worker
+that only runs them needs no client, so `dida.client.sending.enqueuing` is imported when a method is first called.
 """
 
 from __future__ import annotations
@@ -29,9 +29,10 @@ METHODS = ("enqueue", "aenqueue", "find", "afind", "options", "map", "amap")
 
 
 class Enqueuer(Generic[F_co]):
-    """Sends a task or a flow, and finds its runs. The decorated function has these methods, and `options` returns more.
+    """Sends a task or a flow, and finds its runs.
 
-    The first call connects to the system that `dida.connect()` would find, or to the `dida_client` of a test.
+    A decorated function has these methods, and so does the object that its `options` returns. The first call connects
+    to the system that `dida.connect()` would find, or to the `dida_client` of a test.
     """
 
     def __init__(self, function: F_co, options: tuple[Mapping[str, Any], ...] = ()) -> None:
@@ -106,10 +107,10 @@ class Enqueuer(Generic[F_co]):
     @overload
     def find(self: Enqueuer[Callable[..., R]], run: str | None = None, *, key: str | None = None) -> sync.Run[R]: ...
     def find(self, run: str | None = None, *, key: str | None = None) -> Any:
-        """Return an earlier run by its whole id, or by its idempotency key. Its value has the function's result type.
+        """Return an earlier run by its full id, or by its idempotency key. Its value has the function's result type.
 
-        An unknown key or a short id raises `NoSuchRun`. With any other unknown id, the methods of the run do.
-        A run of another task gives a warning.
+        An unknown key or an abbreviated id raises `NoSuchRun`. For any other unknown id, the methods of the returned
+        run raise it. A run of another task gives a warning.
         """
         return _client().find(self._function, self._options, run, key)
 
@@ -133,13 +134,14 @@ class Enqueuer(Generic[F_co]):
         def map(self, /, *iterables, concurrency=None, return_exceptions=False, item_key=None, retry_failed=False):
             """Send a durable run for each item, and iterate over their values in order, as `Executor.map` does.
 
-            There is an iterable for each parameter. They are read as you iterate, and at most `concurrency` runs are
-            open at once, by default 500.
+            Pass one iterable for each parameter. They are read as you iterate, and at most `concurrency` runs are
+            unfinished at once, by default 500.
 
-            With the option `key`, a repeat resumes. It recognises an item by the name that `item_key` returns for its
-            arguments, or else by its position. `retry_failed` runs those again that an earlier start has left failed.
+            With the option `key`, repeating the map resumes it. An item is recognised by the name that `item_key`
+            returns for its arguments, or else by its position. `retry_failed` reruns the items that failed in an
+            earlier start.
 
-            Raises an item's `RunFailed` when its turn comes, or yields it if you set `return_exceptions`.
+            Raises an item's `RunFailed` when the iteration reaches it, or yields it if you set `return_exceptions`.
             """
             kind = _results_class("map", iterables)
             return kind(
@@ -194,10 +196,10 @@ def _with_methods(function: Callable[..., Any]) -> Any:
 
 
 class _OwnMethods(Enqueuer[Any]):
-    """The methods that a function itself has.
+    """The `Enqueuer` whose methods are attached to the decorated function itself.
 
-    A decorator that is a class may copy them to its instance with `functools.update_wrapper`. There they would hide
-    that class's own `map`, which worked before tasks had one.
+    A class-based decorator may copy them to its instance with `functools.update_wrapper`, where they would hide that
+    class's own `map`. So `map` and `amap` defer to such a wrapper's methods.
     """
 
     @wraps(vars(Enqueuer)["map"])

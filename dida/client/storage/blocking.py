@@ -35,10 +35,10 @@ from dida.protocols.wire.messages import DEFAULT_DEADLINE, Request
 from dida.protocols.wire.settings import Duration, as_seconds
 
 MARGIN = 2.0
-"""Time that a blocking call waits past its deadline for the error from the reactor, in seconds."""
+"""Extra seconds that a blocking call waits past its deadline, so that the reactor's own error can arrive."""
 
 _starting = PerProcess(Lock)
-"""Held while the reactor is started."""
+"""The lock that is held while the reactor is being started."""
 _reactors: dict[int, Any] = {}
 """The running reactor by process id."""
 
@@ -58,7 +58,7 @@ def blocking(reactor: Any, seconds: float, call: Callable[..., Any], *arguments:
 
 @implementer(IStorage)
 class BlockingStorage(Storage):
-    """A storage for code in a thread other than the reactor's: each call returns or raises the outcome."""
+    """A blocking wrapper of an asynchronous storage, for threads other than the reactor's."""
 
     def __init__(self, reactor: Any, storage: AsyncStorage) -> None:
         self._reactor = reactor
@@ -73,7 +73,7 @@ class BlockingStorage(Storage):
 
 
 class Client(BlockingStorage, ListableStorage):
-    """The storage, for any thread but the reactor's. `close` it at the end, or use it in a `with` statement."""
+    """A blocking storage client for any thread but the reactor's. Call `close`, or use it in a `with` statement."""
 
     def __init__(self, reactor: Any, storage_client: StorageClient) -> None:
         super().__init__(reactor, storage_client)
@@ -97,7 +97,10 @@ class Client(BlockingStorage, ListableStorage):
 
     @property
     def after(self) -> Timestamp:
-        """The timestamp of what this client has seen: pass it as `{"after": …}` to a run that must see it, too."""
+        """The timestamp of the updates that this client has seen.
+
+        Pass it as `{"after": …}` to a run that must see those updates.
+        """
         return dict(self._storage_client.after)
 
     def close(self) -> None:
@@ -114,7 +117,10 @@ class Client(BlockingStorage, ListableStorage):
 
 
 def connect(*urls: str, deadline: Duration = DEFAULT_DEADLINE) -> Client:
-    """Connect to the storage. `urls` are URLs, or R=ID@URL; `deadline` is the timeout for one call, in seconds."""
+    """Connect to the storage, and return a blocking client.
+
+    Each of `urls` is a node's URL, or REPLICA=ID@URL. `deadline` is the timeout for one call, in seconds.
+    """
     from twisted.python.threadable import isInIOThread
 
     if not urls:
@@ -146,7 +152,7 @@ def _running_reactor(seconds: float) -> Any:
 
 
 def _member(number: int, url: str) -> StorageAddress:
-    """Return a storage node. Without a replica number it gets a provisional one, until the nodes send the right one."""
+    """Parse a storage node's address. Without a replica number it gets `number`, until the nodes send the real one."""
     if "@" in url:
         return StorageAddress.parse(url)
     address = Address.parse(url)

@@ -1,8 +1,8 @@
-"""The storage's client without connections: which replica to ask, and what its replies mean.
+"""The logic of the storage's client, without I/O: which replica to ask, and what its replies mean.
 
 A `ClientOperation` is one read, write or updateif from the first attempt to its end. `next` returns what to do now; the
-outcome of that is passed to `on_reply` or `on_no_reply`, until `on_reply` returns the result or `next` raises. What a
-client keeps from one operation to the next is in `dida.client.storage.sessions`.
+outcome of that is passed to `on_reply` or `on_no_reply`, until `on_reply` returns the result or `next` raises. The
+state that a client retains between operations is in `dida.client.storage.sessions`.
 
 `dida.client.storage.replicas` knows the replicas. When one does not reply, or can't serve, the operation asks the next
 one on the ring with the same update id. An attempt gets only a part of the remaining time, so that a paused replica
@@ -57,20 +57,20 @@ from dida.protocols.wire.messages import (
 _T = TypeVar("_T")
 
 Swap = UpdateIf | Replace | Create | Delete
-"""The requests of updates that depend on the newest version."""
+"""The conditional updates, whose outcome depends on the record's newest version."""
 
 PERMANENT = (errors.BAD_REQUEST, errors.FORBIDDEN, errors.LINE_TOO_LONG, errors.TLS_REQUIRED)
-"""Errors of a connection that every retry would get again."""
+"""The codes of connection errors that a retry cannot fix."""
 PAUSES = (0.01, 0.02, 0.05, 0.1, 0.2)
 """Pauses between rounds through all replicas, in seconds; the last one repeats."""
 WATCH_PATIENCE = 5.0
-"""The seconds after which a watch that has heard nothing asks again, and leaves a silent node."""
+"""The timeout of one watch request in seconds. The watch then asks again, and leaves a node that was silent."""
 WATCH_SUSPICION = 60.0
-"""For so long, a watch then asks that node last. Each try would cost it that time again."""
+"""For how many seconds a node that did not answer a watch is asked last, since each try would cost a timeout."""
 
 
 class Try(Struct, frozen=True):
-    """Ask `member`, for at most `timeout` seconds."""
+    """An instruction to send `request` to the storage node `member`, and wait at most `timeout` seconds."""
 
     member: StorageAddress
     request: Request
@@ -84,22 +84,25 @@ class Done(Struct, Generic[_T], frozen=True):
 
 
 class ClientOperation(ABC, Generic[_T]):
-    """One request, through all its attempts. Subclasses define what an attempt adds to it, and what replies mean."""
+    """The state of one storage request across all its attempts.
+
+    Subclasses define the request of each attempt, and what the replies mean.
+    """
 
     changes = True
-    """False if it may be repeated: then its outcome is never uncertain."""
+    """True if the request modifies data. Otherwise it is safe to repeat, so its outcome is never uncertain."""
     coordinated = False
-    """True if any other member would forward it to the group's coordinator."""
+    """True if the request should go to the group's coordinator, to which any other node would forward it."""
 
     def __init__(self, replicas: ReplicaDirectory, seen: CausalContext, ends: float, request: Request) -> None:
-        """`ends`: the deadline, on the clock of `now`."""
+        """`ends` is the deadline, on the same clock as the `now` that is passed to `next`."""
         self.replicas = replicas
         self.seen = seen
         self.request = request
         self.key = route_of(request)
         self.ends = ends
         self._informant: StorageAddress | None = None
-        """A node whose reply has shown that the groups matter."""
+        """A node to ask for the replica groups, because its reply has shown that there may be several."""
         self._plan: list[StorageAddress] = []
         self._rounds = 0
         self._untrusted: DidaError | None = None
@@ -107,7 +110,10 @@ class ClientOperation(ABC, Generic[_T]):
         self._problem = "no storage node is known"
 
     def next(self, now: float) -> Try | Pause:
-        """Return what to do now. Raises unavailable or unknown-outcome when the deadline has passed."""
+        """Return the next step: an attempt at a replica, or a pause.
+
+        Raises unavailable or unknown-outcome once the deadline has passed.
+        """
         left = self.ends - now
         if left <= 0:
             if self._uncertain:
@@ -135,7 +141,10 @@ class ClientOperation(ABC, Generic[_T]):
         return Unavailable(f"storage {label} does not serve: {self._problem}" if label else self._problem)
 
     def on_reply(self, member: StorageAddress, reply: Reply) -> Done[_T] | None:
-        """Return the result, or None to go on with `next`. Raises the DidaError with which the operation ends."""
+        """Handle a replica's reply. Return the result, or None if the caller should call `next` again.
+
+        Raises DidaError if the operation has failed for good.
+        """
         self.replicas.trust(member)
         self._arrived = True
         self.seen.on_reply(reply.object)
@@ -161,16 +170,19 @@ class ClientOperation(ABC, Generic[_T]):
         return None
 
     def take_informant(self) -> StorageAddress | None:
-        """Return the node to ask for the groups before the next attempt, if there is a reason to."""
+        """Return the node to ask for the replica groups before the next attempt, or None if there is no need."""
         informant, self._informant = self._informant, None
         return None if self.replicas.knows_groups else informant
 
     def hand_over(self) -> str | None:
-        """Return the id of an update whose outcome is unknown, and keep it valid for somebody else's retry."""
+        """Return the id of an update whose outcome is unknown, and keep it valid so that another client can retry.
+
+        An operation without an id returns None.
+        """
         return None
 
     def on_no_reply(self, member: StorageAddress, problem: DidaError, now: float, sent: bool = True) -> None:
-        """Note that the connection broke or the attempt timed out; or that nothing was `sent`, without a connection.
+        """Record that an attempt timed out or lost its connection, or with `sent` False that it could not connect.
 
         Raises the problem if no retry can succeed.
         """
@@ -186,7 +198,7 @@ class ClientOperation(ABC, Generic[_T]):
             self.replicas.suspect(member, now + SUSPICION)
 
     def close(self) -> None:
-        """Release what the operation holds: nobody waits for its result any more."""
+        """Release the operation's resources, once nobody waits for its result."""
 
     def _patience(self, left: float) -> float:
         """Return the time-out for one attempt when there are other replicas to ask, in seconds."""
@@ -201,18 +213,21 @@ class ClientOperation(ABC, Generic[_T]):
 
     @abstractmethod
     def _result(self, reply: Ok | No) -> _T:
-        """Return the result that a reply means."""
+        """Convert a replica's reply into the operation's result."""
 
     def _on_error(self, member: StorageAddress, problem: DidaError) -> Done[_T] | None:
         """Handle an error reply that another replica would repeat."""
         raise problem
 
     def _on_round(self) -> None:
-        """Note that all living replicas were asked."""
+        """Called when every living replica has been asked, before the next round begins."""
 
 
 class ReadOperation(ClientOperation[Record]):
-    """`read KEY [VERSION]`. A fixed version counts as discarded only when all replicas of its group lack it."""
+    """Reads a record: `read KEY [VERSION]`.
+
+    A specific version counts as discarded only when all replicas of the key's group lack it.
+    """
 
     changes = False
 
@@ -261,10 +276,13 @@ class NoOther(Unavailable):
 
 
 class SecureOperation(ClientOperation[None]):
-    """A read of a record at another replica than the one that wrote it; that replica then has all that was seen."""
+    """Makes a write reach a second replica, by reading the record at a replica other than the writer.
+
+    That replica then has every update that the client has seen.
+    """
 
     def __init__(self, replicas: ReplicaDirectory, seen: CausalContext, key: str, ends: float, by: int) -> None:
-        """`by`: the number of the replica that wrote it."""
+        """`by` is the number of the replica that wrote the record."""
         super().__init__(replicas, seen, ends, Read(key))
         self.by = by
 
@@ -291,7 +309,7 @@ class SecureOperation(ClientOperation[None]):
 
 
 class _Update(ClientOperation[_T]):
-    """An operation with an update id."""
+    """The base of the operations that modify data. Each carries an id, so that a retry is applied only once."""
 
     def __init__(
         self,
@@ -303,7 +321,7 @@ class _Update(ClientOperation[_T]):
     ) -> None:
         super().__init__(replicas, seen, ends, request)
         self.given_id = request.id
-        """The caller's own id, in place of one from the session."""
+        """The update id that the caller has supplied, if any. It replaces the id from the session."""
         self.ids = ids
         self._renewed = False
         self._take_id()
@@ -346,7 +364,7 @@ class _Update(ClientOperation[_T]):
 
 
 class WriteOperation(_Update[Version]):
-    """`write KEY VALUE`"""
+    """Writes a record unconditionally: `write KEY VALUE`."""
 
     request: Write
 
@@ -365,7 +383,7 @@ class WriteOperation(_Update[Version]):
 
 
 class SwapOperation(_Update["Version | None"]):
-    """An update that depends on the newest version: a `Swap`.
+    """A conditional update (`Swap`), whose result is the new version, or None if the condition failed.
 
     A gossip delay may hold back its first message to the other replicas.
     """
@@ -391,7 +409,7 @@ class SwapOperation(_Update["Version | None"]):
 
 
 class CommitOperation(_Update[Committed]):
-    """`commit`. One without writes only validates, so it has no id and is simply repeated."""
+    """Commits a transaction. A commit without writes only validates, so it has no id and is simply repeated."""
 
     coordinated = True
 
@@ -426,7 +444,10 @@ def route_of(request: Request) -> str:
 
 
 class WatchOperation(ClientOperation[dict[str, Any]]):
-    """`watch-key KEY`, whose result is the members of the reply. One with a `wait` asks each node only once."""
+    """Polls for changes with `watch-key KEY`, and returns the fields of the reply.
+
+    If the request has a `wait`, each node is asked only once.
+    """
 
     changes = False
 
@@ -456,7 +477,7 @@ class WatchOperation(ClientOperation[dict[str, Any]]):
 
 
 class NoteOperation(_Update[None]):
-    """`note KEY`. It is sent with a new id each time: a part of a journal may be there twice."""
+    """Stores a part of a run's journal: `note KEY`. Each attempt has a new id, since duplicates are harmless."""
 
     def _request(self, deadline: float) -> Request:
         if self._arrived:
@@ -469,14 +490,14 @@ class NoteOperation(_Update[None]):
 
 
 class NamedGroups(NamedTuple):
-    """The replica numbers in each group, and the nodes that a storage node knows in them."""
+    """The replica groups as one storage node reports them: the replica numbers of each, and the known nodes."""
 
     groups: Sequence[Sequence[int]]
     nodes: list[StorageAddress]
 
 
 def groups_in(reply: Reply) -> NamedGroups | None:
-    """Return the groups in a reply to `watch`, or None if its node cannot name the members of its own yet."""
+    """Return the replica groups in a reply to `watch`, or None if the node does not know its own group yet."""
     if not isinstance(reply, Ok):
         return None
     view = structure(reply.object, View)
@@ -487,7 +508,7 @@ def groups_in(reply: Reply) -> NamedGroups | None:
 
 
 class GroupsOperation(ClientOperation[NamedGroups]):
-    """`watch`, at any node, for the groups."""
+    """Asks any storage node for the replica groups, with a `watch` request."""
 
     changes = False
 
@@ -506,7 +527,7 @@ class GroupsOperation(ClientOperation[NamedGroups]):
 
 
 class FenceOperation(ClientOperation[Fenced]):
-    """`fence RUN`: one part of the reply."""
+    """Fences a run against updates from lower epochs (`fence RUN`), and returns one page of the reply."""
 
     changes = False
 
@@ -524,7 +545,7 @@ def joined(pages: Sequence[Page], limit: int) -> Page:
 
 
 class ListOperation(ClientOperation[Page]):
-    """`list`: one page."""
+    """Fetches one page of records with `list`."""
 
     changes = False
 
@@ -534,7 +555,7 @@ class ListOperation(ClientOperation[Page]):
 
 
 class VersionsOperation(ClientOperation["list[tuple[Version, str]]"]):
-    """`versions KEY`: the kept versions, newest first."""
+    """Fetches a record's retained versions, newest first: `versions KEY`."""
 
     changes = False
 
@@ -573,7 +594,7 @@ def epoch_of(problem: DidaError) -> Epoch:
 
 
 class LedgerOperation(ClientOperation[Ok | No]):
-    """A request that is safe to repeat, whose result is the reply as it is."""
+    """Sends a repeatable request to the group that stores the scheduler's ledger, and returns the raw reply."""
 
     coordinated = True
 

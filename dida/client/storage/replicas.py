@@ -1,8 +1,7 @@
-"""The storage nodes as a client knows them: which are alive or dead, which group has which keys, and the order of
-asking.
+"""A client's directory of storage nodes: which are alive, which group has which keys, and which node to ask first.
 
-The reply of a storage node to `watch` is authoritative. The meta record of a run is a hint: until a storage node has
-sent a view, the newest hint counts; after that it only tells which nodes to ask last, and which to watch when no
+A storage node's reply to `watch`, a view, is authoritative. The meta record of a run is a hint (hearsay). Until a view
+has arrived, the newest hint counts. After that, a hint only tells which nodes to ask last, and which to watch when no
 other node replies.
 """
 
@@ -16,7 +15,7 @@ from dida.base.placement import Ring, Shards
 MAX_DEAD = 1000
 """The most dead nodes that are remembered."""
 SUSPICION = 5.0
-"""Time for which a replica that did not reply in time is asked last, in seconds."""
+"""For how many seconds a replica that did not reply in time is asked last."""
 
 
 class ReplicaDirectory:
@@ -25,11 +24,12 @@ class ReplicaDirectory:
     def __init__(self, members: Iterable[StorageAddress] = ()) -> None:
         self.groups = Shards((), None)
         self.knows_groups = False
-        """True once a storage node has named the groups. Until then, `groups` may only decide whom to ask first."""
+        """True once a storage node has reported the groups. Until then, `groups` is a guess that only orders the
+        nodes."""
         self.label = ""
-        """If this is the directory of one of several groups, its name for errors."""
+        """The group's name for error messages, if this directory covers one of several groups."""
         self.views: dict[int, str] = {}
-        """Group to the name of its newest view."""
+        """The name of each group's newest membership view, by group number."""
         self._coordinated: set[int] = set()
         self._numbers: dict[int, int] = {}
         self._hearsay_number = 0
@@ -37,9 +37,9 @@ class ReplicaDirectory:
         self._members: dict[int, StorageAddress] = {}
         self._suspected: dict[int, float] = {}
         self.hearsay: tuple[StorageAddress, ...] = ()
-        """The living nodes by the newest hint."""
+        """The living nodes according to the latest meta record of a run, which is only a hint."""
         self._unsure: set[StorageAddress] = set()
-        """Members that are known by a hint only; empty once a view is known."""
+        """The nodes that are known only from a run's meta record. Empty once a storage node has sent a view."""
         self._ring = Ring(())
         for member in members:
             self._put(member)
@@ -58,7 +58,7 @@ class ReplicaDirectory:
 
     @property
     def unknown(self) -> bool:
-        """True if no storage node was ever named."""
+        """True if this directory has never learned of any storage node."""
         return not (self._members or self.dead or self.hearsay or self.views)
 
     def add(self, member: StorageAddress) -> None:
@@ -74,7 +74,7 @@ class ReplicaDirectory:
 
     @property
     def number(self) -> int:
-        """The sum of the view numbers of all groups: it grows with each view."""
+        """The sum of all groups' view numbers, which grows with each change of membership."""
         return max(self._hearsay_number, sum(self._numbers.values()))
 
     def on_view(
@@ -87,8 +87,10 @@ class ReplicaDirectory:
         elsewhere: Iterable[StorageAddress] = (),
         coordinator: int | None = None,
     ) -> None:
-        """Take over a view: `members` are alive, `dead` are dead; of the nodes `elsewhere` only the addresses are
-        known."""
+        """Apply a group's membership view, in which `members` are alive and `dead` are dead.
+
+        For the nodes of other groups (`elsewhere`), only the addresses are known.
+        """
         self.groups, self.knows_groups = Shards.told(groups), True
         group = self.groups.of_replica(members[0].replica) if members else 0
         here = {member.id for member in members}
@@ -114,7 +116,7 @@ class ReplicaDirectory:
         self._place()
 
     def on_groups(self, groups: Sequence[Sequence[int]], nodes: Iterable[StorageAddress]) -> None:
-        """Take the groups that a storage node has named, and the nodes in them. Unlike a view, that buries none."""
+        """Record the groups that a storage node has reported, and their nodes. No node is marked as dead."""
         self.groups, self.knows_groups = Shards.told(groups), True
         if len(self.groups) > 1:
             for member in nodes:
@@ -123,7 +125,10 @@ class ReplicaDirectory:
             self._place()
 
     def on_hearsay(self, number: int, members: Sequence[StorageAddress], now: float) -> None:
-        """Take note of a run's meta record: all living nodes in the view of that number (0: no view was known)."""
+        """Apply a hint from a run's meta record: `members` were the living nodes in view `number`.
+
+        The number is 0 if no view was known.
+        """
         self.hearsay = tuple(members)
         if any(self.views.values()):
             for member in self.living if number > self.number else ():
@@ -146,11 +151,11 @@ class ReplicaDirectory:
         self._place()
 
     def suspect(self, member: StorageAddress, until: float) -> None:
-        """Ask this node last until then, or until it replies."""
+        """Ask this node last until the time `until`, or until it replies."""
         self._suspected[member.replica] = max(until, self._suspected.get(member.replica, 0.0))
 
     def trust(self, member: StorageAddress) -> None:
-        """Suspect this node no longer: it has replied."""
+        """Stop asking this node last, because it has replied."""
         self._suspected.pop(member.replica, None)
 
     def has_coordinator(self, key: str) -> bool:
@@ -158,7 +163,7 @@ class ReplicaDirectory:
         return bool(self._coordinated) and self.groups.of_key(key) in self._coordinated
 
     def may_hold(self, member: StorageAddress, key: str) -> bool:
-        """Return True unless a node is known to be in another group than a key."""
+        """Return True unless the node is known to be outside the group that stores the key."""
         return self.groups.of_replica(member.replica) == self.groups.of_key(key)
 
     def order(self, key: str, now: float, coordinated: bool = False) -> list[StorageAddress]:

@@ -1,7 +1,7 @@
-"""What one client of the storage keeps: the ids of its updates, and what it has seen.
+"""The state that a storage client retains between operations: the ids of its updates, and what it has seen.
 
-- `RequestIds`: ids with which an update can be retried and is executed once; `RunUpdate`: that of an update of a run.
-- `CausalContext`: what one client (a run, a script) has seen, which it must go on seeing.
+- `RequestIds`: ids with which an update can be retried and is executed once. `RunUpdate` is their equivalent in a run.
+- `CausalContext`: the updates that one client (a run, a script) has seen, which its later reads must see too.
 """
 
 from __future__ import annotations
@@ -20,25 +20,28 @@ from dida.errors import DidaError
 from dida.protocols.wire.messages import Journal
 
 MAX_GONE = 1000
-"""The most lost streams that a client remembers."""
+"""How many lost update streams a client remembers. A stream is the updates of one storage node incarnation."""
 MAX_RECORDS = 2000
 """The most accesses to records that one step reports."""
 
 
 class KnownValues(Struct, frozen=True):
-    """How much a run keeps of what it has read or written, in characters: its later steps read that anywhere."""
+    """Limits, in characters, on the values that a run caches after reading or writing them.
+
+    Its later steps can read those on any worker.
+    """
 
     value: int = 4096
-    """Length of a value up to which it is kept."""
+    """The maximum length of a value that is cached."""
     run: int = 32 * 1024
-    """Length of all kept keys and values of one run."""
+    """The maximum total length of one run's cached keys and values."""
 
 
 KNOWN_VALUES = KnownValues()
 
 
 class RequestIds:
-    """The numbers of one session's updates. The id of an update is `SESSION:N`."""
+    """Issues the ids of one session's updates, in the form `SESSION:N`, and tracks which may still be retried."""
 
     def __init__(self, session: str) -> None:
         self._session = self._name = session
@@ -49,7 +52,7 @@ class RequestIds:
 
     @property
     def session(self) -> str:
-        """The session's name. A forked child gets a new one, or its updates would pass for retries of its parent's."""
+        """The session's name. A forked child gets a new one, or its updates would be taken for its parent's retries."""
         if self._pid != os.getpid():
             self._pid = os.getpid()
             self._session = self._name = os.urandom(8).hex()
@@ -57,13 +60,13 @@ class RequestIds:
         return self._session
 
     def take(self) -> int:
-        """Return a number that was never used before; it is open until `close`."""
+        """Return a new update number. It counts as retryable until it is passed to `close`."""
         self._last += 1
         self._open[self._last] = None
         return self._last
 
     def close(self, number: int) -> None:
-        """Close a number: its update will not be retried any more."""
+        """Record that the update with this number will not be retried any more."""
         self._open.pop(number, None)
 
     @property
@@ -72,17 +75,17 @@ class RequestIds:
         return next(iter(self._open), self._last + 1)
 
     def renew(self) -> None:
-        """Begin a new session: the replicas have forgotten this one, which was idle for too long."""
+        """Begin a session with a new name, as when the replicas have forgotten an idle one."""
         self._lives += 1
         self._session = f"{self._name}-{self._lives}"
         self._open.clear()
 
 
 class RunUpdate:
-    """The id and the journal of one update of a run. Each execution of the run takes new numbers."""
+    """Supplies the id and the journal for one update that a run makes. Each execution uses new numbers."""
 
     lowest = 0
-    """While the run goes on, each of its updates may be asked for."""
+    """The lowest number that may be retried. It is 0, since any update may be needed until the run finishes."""
 
     def __init__(self, run: str, next_number: Callable[[], int], journal: Journal, last: bool = False) -> None:
         """`next_number` returns a number that the run has never used before. `last`: the run ends with this step."""
@@ -95,52 +98,62 @@ class RunUpdate:
         """Do nothing: the run's updates are forgotten when it has ended."""
 
     def renew(self) -> None:
-        """Raise: the replicas have forgotten the run, so nobody knows which of its updates were applied."""
+        """Raise session-expired: the replicas have forgotten the run, so it is unknown which updates were applied."""
         raise DidaError(errors.SESSION_EXPIRED, f"the storage has forgotten the updates of {self.session}")
 
 
 class CausalContext(Struct):
-    """What a client has seen: `after` covers it. With `versions`, reads are repeatable, too."""
+    """Tracks which updates a client has seen, as the timestamp `after`, so that later reads see them too.
+
+    If `versions` is set, it pins the version of each key, which makes reads repeatable.
+    """
 
     after: Timestamp = {}
     versions: dict[str, Version] | None = None
     found: dict[str, Record] = {}
-    """Key to the record that a failed updateif has returned, and to what else is kept for later reads; with `versions`
-    only."""
+    """Cached records by key: those that a failed updateif returned, and others saved for later reads.
+
+    Used only with `versions`.
+    """
     records: dict[Access, None] = {}
-    """What was read and written, in order; with `versions` only, and at most MAX_RECORDS."""
+    """The reads and writes so far, in order, up to MAX_RECORDS. Used only with `versions`."""
     lost: Timestamp = {}
-    """What this client depended on and what is lost; with `versions` only."""
+    """The updates that this client had seen and that the storage has lost. Used only with `versions`."""
     on_gone: Callable[[Timestamp], None] = lambda lost: None
-    """Called with the streams that are dropped because they are lost; without `versions` only."""
+    """Called with the entries that are dropped from `after` because their updates are lost.
+
+    Used only without `versions`.
+    """
     limits: KnownValues = KNOWN_VALUES
     keeps_trying: Callable[[], bool] | None = None
-    """As long as this returns True, its operations outlast their deadlines. An update keeps its id meanwhile."""
+    """While this returns True, the client's operations retry past their deadlines. An update keeps its id."""
     _kept: dict[str, int] = {}
-    """Key to the length of key and value, of those records in `found` that may be dropped."""
+    """The size, key plus value, of each record in `found` that may be evicted."""
     _size: int = 0
     _gone: dict[str, None] = {}
-    """The newest streams that were dropped."""
+    """The update streams most recently dropped from `after` because they were lost."""
 
     def wanted(self, key: str) -> Version | None:
         """Return the version that a read of `key` must return, if it is fixed already."""
         return self.versions.get(key) if self.versions is not None else None
 
     def known(self, key: str, version: Version | None) -> Record | None:
-        """Return the record if no replica needs to be asked for it."""
+        """Return the cached record if it can answer this read without a replica, or else None."""
         record = self.found.get(key)
         if record is None or record.version != self.wanted(key) or version not in (None, record.version):
             return None
         return record
 
     def on_known(self, record: Record) -> None:
-        """Take note of a read for which no replica was asked."""
+        """Record a read that was answered from the cache."""
         if Access("refused", record.key, record.version) not in self.records:
             self.on_version("read", record.key, record.version)
 
     def on_found(self, record: Record) -> None:
-        """Take note of the record that a failed updateif has returned: it counts as read, even if it is discarded
-        soon."""
+        """Cache the record that a failed updateif has returned.
+
+        It counts as read, even if the storage soon discards that version.
+        """
         if self.versions is not None:
             self.on_version("refused", record.key, record.version)
             if record.key in self._kept:
@@ -148,7 +161,7 @@ class CausalContext(Struct):
             self.found[record.key] = record
 
     def unpin(self, key: str) -> Version | None:
-        """Unpin a record that a refused update found stale. Return the version that was pinned, if any."""
+        """Forget a key's pinned version, which a refused update has shown to be stale. Return that version, if any."""
         pinned = self.versions.pop(key, None) if self.versions is not None else None
         if pinned is not None:
             self.drop(key)
@@ -158,7 +171,7 @@ class CausalContext(Struct):
         return pinned
 
     def keep(self, key: str, value: str, version: Version) -> None:
-        """Keep what was read or written for later reads of that version, unless it is long."""
+        """Cache a value that was read or written, unless it is too long, and evict the oldest beyond the limit."""
         self.drop(key)
         if len(value) > self.limits.value:
             return
@@ -171,7 +184,7 @@ class CausalContext(Struct):
             del self.found[oldest]
 
     def drop(self, key: str) -> None:
-        """Drop what is kept of a record."""
+        """Remove a record from the cache."""
         if key in self._kept:
             self._size -= self._kept.pop(key)
         self.found.pop(key, None)
@@ -185,7 +198,7 @@ class CausalContext(Struct):
                 self.records[Access(how, key, version)] = None
 
     def on_reply(self, members: Mapping[str, Any]) -> None:
-        """Merge the timestamp in a reply."""
+        """Merge the timestamp of a reply into `after`."""
         after = members.get("after")
         if isinstance(after, dict):
             merge_into(self.after, after)
@@ -196,8 +209,10 @@ class CausalContext(Struct):
                 del self.after[stream]
 
     def on_lost(self, members: Mapping[str, Any]) -> bool:
-        """Drop what is lost, so that only one operation fails of it. Return True if another operation of this client
-        has reported the loss before."""
+        """Drop the lost updates that a reply names from `after`, so that only one operation fails because of them.
+
+        Return True if another operation of this client has already reported the loss.
+        """
         lost = members.get("lost")
         lost = lost if isinstance(lost, dict) else {}
         dropped = {stream: self.after.pop(stream) for stream in lost if stream in self.after}

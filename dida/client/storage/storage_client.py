@@ -80,7 +80,7 @@ from dida.protocols.wire.messages import (
 )
 
 WATCH_SECONDS = 5.0
-"""Time-out for one `watch`, in seconds; a node that does not answer it costs only that."""
+"""The timeout of one `watch` request in seconds, which bounds the time lost on a silent node."""
 
 _log = Logger("dida.client.storage_client")
 _T = TypeVar("_T")
@@ -88,10 +88,10 @@ _T = TypeVar("_T")
 
 @implementer(IStorage)
 class StorageClient(AsyncListableStorage):
-    """The storage as one client sees it. `deadline`: timeout for one operation, in seconds.
+    """A Twisted client of the storage. `deadline` is the timeout for one operation, in seconds.
 
-    It connects on first use. `start` also begins to watch the nodes, `stop` closes all connections. From then on the
-    reactor uses a steady clock (`dida.protocols.clock.steady`): a change of the time of day moves no deadline.
+    It connects on first use. `start` also begins to watch the nodes, and `stop` closes all connections. Creating it
+    gives the reactor a steady clock (`dida.protocols.clock.steady`), so a change of the time of day moves no deadline.
     """
 
     def __init__(
@@ -105,8 +105,11 @@ class StorageClient(AsyncListableStorage):
         on_gone: Callable[[Timestamp], None] = lambda lost: None,
         recorder: LinkRecorder | None = None,
     ) -> None:
-        """`on_change` is called when the living nodes change, `on_gone` with streams that this client has seen and
-        that are lost. A node passes its `recorder`, so that its monitors see the requests."""
+        """`on_change` is called when the set of living nodes changes.
+
+        `on_gone` is called with the timestamp of updates that this client has seen and the storage has lost. A node
+        passes its `recorder`, so that its monitors see the requests.
+        """
         self._recorder = recorder
         self.reactor = steady(reactor)
         self.deadline = deadline
@@ -117,7 +120,7 @@ class StorageClient(AsyncListableStorage):
         self.on_failure: Callable[[ReconnectingClient], None] = lambda link: None
         """Called when a link has no connection, or lets a request time out."""
         self.on_delay: Callable[[Address], None] = lambda address: None
-        """Called when an operation has asked a node in vain."""
+        """Called with a node's address when an operation has got no reply from it."""
         self._on_change = on_change
         self._stopped = False
         self._pauses: set[Deferred[Any]] = set()
@@ -126,9 +129,9 @@ class StorageClient(AsyncListableStorage):
         self._silent: set[StorageAddress] = set()
         """The nodes that have let a request time out, and are pinged until they answer."""
         self._watching: dict[int, Deferred[None]] = {}
+        """The running watch of each group's view, by group number."""
         self._open_watches: dict[StorageAddress, Callable[[Reply | DidaError], None]] = {}
-        """For each node that has been asked for the next view, the function that takes its reply."""
-        """Group to the watch of its view."""
+        """The callback for the reply of each node that has a pending `watch` request."""
 
     # --- operations -----------------------------------------------------------------------------
 
@@ -140,9 +143,9 @@ class StorageClient(AsyncListableStorage):
     def records(  # type: ignore[override] # `at` was released as the third argument
         self, start: str = "", limit: int = 1000, at: StorageAddress | None = None, prefix: str = ""
     ) -> Deferred[Page]:
-        """Return records from the key `start` on, as one replica has them: any (of each group), or the one at `at`.
+        """Return a page of the records whose keys begin with `prefix`, from the key `start` on.
 
-        All have keys that begin with `prefix`.
+        They are read from any one replica of each group, or only from the node `at`.
         """
         return Deferred.fromCoroutine(self._records(start, limit, at, prefix))
 
@@ -156,7 +159,7 @@ class StorageClient(AsyncListableStorage):
         return page
 
     async def find_groups(self, seconds: float, keeps_trying: Callable[[], bool] | None = None) -> None:
-        """Return once a storage node has named the groups. Raises unavailable."""
+        """Ask a storage node for the replica groups, unless they are known. Raises unavailable."""
         if not self.replicas.knows_groups:
             await self._ask_for_groups(self.replicas, self._ends(seconds), keeps_trying)
 
@@ -168,12 +171,12 @@ class StorageClient(AsyncListableStorage):
             self._changed(lambda: self.replicas.on_groups(*named))
 
     async def _apart(self, ends: float) -> list[ReplicaDirectory]:
-        """Return a directory for each group. Whatever must cover all groups begins here."""
+        """Return a node directory for each replica group, for operations that must cover all groups."""
         await self.find_groups(ends - self.reactor.seconds())
         return self.replicas.apart()
 
     def ask_ledger(self, request: Request) -> Deferred[Ok | No]:
-        """Return the reply of the ledger's group to a request that may be repeated. Raises DidaError."""
+        """Send a repeatable request to the group that stores the ledger, and return the reply. Raises DidaError."""
         return self._carry_out(LedgerOperation(self.replicas.apart()[0], self._ends(request.deadline), request))
 
     async def confirm(self, after: Timestamp, seconds: float) -> None:
@@ -199,9 +202,9 @@ class StorageClient(AsyncListableStorage):
         return found.stale.get(key)
 
     def drop_lost(self, seconds: float) -> Deferred[None]:
-        """Drop from `after` what each group reports as lost, so that no operation fails of it any more.
+        """Remove the updates that any group reports as lost from `after`, so that they fail no later operation.
 
-        Raises unavailable if a group does not reply within so many seconds.
+        Raises unavailable if a group does not reply within `seconds`.
         """
         return Deferred.fromCoroutine(self._drop_lost(self._ends(seconds)))
 
@@ -215,13 +218,13 @@ class StorageClient(AsyncListableStorage):
 
     @property
     def after(self) -> Timestamp:
-        """The timestamp of what this client has seen; a run that gets it sees that, too."""
+        """The timestamp of the updates that this client has seen. A run that is given it sees those updates too."""
         return self.seen.after
 
     def call_as(
         self, seen: CausalContext, request: Request, seconds: float, ids: RunUpdate | None = None
     ) -> Deferred[Any]:
-        """Execute a request for a client that has seen `seen`; raise at once if no storage node would accept it."""
+        """Execute a request in the causal context `seen`. Raises at once if no storage node would accept it."""
         if type(request) is Backoff:
             return deferLater(self.reactor, request.seconds, self.reactor.seconds)
         if type(request) is AnyDeleted:
@@ -260,9 +263,9 @@ class StorageClient(AsyncListableStorage):
         await self._carry_out(NoteOperation(self.replicas, seen, self._ends(seconds), note, ids))
 
     async def fence(self, run: str, epoch: Epoch, seconds: float) -> list[Fenced]:
-        """Let all storage nodes refuse updates of the run in lower epochs. Return what each shard knows of the run.
+        """Make all storage nodes reject the run's updates from lower epochs. Return what each shard knows of the run.
 
-        Raises superseded if the run is fenced to a higher epoch, session-expired if its updates are forgotten.
+        Raises superseded if the run is fenced to a higher epoch, or session-expired if its updates are forgotten.
         """
         ends = self._ends(seconds)
         return [await self._fence(each, run, epoch, ends) for each in await self._apart(ends)]
@@ -279,7 +282,7 @@ class StorageClient(AsyncListableStorage):
         return found
 
     async def secure(self, seen: CausalContext, key: str, by: int, seconds: float) -> None:
-        """Copy what was seen at the replica `by`, which wrote `key`, to a second replica, if there is one."""
+        """Make a second replica, if there is one, hold the updates in `seen`. `by` is the replica that wrote `key`."""
         with suppress(NoOther):
             await self._carry_out(SecureOperation(self.replicas, seen, key, self._ends(seconds), by))
 
@@ -287,7 +290,10 @@ class StorageClient(AsyncListableStorage):
         return cast(float, self.reactor.seconds()) + seconds
 
     def _carry_out(self, operation: ClientOperation[_T]) -> Deferred[_T]:
-        """Carry out an operation. Nearly all end with the first reply: that takes no coroutine."""
+        """Execute an operation, and return a Deferred of its result.
+
+        Nearly all operations finish with the first reply, so that path avoids a coroutine.
+        """
         try:
             step = operation.next(self.reactor.seconds())
         except DidaError as problem:
@@ -325,7 +331,10 @@ class StorageClient(AsyncListableStorage):
         return answer
 
     async def _go_on(self, operation: ClientOperation[_T], step: Try | Pause, came: Reply | DidaError | None) -> _T:
-        """Carry on with an operation from `step` on. `came`: the outcome of that, which has not ended the operation."""
+        """Continue an operation from `step` until it finishes.
+
+        `came` is the reply or error for that step if it was already sent, and otherwise None.
+        """
         try:
             while True:
                 if isinstance(step, Pause):
@@ -363,7 +372,10 @@ class StorageClient(AsyncListableStorage):
         self._suspect_while_silent(member)
 
     def _suspect_while_silent(self, member: StorageAddress) -> None:
-        """Renew a suspicion with pings. Behind a broken link a node stays in the view, and would be tried again."""
+        """Ping a node that has timed out, and keep it suspected for as long as the pings time out too.
+
+        Behind a broken link a node stays in the view, so it would otherwise be tried again.
+        """
 
         def take(came: Reply | DidaError) -> None:
             self._silent.remove(member)
@@ -377,9 +389,9 @@ class StorageClient(AsyncListableStorage):
             self.link(member).send(Ping(), SUSPICION / 2, take)
 
     def _replace_silent_connection(self, member: StorageAddress) -> None:
-        """Connect anew after a whole ping's silence, since a NAT may have forgotten the connection.
+        """Reconnect to a node that was silent for a whole ping, since a NAT may have forgotten the connection.
 
-        A connection that has never been heard is new, so a paused node gets only one replacement.
+        A connection that has never received anything is not replaced, so a paused node gets only one replacement.
         """
         link = self._links.get(member)
         if link is None or link.client is None:
@@ -392,7 +404,7 @@ class StorageClient(AsyncListableStorage):
         return member in self._silent
 
     async def _pause(self, seconds: float) -> None:
-        """Wait between two rounds of an operation, but not beyond `stop`."""
+        """Sleep between two rounds of an operation. `stop` cuts the sleep short."""
         if self._stopped:
             return
         pause: Deferred[None] = deferLater(self.reactor, seconds)
@@ -412,7 +424,10 @@ class StorageClient(AsyncListableStorage):
         self._changed(lambda: self.replicas.add(member))
 
     def follow_servers(self, settings: ClusterSettings) -> None:
-        """Forget a cluster's former servers. The listed ones are added only if no view can name them."""
+        """Forget the storage nodes of a cluster's former servers.
+
+        The nodes of the listed servers are added only if they cannot be learned from a view.
+        """
         servers = settings.server_list
         for name in servers.former:
             self.replicas.dead.pop(f"s{servers.number_of(name)}", None)
@@ -422,7 +437,7 @@ class StorageClient(AsyncListableStorage):
                 self.add(StorageAddress(servers.number_of(address.host), id, address))
 
     def learn(self, number: int, storage: tuple[str, ...]) -> None:
-        """Take note of what the meta record of a run says of the storage nodes."""
+        """Apply the list of storage nodes in a run's meta record, which is a hint from the view `number`."""
         if self._learnt == (number, storage):
             return
         self._learnt = (number, storage)
@@ -459,7 +474,10 @@ class StorageClient(AsyncListableStorage):
             link.stop()
 
     def _changed(self, change: Callable[[], None]) -> None:
-        """Make a change to the replicas and close the links to those that are gone: their operations go elsewhere."""
+        """Apply a change to the node directory, and close the links to nodes that it has removed.
+
+        Their pending operations then go to other nodes.
+        """
         before = self.replicas.living
         change()
         if self.replicas.living != before:
@@ -468,8 +486,10 @@ class StorageClient(AsyncListableStorage):
             self._on_change()
 
     async def _watch(self, group: int) -> None:
-        """Ask one of the group's living nodes for the view, then for the next one. When it does not reply, ask
-        another one, at last those that are known by a hint."""
+        """Follow a group's membership view forever, by long-polling one of its living nodes.
+
+        If that node does not reply, another is asked, and finally those that are known only from a hint.
+        """
         failed: set[StorageAddress] = set()
         while True:
             order = self.replicas.order(self.ids.session, self.reactor.seconds())
@@ -488,7 +508,7 @@ class StorageClient(AsyncListableStorage):
                     self._links.pop(member).stop()
 
     async def _look(self, member: StorageAddress, group: int) -> bool:
-        """Send one `watch`; return True if it returned a view."""
+        """Send one `watch` request to a node, and apply the view in its reply. Return False if none came."""
         known = self.replicas.views.get(group) if member in self.replicas else None
         request = Watch(known, deadline=WATCH_SECONDS)
         asked: Deferred[Reply | DidaError] = Deferred()

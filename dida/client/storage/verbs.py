@@ -1,4 +1,5 @@
-"""The storage verbs of operators: their arguments, and their form between an operator's process and worker."""
+"""Validates an operator's storage calls, and encodes them and their results as JSON between its process and the
+worker."""
 
 from __future__ import annotations
 
@@ -31,7 +32,7 @@ VERBS: dict[type[Request], tuple[str, Any]] = {
     RecordOnce: ("once", str | None),
     AwaitChange: ("await_change", None),
 }
-"""Each request's method name and result type."""
+"""The method name and result type for each class of storage request."""
 CALLS = {name: kind for kind, (name, _) in VERBS.items()}
 
 
@@ -81,7 +82,7 @@ def encode_call(request: Request, max_line: int = MAX_LINE) -> list[Any]:
 
 
 def decode_call(call: str, arguments: object) -> Request:
-    """Reverse `encode_call`. Raises bad-request."""
+    """Return the request that `encode_call` has encoded. Raises bad-request."""
     if (kind := CALLS.get(call)) is None:
         raise BadRequest("unknown storage call")
     names: tuple[str, ...] = getattr(kind, "__match_args__", ())
@@ -96,7 +97,7 @@ def encode_result(result: object) -> list[Any]:
 
 
 def decode_result(request: Request, answer: Sequence[Any]) -> Any:
-    """Reverse `encode_result`."""
+    """Return the result of `request` from the JSON data that `encode_result` has produced."""
     if isinstance(request, Read):
         return Record(plain(request.key)[0], answer[0], Version.parse(answer[1]))
     return structure(answer[0], VERBS[type(request)][1])

@@ -1,6 +1,6 @@
-"""The puppetmaster: scripts played and lines executed over the PCSs, the scheduler and the storage of a system.
+"""The puppetmaster, which executes scripts and typed commands against a system's PCSs, scheduler and storage.
 
-No options and no twistd service stand here; `dida.services.puppetmaster` has them.
+Its options and its twistd service are in `dida.services.puppetmaster`.
 
 Read `session` first.
 """

@@ -1,4 +1,5 @@
-"""Finds out whether a node is known by another address than the console's, on which its messages would pass a cut."""
+"""Checks, before a network cut is simulated, that no node has a second address through which messages could bypass
+it."""
 
 from __future__ import annotations
 
@@ -24,7 +25,7 @@ REPLY_TIME = 5.0
 async def refuse_aliases(
     cluster: Cluster, opposite: Mapping[Node, Sequence[Node]], links: Mapping[Node, Links]
 ) -> None:
-    """Raise UserError if a node has, or may be given, another address for one of those on the opposite side."""
+    """Raise UserError if a node has, or may be given, a different address for a node across the cut."""
     # Schedulers pass addresses on to the workers.
     schedulers = [node for node in cluster.nodes.named("scheduler") if node.state == READY and not node.paused]
     await all_of(_check_directory(cluster, node, list(opposite)) for node in dict.fromkeys([*opposite, *schedulers]))
@@ -43,7 +44,10 @@ async def _check_directory(cluster: Cluster, node: Node, ends: Sequence[Node]) -
 
 
 async def _check_links(cluster: Cluster, node: Node, others: Sequence[Node], links: Links) -> None:
-    """An address such as that of a worker's `--scheduler` comes without an id, so the node looks who answers there."""
+    """Raise UserError if one of a node's connections reaches one of `others` at an unexpected address.
+
+    An address such as a worker's `--scheduler` comes without an id, so the node is asked who answers there.
+    """
     places = {place_of(each.address) for each in cluster.nodes}
     for url in links.urls:
         if place_of(Address.parse(url)) in places:

@@ -25,7 +25,7 @@ from dida.protocols.replication.failpoints import CrashAt
 from dida.protocols.wire.messages import Error, Ok, Ping, Reply
 
 LAST_CHANCE = 1.0
-"""The seconds for which a script that has ended waits for a crash."""
+"""How many seconds a finished script still waits for its armed crashes to happen."""
 
 _log = Logger("dida.puppetmaster.armed_crashes")
 
@@ -40,7 +40,7 @@ class _Crash(LinkListener):
     answered: Event = field(factory=Event)
     disconnected: Event = field(factory=Event)
     settled: Event = field(factory=Event)
-    """Happens when the crash, or its absence, has been reported."""
+    """An event that fires when the crash, or its absence, has been reported."""
 
     def on_outcome(self, outcome: Reply | DidaError) -> None:
         self.outcome = outcome
@@ -51,7 +51,7 @@ class _Crash(LinkListener):
 
 
 class ArmedCrashes:
-    """Prints each crash when it happens, and fails its line if it does not."""
+    """Tracks the armed crashes: prints each when it happens, and fails its script line if it does not."""
 
     def __init__(self, cluster: Cluster, output: Output, work: LineWork) -> None:
         self._cluster = cluster
@@ -60,7 +60,8 @@ class ArmedCrashes:
         self._crashes: list[_Crash] = []
 
     async def arm(self, line: Line, node: Node, request: CrashAt) -> None:
-        """Return once the node counts. Raises DidaError if it cannot."""
+        """Arm a crash at a node's failpoint, and return once the node has accepted it. Raises DidaError if it
+        cannot."""
         if node.role != "storage":
             raise no_failpoints(node.id, node.role)
         if node.paused:

@@ -1,4 +1,4 @@
-"""Discovery of a running system from the URL of one of its nodes, or of a PCS.
+"""Discovers a running system from the URL of one of its nodes, or of a process manager (PCS).
 
 The client's discovery finds the nodes. `RunningSystem` adds what is needed to control them: each node's process, and
 the PCS that started that very process. It also looks for a PCS at the usual port of each node's machine.
@@ -23,9 +23,9 @@ from dida.protocols.wire import grammar
 from dida.protocols.wire.messages import Ok, Request, Status, View, Watch
 
 ASK_TIME = 3.0
-"""Time-out for the questions to one node, in seconds."""
+"""The default timeout, in seconds, for a request to one node during discovery."""
 LOOK_TIME = 1.0
-"""Time-out for the question which node listens at an address, in seconds."""
+"""The timeout, in seconds, for checking which node listens at an address."""
 MAX_NODES = 1000
 """Maximum number of nodes that are asked."""
 PCS_PORT = 10_000
@@ -33,7 +33,7 @@ PCS_PORT = 10_000
 
 @define
 class FoundNode:
-    """A node that runs."""
+    """A running node that discovery has found."""
 
     id: str
     role: str
@@ -45,7 +45,7 @@ class FoundNode:
     pcs: Address | None = None
     """The PCS that has started the node; None while it is unknown."""
     owner: str = ""
-    """The owner with which the node ends, as its PCS reports it."""
+    """The name of the node's owner, as its PCS reports it. The node stops when its owner does."""
     answers: bool = False
     mode: str = ""
     """`standby` for a scheduler that runs beside another."""
@@ -60,9 +60,9 @@ class _Tables:
 
 
 class RunningSystem:
-    """The nodes and PCSs found so far.
+    """Discovers a running system, and holds the nodes and PCSs found so far.
 
-    `named`: the URLs to begin with, which must reply. `pcs`: PCSs that may have started nodes.
+    Discovery starts at the addresses `named`, which must reply. `pcs` are PCSs that may have started nodes.
     """
 
     def __init__(
@@ -74,7 +74,7 @@ class RunningSystem:
         self.pcs: dict[Address, Mapping[str, Any]] = {}
         """The PCSs by address, each with its status."""
         self.notes: list[str] = []
-        """Oddities of the system, for the user."""
+        """Warnings for the user about anything odd that discovery has noticed."""
         self._named = list(named)
         self._candidates = set(pcs)
         self._tables: dict[Address, _Tables] = {}
@@ -108,12 +108,12 @@ class RunningSystem:
 
     @property
     def groups(self) -> Sequence[Sequence[int]]:
-        """The replica numbers of the first members, by group. It is empty if no storage node has reported them."""
+        """The replica numbers of each storage group's original members. Empty if no storage node has reported them."""
         reported = [view.groups for view in self._views if view.groups]
         return min(reported, key=lambda groups: sum(map(len, groups)), default=())  # later nodes add themselves
 
     def first_members(self) -> list[StorageAddress]:
-        """Return the storage nodes in `groups` whose addresses are known, including those that have ended."""
+        """Return the storage groups' original members whose addresses are known, including dead ones."""
         dead = {id for view in self._views for id in view.dead}
         rows = [row for pcs in self.pcs for row in self._tables[pcs].nodes if row.id in dead]
         mentioned = [member for view in self._views for member in (*view.elsewhere, *view.members)]
@@ -127,7 +127,7 @@ class RunningSystem:
         return [known[replica] for group in self.groups for replica in group if replica in known]
 
     async def _discover(self, entry: Address) -> Conversation:
-        """Return a client's conversation that has found the system from one node, as far as it could."""
+        """Run a client's discovery from one node, and return its conversation with whatever it has found."""
         talk = Conversation([str(entry)], "", self.reactor.seconds, self.ask_time)
         connections = Connections(self.reactor)
         try:
@@ -166,7 +166,7 @@ class RunningSystem:
         return status
 
     def _enter(self, address: Address, status: Mapping[str, Any]) -> list[Address]:
-        """Enter a node, or the nodes of a PCS. Return the addresses that the PCS knows."""
+        """Record the node that has replied with `status`, or for a PCS its nodes. Return the addresses a PCS knows."""
         role = status.get("role")
         if role == "pcs":
             tables = self._tables[address]
@@ -185,7 +185,7 @@ class RunningSystem:
         return []
 
     def _node(self, id: str, role: str, address: Address) -> FoundNode | None:
-        """Return the node with that id, or None if a node at another address has it."""
+        """Return the node with this id, adding it if it is new. Return None if the id is known at another address."""
         node = self.nodes.setdefault(id, FoundNode(id, role, address))
         if (node.address.machine, node.address.port) == (address.machine, address.port):
             return node
@@ -193,7 +193,10 @@ class RunningSystem:
         return None
 
     def _started(self, entry: NodeEntry) -> list[Address]:
-        """Enter a running node of a PCS; return its address, unless another node has its id."""
+        """Record a running node from a PCS's table, and return its address in a list.
+
+        The list is empty if the node has exited, or another node has its id.
+        """
         for address in _addresses([entry.url] if entry.role in ROLES and entry.state != "ended" else []):
             node = self._node(entry.id, entry.role, address)
             if node is not None:
@@ -238,7 +241,7 @@ class RunningSystem:
 
 
 async def who_listens(reactor: Any, address: Address) -> str:
-    """Return the node that listens there, in words; empty if none replies within a second."""
+    """Return the role and id of the node at an address as text, or "" if none replies within a second."""
     try:
         status = await _ask(reactor, address, Status(deadline=LOOK_TIME))
     except DidaError:

@@ -1,4 +1,4 @@
-"""The console's `map`: the client's `Map`, with a progress bar, the lines that failed and a summary."""
+"""The console's `map` command: runs many inputs with a progress bar, and reports the failed ones and a summary."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ CONCURRENCY = 100
 MAX_SHOWN = 40
 """Longest part of an input that a failure shows, in characters."""
 MAX_FAILURES = 20
-"""Failures that are shown; the others are counted."""
+"""The maximum number of failures that are shown. Further ones are only counted."""
 PROGRESS_INTERVAL = 0.1
 """Time between two updates of the progress bar, in seconds."""
 
@@ -38,7 +38,7 @@ class Batch(DirectConversation):
         super().__init__(context.cluster.nodes.scheduler_address, context.cluster.reactor.seconds)
         self.deadline = context.cluster.deadline
         self.begun = Event()
-        """Happens when the first run has an id, or could not be started."""
+        """An event that fires when the first run has an id, or could not be started."""
         self._context, self._line, self._file, self._inputs = context, line, file, inputs
         self._done = self._failed = 0
         self._shown_at = 0.0

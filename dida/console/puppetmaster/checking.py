@@ -1,4 +1,4 @@
-"""What is wrong with a script before anything is started: `--check`."""
+"""Implements `--check`, which finds the errors in a script before anything is started."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ def check(
     there: Iterable[NodeSpec] = (),
     allows_cuts: bool = True,
 ) -> list[tuple[Line, str]]:
-    """Return the lines that cannot succeed, and why.
+    """Return the lines that cannot succeed, each with the reason.
 
-    `machines`: the hosts with a PCS, beside this one; `operators`: the workers' operators, if known; `there`: nodes
-    that run already.
+    `machines` are the other hosts that have a process manager (PCS). `operators` are the workers' operators, if known.
+    `there` are the nodes that are already running.
     """
     ran = {command.id: command for command in there}
     state = ScriptState(folders, {HERE, *machines}, operators, there={**ran}, ran={**ran}, allows_cuts=allows_cuts)

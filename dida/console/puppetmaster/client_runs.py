@@ -1,4 +1,4 @@
-"""The runs that commands start: their numbers, their results, and waiting for their ends."""
+"""Numbers the runs that the console's `client` commands start, and waits for their results."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ RESULT_TIME = 30.0
 RETRY_INTERVAL = 0.2
 """Pause before the next request to a scheduler that did not answer, in seconds."""
 MAX_REQUESTS = 200
-"""Requests for results that are open at a time."""
+"""The maximum number of concurrent requests for results."""
 MAX_RUNS = 10_000
-"""Client commands whose results are kept for `expect-run`."""
+"""How many of the latest `client` commands have their results retained for `expect-run`."""
 
 
 @define(eq=False)
@@ -42,7 +42,7 @@ class ClientRun:
     ended: Event = field(factory=Event)
 
     def end(self, state: str, text: str) -> None:
-        """The run has ended, or was not started."""
+        """Record the run's outcome, or its failure to start, and wake those who wait for it."""
         self.state, self.text = state, text
         self.ended.happen()
 
@@ -52,7 +52,7 @@ class ClientRuns:
 
     def __init__(self, cluster: Cluster, storage: ConsoleStorage) -> None:
         self.finishing = False
-        """Whether no command comes any more, and so no scheduler."""
+        """True once no more commands will come, so that no new scheduler can be started."""
         self._cluster = cluster
         self._storage = storage
         self._requests = DeferredSemaphore(MAX_REQUESTS)
@@ -60,21 +60,22 @@ class ClientRuns:
         self._last = 0
 
     def add(self, line: Line) -> ClientRun:
-        """Number a client command."""
+        """Create and return the record for a new `client` command, with the next number."""
         self._last += 1
         self._runs.pop(self._last - MAX_RUNS, None)
         run = self._runs[self._last] = ClientRun(line, self._last)
         return run
 
     def expected(self, number: int) -> ClientRun:
-        """Return the run of the client command with that number; 0: the last one. UserError when there is none."""
+        """Return the run of the `client` command with that number, or for 0 the last. Raises UserError if none."""
         run = self._runs.get(number or self._last)
         if run is None:
             raise no_client(number)
         return run
 
     async def require_nodes(self) -> None:
-        """Require the nodes that a run needs, and drop what storage nodes have lost."""
+        """Raise an error unless a storage node and a worker are ready. Then forget updates that the storage has
+        lost."""
         self._cluster.nodes.ready("storage")
         self._cluster.nodes.ready("worker")
         await self._storage.drop_lost()
@@ -89,8 +90,10 @@ class ClientRuns:
         return await self._requests.run(lambda: self._cluster.scheduler.drive(self.until_ended(run, scheduler)))
 
     def until_ended(self, run: str, began: Node | None = None) -> Call[RunResult]:
-        """Wait for the end of a run that `began` runs. If that scheduler ends, a later one hears of the run from the
-        workers."""
+        """Wait for a run to finish, and return its result. `began` is the scheduler that started it.
+
+        If that scheduler exits, the wait moves to its successor, which learns of the run from the workers.
+        """
         scheduler = began = began or self._cluster.nodes.scheduler
         request, ends = Result(run, timeout=RESULT_TIME), 0.0
         while True:

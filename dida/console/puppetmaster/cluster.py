@@ -1,9 +1,9 @@
-"""The running system as the puppetmaster sees it: nodes that PCSs start, watch and end.
+"""The running system as the puppetmaster sees it: nodes that process managers (PCSs) start, watch and stop.
 
-A node is settled once it is ready and the nodes that need to know it do, or once it certainly will not be ready; that
-takes no longer than the deadline, unless it is making progress. When a command is executed is not decided here
-(`dida.console.puppetmaster.script_runner`), nor which PCS starts a node (`dida.console.puppetmaster.pcs_directory`).
-Requests to nodes: `dida.console.puppetmaster.node_calls`.
+A node is settled once it is ready and known to the nodes that need it, or once it certainly will not be ready. That
+takes no longer than the deadline, unless it is making progress. `dida.console.puppetmaster.script_runner` decides when
+a command is executed, and `dida.console.puppetmaster.pcs_directory` which PCS starts a node. Requests to nodes are in
+`dida.console.puppetmaster.node_calls`.
 """
 
 from __future__ import annotations
@@ -46,22 +46,22 @@ _log = Logger("dida.puppetmaster.cluster")
 
 
 class ClusterListener(Protocol):
-    """Hears what happens to nodes."""
+    """The callbacks through which a `Cluster` reports what happens to its nodes."""
 
     def node_ready(self, node: Node, seconds: float) -> None:
-        """A node is ready, that long after its start."""
+        """Called when a node is ready, `seconds` after its start."""
 
     def node_failed(self, node: Node) -> None:
         """A node will not be ready; `node.problem` says why."""
 
     def node_lost(self, node: Node) -> None:
-        """A ready node has ended though no command ended it."""
+        """Called when a ready node has exited although no command stopped it."""
 
     def queued_commands(self) -> Deferred[None]:
         """Return a Deferred that fires when the commands that are queued now have been executed."""
 
     def trouble(self, text: str) -> None:
-        """Something that users should know of."""
+        """Show a warning or a note to the user."""
 
 
 class Cluster:
@@ -82,9 +82,11 @@ class Cluster:
         fresh: bool = False,
         private_pcs: bool = False,
     ) -> None:
-        """`name`: of the puppetmaster; `owner`: the name that nodes end with, empty if they are left running;
-        `debug_url` opens the debug port on an address of this machine; `who_listens` describes the node that listens
-        at an address, empty if there is none; `fresh`: nodes begin with empty data folders."""
+        """`name` is the puppetmaster's name. Nodes stop together with their `owner`, or keep running if it is empty.
+
+        `debug_url` opens the debug port on an address of this machine. `who_listens` describes the node at an address,
+        or returns "" if there is none. With `fresh`, nodes start with empty data folders.
+        """
         self.reactor = reactor
         self.deadline = deadline
         self.owner = owner
@@ -104,7 +106,7 @@ class Cluster:
         """The nodes that were restarted when a group was last added."""
         self._listener = listener
         self.on_ready: Callable[[Node], Coroutine[Any, Any, None]] | None = None
-        """Is awaited for each node that has become ready, before the commands that wait for that node."""
+        """A hook that is awaited when a node becomes ready, before the commands that wait for the node proceed."""
         self._debug_url = debug_url
         self._debugging = False
         """Whether workers report their outputs."""
@@ -113,12 +115,12 @@ class Cluster:
         """Ids of the nodes that the scheduler was started with."""
         self._warned = False
         self._fresh = defaultdict[str, bool](lambda: fresh)
-        """Id to whether the next start of that node is with an empty data folder."""
+        """Whether each node's next start uses an empty data folder, by node id."""
 
     # --- nodes ----------------------------------------------------------------------------------
 
     def plan(self, commands: Iterable[NodeSpec]) -> None:
-        """Add nodes that will be started: nodes that start earlier learn of them, too."""
+        """Register nodes that will be started later, so that the nodes started before them already know them."""
         for command in commands:
             if self.nodes.clash(command) is None:
                 self._look(self.nodes.add(command))
@@ -132,7 +134,7 @@ class Cluster:
         return whole(storage, nodes["scheduler"], nodes["worker"], pcs.values(), nodes["http"])
 
     def take_up(self, found: RunningSystem) -> None:
-        """Add nodes that run already: as if commands had started them, but they are left running."""
+        """Adopt nodes that are already running, as if commands had started them. They are left running at exit."""
         pcs = {address: self.pcs_directory.take(address, status) for address, status in found.pcs.items()}
         for each in found.nodes.values():
             each.mode = "standby" if self.nodes.scheduler else ""
@@ -154,7 +156,8 @@ class Cluster:
     # --- starting -------------------------------------------------------------------------------
 
     async def start(self, command: NodeSpec) -> Node:
-        """Start a node, which settles later. UserError when it cannot be in this system."""
+        """Start a node, and return it without waiting until it is ready. Raises UserError if it clashes with
+        another."""
         is_reused = self.nodes.knows(command)
         # A command that reuses an id has waited for its turn, so all that are queued come after it.
         earlier = succeed(None) if is_reused else self._listener.queued_commands()
@@ -165,6 +168,7 @@ class Cluster:
                 raise UserError(clash)
             node = self.nodes.add(command)
             self._look(node)
+
         node.state = STARTING
         began = self.reactor.seconds()
         late = Deferred.fromCoroutine(self._limit_start(node))
@@ -172,6 +176,7 @@ class Cluster:
         node.answered.wait().addCallback(lambda result: late.cancel())
         introduction = Deferred.fromCoroutine(self._introduce(node, began))
         introduction.addErrback(lambda failure: _log.failure("cannot introduce {id}", failure, id=node.id))
+
         try:
             for other in self.nodes:
                 await other.looked.wait()
@@ -197,8 +202,10 @@ class Cluster:
         return node
 
     def _look(self, node: Node) -> None:
-        """Find out whether a node of another system listens at the address: nodes started meanwhile would else accept
-        it as the one that they were given."""
+        """Start checking whether a node of another system already listens at this node's address.
+
+        Otherwise, nodes that start meanwhile would mistake it for the node that they were given.
+        """
         looking = Deferred.fromCoroutine(self._find_taken(node))
         looking.addErrback(lambda failure: _log.failure("cannot look for {id}", failure, id=node.id))
         looking.addBoth(lambda result: node.looked.happen())
@@ -210,7 +217,10 @@ class Cluster:
             node.taken = f"{who} is at {node.address}, not started from here: {use}"
 
     async def _storage_request(self, node: Node, is_reused: bool, earlier: Deferred[None]) -> Start:
-        """Return the request for a storage node, with new groups if no record is lost by that. Raises UserError."""
+        """Return the start request for a storage node, regrouping the storage if needed and no record would be lost.
+
+        Raises UserError.
+        """
         try:
             async with self._choosing_groups:
                 if self._begins_new_storage(node, is_reused):
@@ -232,7 +242,7 @@ class Cluster:
         return [node for node in launched if node.replica and node.there]
 
     def _begins_new_storage(self, node: Node, is_reused: bool) -> bool:
-        """Return True if all storage nodes have ended, and this one brings no records of theirs along."""
+        """Return True if no storage node is running or restarting, and this node has no earlier records on disk."""
         was_member = is_reused or self._groups.has_first_member(node.replica)
         has_records = was_member and node.pcs is not None and node.pcs.has_data
         return not (has_records or self._returning or self._launched_storage())
@@ -253,7 +263,10 @@ class Cluster:
         return all(each.get("ready") and each.get("records") == each.get("ledger_rows") == 0 for each in statuses)
 
     async def _regroup(self) -> None:
-        """Restart the storage nodes with empty folders, since a node and its folder keep the groups of their start."""
+        """Restart all storage nodes with empty folders, so that they form new groups.
+
+        A node and its folder cannot change the groups that they started with.
+        """
         members = self._launched_storage()
         ids = " ".join(node.id for node in members)
         self._listener.trouble(f"note: restarting {ids} to add a group, since the storage is empty")
@@ -285,7 +298,7 @@ class Cluster:
         )
 
     def _storage_for(self, node: Node) -> list[StorageAddress]:
-        """Return the storage nodes that a node is told of. Raises UserError if it would change the groups."""
+        """Return the storage nodes to pass to a starting node. Raises UserError if it would change the groups."""
         there = [other for other in self.nodes if other.replica and other.there and not other.taken]
         running = [StorageAddress(other.replica, other.id, other.address) for other in there]
         if node.role != "storage" or node.pcs is None:
@@ -304,7 +317,10 @@ class Cluster:
             self._listener.trouble(text)
 
     async def _limit_start(self, node: Node) -> None:
-        """Return after the deadline, once the node's PCS sees none of its starting nodes make progress."""
+        """Return when a node's start has timed out: after the deadline, or later while its PCS sees progress.
+
+        Progress of any of that PCS's starting nodes counts, up to a limit.
+        """
         await deferLater(self.reactor, self.deadline)
         seen = Activity()
         cpu_seconds: dict[str, float] = {}
@@ -379,7 +395,7 @@ class Cluster:
     # --- what PCSs report -------------------------------------------------------------------------
 
     def table_changed(self, pcs: Pcs) -> None:
-        """Take over what a PCS knows of its nodes."""
+        """Update the states of nodes from their PCS's table."""
         for node in self.nodes:
             entry = pcs.table.get(node.id)
             if entry is None or node.pcs is not pcs or entry.pid != node.pid:
@@ -393,7 +409,7 @@ class Cluster:
                 self._lose(node, entry.ended, expected=entry.asked or node.armed_crashes > 0)
 
     def pcs_back(self, pcs: Pcs) -> None:
-        """A PCS answers again; it may be a new process, which may not know all of its nodes."""
+        """Handle a PCS that answers again. If it was restarted, the nodes that it no longer knows count as lost."""
         self._tell_pcs()
         for node in self.nodes:
             entry = pcs.table.get(node.id)
@@ -401,11 +417,11 @@ class Cluster:
                 self._lose(node, "its PCS was restarted and does not find it")
 
     def trouble(self, text: str) -> None:
-        """Pass on what users should know of a PCS."""
+        """Pass a warning about a PCS on to the listener."""
         self._listener.trouble(text)
 
     def _lose(self, node: Node, how: str, expected: bool = False) -> None:
-        """A node has ended."""
+        """Mark a node as ended, and notify the listener unless that was `expected`."""
         node.become(ENDED, how)
         self._tell_pcs()
         if not expected:
@@ -430,7 +446,10 @@ class Cluster:
         self._lose(node, CRASHED, expected=True)
 
     async def await_crash(self, node: Node) -> None:
-        """Return when a node that has reached its failpoint can be started again, which its PCS has to notice."""
+        """Wait, for a limited time, until the PCS notices that a node has crashed at its failpoint.
+
+        Only then can the node be started again.
+        """
         if node.pcs is not None:
             with suppress(DeferredTimeout):
                 await node.ended.wait().addTimeout(PROGRESS_TIME, self.reactor)
@@ -438,7 +457,7 @@ class Cluster:
             self._lose(node, CRASHED, expected=True)
 
     async def stop(self, id: str) -> None:
-        """End a node in order."""
+        """Stop a node gracefully. Raises UserError if a storage node or scheduler does not stop cleanly."""
         node = self.nodes.running(id)
         node.is_stopping = True
         await self._pcs_that_started(node).ask(Stop(id=id, deadline=self.deadline))
@@ -456,7 +475,7 @@ class Cluster:
             return f"cannot tell whether {node.id} stopped cleanly: {plain(problem)}"
 
     async def pause(self, id: str, paused: bool) -> None:
-        """Stop a node's process, or continue it."""
+        """Suspend a node's process, or resume it if `paused` is False."""
         node = self.nodes.running(id)
         await self._pcs_that_started(node).ask(Pause(id) if paused else Resume(id))
         node.paused = paused
@@ -469,7 +488,10 @@ class Cluster:
         await self.calls.tell(node, Slow(milliseconds))
 
     async def kill_for_restart(self, id: str, fresh: bool) -> NodeSpec:
-        """Kill a node, if it runs; return a command that starts it again, `fresh`: with an empty data folder."""
+        """Kill a node if it is running, and return the command that starts it again.
+
+        With `fresh`, it will start with an empty data folder.
+        """
         node = self.nodes.get(id)
         if node is None or node.state == PLANNED or node.there:
             running = self.nodes.running(id)
@@ -490,7 +512,7 @@ class Cluster:
         return node.pcs
 
     def debug_on(self) -> list[Node]:
-        """Have workers that start later report their outputs; return those that have started, for `debug`."""
+        """Make workers that start later report their outputs. Return the existing workers, to pass to `debug`."""
         self._debugging = True
         return self.nodes.named("worker")
 
@@ -533,25 +555,25 @@ class Cluster:
         return [node for node, (success, _) in zip(nodes, stopped, strict=True) if not success]
 
     def started_here(self) -> list[Node]:
-        """Return the running nodes that end with the puppetmaster."""
+        """Return the running nodes that this puppetmaster has started, and that stop with it."""
         return [node for node in self.nodes.named() if node.there and node.pid and not node.taken_up]
 
     def left_running(self) -> list[Node]:
-        """Return the running nodes that ran before the puppetmaster."""
+        """Return the running nodes that were adopted, since they ran before the puppetmaster started."""
         return [node for node in self.nodes.named() if node.there and node.taken_up]
 
     async def debug_off(self) -> None:
-        """Stop the reports of workers that go on."""
+        """Turn off the debug reports of the workers that keep running after the puppetmaster exits."""
         workers = [node for node in self.left_running() if node.role == "worker" and node.reports_to]
         off = WorkerDebug("off", deadline=CLOSE_TIME)
         await DeferredList([Deferred.fromCoroutine(self.calls.tell(node, off)) for node in workers], consumeErrors=True)
 
     def end_watch(self) -> None:
-        """Stop watching: nodes and PCSs may end from now on."""
+        """Stop watching the PCSs, so that nodes and PCSs can exit without being reported as lost."""
         self.pcs_directory.end_watch()
 
     async def close(self) -> None:
-        """Close all connections, and end all waiting."""
+        """Close all connections, and stop waiting for nodes that are not ready yet."""
         for node in self.nodes.named():
             if not node.answered.happened:
                 node.become(ENDED, "stopped waiting")
