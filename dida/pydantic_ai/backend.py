@@ -28,11 +28,11 @@ from dida.functions.context import AsyncContext
 Operation = DurableOperation[Any, Any, Any]
 
 MAX_READABLE = 150
-"""The longest name that is used as it is. It leaves room for a number within the limit of `once`."""
+"""The longest record name that is not truncated and hashed. It leaves room for a number within the limit of `once`."""
 
 
 class OnceBackend(DurableOperationBackend[None]):
-    """The backend of one agent run. The names of its records start with `name`."""
+    """Records the operations of one agent run with `ctx.once`, under names that start with `name`."""
 
     def __init__(self, ctx: AsyncContext, name: str) -> None:
         self._ctx = ctx

@@ -25,7 +25,7 @@ from dida.protocols.wire.live import MAX_VALUE
 from dida.pydantic_ai.backend import OnceBackend
 
 MAX_ITEM_CHARACTERS = MAX_VALUE // 8
-"""Longer text is emitted in pieces. A character takes up to six bytes in JSON."""
+"""The most characters of model text in one stream item. A character takes up to six bytes in JSON."""
 
 
 class Durability(BaseDurabilityCapability[Any]):

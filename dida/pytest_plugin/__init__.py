@@ -109,7 +109,10 @@ def pytest_exception_interact(call: pytest.CallInfo[object]) -> None:
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """List the unseen failures and the real connections, since pytest hides the log of a test that passes."""
+    """List the failed runs that tests never checked, and their connections to a real system.
+
+    pytest would otherwise hide both, with the log of a test that passes.
+    """
     _list_tests(terminalreporter, UNSEEN_FAILURES, "runs")
     _list_tests(terminalreporter, REAL_CONNECTIONS, "connections")
 

@@ -1,4 +1,4 @@
-"""The verbs by which machines join a cluster and stay in it, and the roster that the servers keep of them."""
+"""The requests by which machines join a cluster and stay in it, and the roster (the servers' list of members)."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ ROLES: tuple[Role, ...] = ("server", "worker", "admin", "runner", "viewer")
 WITH_NODES = ("server", "worker")
 """The roles of machines that run nodes. The others are clients."""
 MAX_MEMBERS = 3000
-"""While so many members are neither revoked nor long absent, only servers can join."""
+"""The limit on members that are neither revoked nor long absent. Once it is reached, only servers can join."""
 MAX_KEYS = 100_000
-"""The same limit for all keys that were ever admitted, since the roster must fit in a reply."""
+"""The limit on keys ever admitted, beyond which only servers can join. The roster must fit in a reply."""
 ABSENT_AFTER = 30 * 86_400.0
-"""The seconds without a recorded contact after which a member stops counting."""
+"""The seconds without a recorded contact after which a member stops counting towards `MAX_MEMBERS`."""
 CONTACT_INTERVAL = 7 * 86_400.0
 """The seconds between two recorded contacts of a member. Every machine copies the roster after each one."""
 _NAME = re.compile(r"[a-z0-9]([a-z0-9._-]{0,78}[a-z0-9])?|[0-9a-f]*:[0-9a-f:]+")
@@ -55,17 +55,20 @@ class Ports(Struct, frozen=True):
     workers: int = 4001
 
     def for_call_back(self, role: Role) -> int:
-        """Return the port at which a joining machine is called. An open PCS port would mean that it runs already."""
+        """Return the port at which a server calls a joining machine back.
+
+        It is not the PCS port, since that being open would mean that the machine is already running.
+        """
         return self.storage if role == "server" else self.workers
 
 
 class ClusterSettings(Struct, frozen=True):
-    """What the first server decides, and a machine gets when it joins."""
+    """The cluster-wide settings, which the first server decides and each machine gets when it joins."""
 
     servers: tuple[str, ...]
     ports: Ports
     lifetime: float
-    """Of certificates, in seconds."""
+    """How long certificates are valid, in seconds."""
     defaults: dict[str, Any] = {}
     """Settings of `dida.toml`, for machines whose own file lacks them."""
     numbered: tuple[str, ...] = ()
@@ -74,17 +77,17 @@ class ClusterSettings(Struct, frozen=True):
 
     @property
     def server_list(self) -> ServerList:
-        """The machine's copy of the list that the storage has committed."""
+        """This machine's copy of the list of servers that the storage has committed."""
         return ServerList(self.servers, self.numbered or self.servers, self.version)
 
     def with_servers(self, servers: ServerList) -> ClusterSettings:
-        """Return the settings with that list, if it is newer than their own."""
+        """Return the settings with the given list of servers, or unchanged unless that list is newer."""
         if servers.version <= self.version:
             return self
         return replace(self, servers=servers.names, numbered=servers.numbered, version=servers.version)
 
     def with_only_server(self, name: str, generation: tuple[int, str]) -> ClusterSettings:
-        """Return the settings after a recovery. Their list outranks all lists of lower generations."""
+        """Return the settings after a recovery, with one server. Their list outranks those of lower generations."""
         return replace(self, servers=(name,), numbered=self.server_list.adding(name).numbered, version=(*generation, 1))
 
     def nodes_of(self, name: str, role: Role, workers: int) -> list[tuple[str, str, Address]]:
@@ -104,21 +107,21 @@ class ClusterSettings(Struct, frozen=True):
 
 
 class Member(Struct, frozen=True, array_like=True):
-    """One key that has joined."""
+    """A machine or client that has joined the cluster with one key."""
 
     name: str
     role: Role
     joined: float
-    """In seconds since 1970."""
+    """When it joined, in seconds since 1970."""
     invitation: str = ""
 
 
 class Roster(Struct, frozen=True):
-    """Who belongs to a cluster, by the hash of their key. It only grows, so copies merge in any order."""
+    """A cluster's members, by the hash of their key. It only grows, so copies merge in any order."""
 
     members: dict[str, Member] = {}
     removed: dict[str, bool] = {}
-    """With True if an admin has removed the key, and False if it has left."""
+    """The keys that no longer belong: True if an admin has removed the key, and False if its member has left."""
     tokens: dict[str, bool] = {}
     """The lines of the file of access tokens, with False for those that were revoked."""
     upgraded: frozenset[str] = frozenset()
@@ -127,7 +130,7 @@ class Roster(Struct, frozen=True):
     """The Unix time of each key's last recorded contact with a server, if there was one after it joined."""
 
     def merged(self, other: Roster) -> Roster:
-        """Return what the two know together."""
+        """Return the union of two rosters. A removal or revocation in either one wins."""
         removed = {
             key: self.removed.get(key, False) or other.removed.get(key, False) for key in self.removed | other.removed
         }
@@ -144,7 +147,7 @@ class Roster(Struct, frozen=True):
         return Roster(members, removed, tokens, upgraded, contacts=contacts)
 
     def last_contact(self, key: str) -> float:
-        """Return the Unix time at which a member was last known to be there."""
+        """Return the Unix time of a member's last recorded contact, or else of its joining."""
         return self.contacts.get(key, self.members[key].joined)
 
     def count_present(self, now: float) -> int:
@@ -152,7 +155,7 @@ class Roster(Struct, frozen=True):
         return sum(now < self.last_contact(key) + ABSENT_AFTER for key in self.active())
 
     def active(self) -> dict[str, Member]:
-        """Return the members that count. Of the machines with nodes, only the newest of each name does."""
+        """Return the members that are neither removed nor replaced by a newer machine of the same name."""
         with_nodes = sorted((it.joined, key, it.name) for key, it in self.members.items() if it.role in WITH_NODES)
         newest = set({name: key for _, key, name in with_nodes}.values())
         kept = ((key, it) for key, it in self.members.items() if key not in self.removed)
@@ -163,7 +166,7 @@ class Roster(Struct, frozen=True):
         return sorted((self.members | self.removed).keys() - self.active().keys())
 
     def is_spent(self, invitation: str) -> bool:
-        """Return True for an invitation that a removed or replaced machine knows."""
+        """Return True if the invitation was used by a member that an admin has removed, or by a replaced server."""
         keys = (key for key in self.revoked() if self.removed.get(key, self.members[key].role == "server"))
         return any(key in self.members and self.members[key].invitation == invitation for key in keys)
 
@@ -173,12 +176,12 @@ class Enrolment(Struct, frozen=True):
 
     role: Role
     certificates: dict[str, str]
-    """In PEM, by id. All are for the machine's one key."""
+    """The issued certificates in PEM, by id. All are for the machine's one key."""
     lifetime: float
     settings: ClusterSettings | None = None
     roster: Roster = Roster()
     authority_key: str = ""
-    """For a server that joins."""
+    """The private key of the certificate authority, which only a joining server gets."""
 
 
 class Authority(Request, frozen=True):
@@ -199,11 +202,11 @@ class JoinCluster(Request, frozen=True, kw_only=True):
     workers: WorkerCount = 0
     signature: _Short
     follows_list: bool = False
-    """True if its release follows changes to the list of servers."""
+    """True if the joining machine's release follows changes to the list of servers."""
     worker_tokens: bool = False
-    """True if its release can read a token file that has the role `worker`."""
+    """True if the joining machine's release can read a token file that has the role `worker`."""
     nonce: _Short = ""
-    """What the machine answers when the server calls its name back. Without one, it is not called."""
+    """The value with which the machine answers when the server calls it back. If empty, it is not called."""
 
 
 class Renew(Request, frozen=True, kw_only=True):
@@ -225,7 +228,7 @@ class ShowRoster(Request, frozen=True):
     of_connection: ClassVar[bool] = True
     digest: _Short = ""
     servers: ServerList | None = None
-    """The sender's list. Releases that cannot follow changes to it send none."""
+    """The sender's list of servers. Releases that cannot follow changes to it send none."""
 
 
 class ProbeMachine(Request, frozen=True):

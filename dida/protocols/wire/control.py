@@ -1,6 +1,6 @@
-"""The verbs of remote control: an application's own commands, which run once on each worker, statistics and stacks.
+"""The remote-control requests: commands that an application runs once on each worker, statistics and stacks.
 
-The scheduler passes them on and keeps nothing. Each worker remembers a command and its reply by the command's id, so a
+The scheduler forwards them and stores nothing. Each worker remembers a command and its reply by the command's id, so a
 request may be repeated, and a new leader can collect the replies.
 """
 
@@ -18,7 +18,7 @@ MAX_JSON = 250_000
 MAX_WAIT = 1.0
 """The most seconds for which one request waits for replies. Its sender then asks again."""
 STACK_TIMEOUT = 2.0
-"""The seconds for which a worker waits for a runner to say where a task is."""
+"""The seconds for which a worker waits for a runner process to report a task's stack."""
 
 Json = Annotated[str, Meta(max_length=MAX_JSON)]
 Wait = Annotated[float, Meta(ge=0, le=MAX_WAIT)]
@@ -93,6 +93,6 @@ class OwnStack(Request, frozen=True):
 
 
 REMOTE_CONTROL = (Broadcast, CollectReplies, WorkerStats, ReadStack)
-"""Those of a scheduler's clients."""
+"""The remote-control requests that clients send to a scheduler."""
 WORKER_CONTROL = (StartCommand, AwaitCommand, OwnStats, OwnStack)
-"""Those that a scheduler sends to its workers."""
+"""The remote-control requests that a scheduler sends to its workers."""

@@ -1,4 +1,4 @@
-"""The verb `cut`, with which a console separates nodes for an experiment. `dida.protocols.cuts` carries it out."""
+"""The `cut` request, with which a console simulates a network partition. `dida.protocols.cuts` carries it out."""
 
 from __future__ import annotations
 

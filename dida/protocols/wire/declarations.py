@@ -1,4 +1,4 @@
-"""The queues and schedules that a `dida worker` reports, as the member `declares` of its reply to `operators`."""
+"""The queues and schedules that a `dida worker` declares, in the field `declares` of its reply to `operators`."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from dida.protocols.wire.durable import ChangeQueue, ChangeSchedule
 from dida.protocols.wire.settings import build
 
 MAX_DECLARATION = 256 * 1024
-"""The maximum size of a declaration as JSON, in bytes. It shares a line with the names of the operators."""
+"""The maximum size of a declaration as JSON, in bytes. It shares a message with the names of the operators."""
 QUEUE_IS_UNDECLARED = "the queue {0} is new: unless an admin sets it, it holds its runs until a worker declares it"
 HAS_DEPLOYMENT = "has_deployment"
-"""The member of the error with the text `CODE_IS_DEPLOYED`."""
+"""The JSON field that identifies the `CODE_IS_DEPLOYED` error."""
 CODE_IS_DEPLOYED = (
     "code from dida deploy is current, and would override this worker's own:"
     " run dida deploy --clear as an admin, and start the worker again"
@@ -23,7 +23,7 @@ CODE_IS_DEPLOYED = (
 
 
 def is_queue_name(name: str) -> bool:
-    """Return True if a queue of DIDA can have that name."""
+    """Return True if the name is valid for a queue."""
     try:
         build(ChangeQueue, action="set", name=name)
     except BadRequest:
@@ -38,6 +38,6 @@ class Declaration(Struct, frozen=True):
     schedules: tuple[ChangeSchedule, ...] = ()
 
     def with_queues(self, names: Iterable[str]) -> Declaration:
-        """Add the queues that a framework's settings name. They have no limits, unless they are declared already."""
+        """Return a copy that also declares the named queues, without limits. Those already declared are unchanged."""
         missing = sorted(set(names) - {queue.name for queue in self.queues})
         return Declaration((*self.queues, *(ChangeQueue("set", name) for name in missing)), self.schedules)

@@ -15,7 +15,7 @@ from dida.protocols.wire.stops import BY_DEFAULTS, Awaited
 
 
 class Settings(Protocol):
-    """What this module reads of `[app]`."""
+    """The settings in `[app]` of `dida.toml` that this module reads."""
 
     @property
     def defaults(self) -> str: ...
@@ -26,7 +26,7 @@ class Settings(Protocol):
 
 
 class Defaults(Struct, frozen=True):
-    """Each field is False for a project that names no release."""
+    """The flags for behaviour that has changed between releases. All are False if a project names no release."""
 
     atomic_sends_are_refused: bool = False
     calls_arrive_as_written: bool = False
@@ -68,7 +68,7 @@ _SINCE_0_8 = replace(
     storage_needs_majority=True,
 )
 LATEST = "0.8"
-"""What `dida init` writes."""
+"""The newest value of `defaults`, which `dida init` writes."""
 SET_LATEST = f'set defaults = "{LATEST}" under [app] in dida.toml'
 _WITHOUT_STOPS = {
     "0.5": Defaults(),
@@ -93,7 +93,7 @@ def defaults_of(app: Settings | None) -> Defaults:
 def what_would_change(app: Settings, has_schedules: bool, drains_alone: bool) -> list[str]:
     """Return what the latest defaults would change for a project, in words that follow "so that".
 
-    `drains_alone` says that it runs on one machine, and has durable runs that a stop would wait for.
+    `drains_alone` is True if the project runs on one machine, and has durable runs that a stop would wait for.
     """
     now = defaults_of(app)
     changes = []

@@ -1,4 +1,7 @@
-"""The verbs that deploy code. The format of a bundle is in `dida.protocols.wire.bundles`."""
+"""The requests that deploy a bundle (a package of code), and the manifest of what workers find in it.
+
+The format of a bundle is in `dida.protocols.wire.bundles`.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,7 @@ from dida.protocols.wire.specs import Specs, SpecTables, merged, tables_of
 
 MAX_BUNDLE = 10 * 2**20
 PART = 64 * 1024
-"""The most bytes of one part of a bundle."""
+"""The maximum size of one uploaded or downloaded part of a bundle, in bytes."""
 MAX_PARTS = MAX_BUNDLE // PART
 MAX_WARNINGS = 10
 """The most warnings that `dida deploy` and `dida up` print about an application."""
@@ -28,76 +31,76 @@ DEPLOY_TIMEOUT = 90.0
 MAX_INSTALL_TIMEOUT = 14_400.0
 """The most seconds that a worker may take to install requirements."""
 INSTALL_POLL = 0.5
-"""Seconds between two requests for the progress of that."""
+"""Seconds between two polls for the progress of installing requirements."""
 LOOPBACK_ONLY = "without TLS, code can be deployed over loopback only: connect to localhost, or set up TLS (dida ca)"
 NOT_PRIVATE = "not_private"
-"""The member of the error with that text."""
+"""The JSON field that identifies the `LOOPBACK_ONLY` error."""
 
 CodeVersion = Annotated[str, Meta(pattern=r"^[0-9a-f]{16}$(?!\n)", description="16 hex digits")]
 PartIndex = Annotated[int, Meta(ge=0, lt=MAX_PARTS)]
 
 
 class PoolDefaults(Struct, frozen=True, omit_defaults=True):
-    """What an application's framework sets for the pool; 0 if it does not. A worker's own options take precedence."""
+    """The process pool settings from an application's framework; 0 means unset. A worker's own options win."""
 
     processes: int = 0
     """The number of processes of all workers of a machine together."""
     steps: int = 0
     memory: int = 0
-    """A process is replaced after so many steps, or with so many bytes of resident memory."""
+    """The bytes of resident memory at which a process is replaced. It is also replaced after `steps` steps."""
 
 
 class Manifest(SpecTables, frozen=True, dict=True):
     """What a worker has found in a bundle. The dictionaries are by operator name."""
 
     operators: dict[str, str] = {}
-    """With their files."""
+    """The file of each operator."""
     classes: tuple[str, ...] = ()
-    """Other classes, which may be operators."""
+    """The classes that are not listed in `operators`, but may be operators too."""
     hints: dict[str, str] = {}
     details: dict[str, dict[str, Any]] = {}
     files: int = 0
     app: bool = False
     """True for an application, which workers of release 0.2 cannot run."""
     warnings: tuple[str, ...] = ()
-    """For whoever deploys or starts it; they are not stored."""
+    """Warnings for the user who deploys or starts the code. They are not stored."""
     installer: str = ""
-    """The program that has installed its requirements on this worker. It is not stored either."""
+    """The program, such as pip, that installed the bundle's requirements on this worker. It is not stored."""
     pool: PoolDefaults | None = None
     queues: tuple[str, ...] = ()
-    """The queues that its tasks and the settings of its frameworks name."""
+    """The queues that the bundle's tasks and framework settings name."""
     has_databases: bool = False
     """True if the application has a `dida.sql` database, whose outbox the workers must relay."""
     aliases: dict[str, str] = {}
     """The operator for each `CallInfo.full_name` that is not an operator's name."""
     defaults: str = ""
-    """The application's setting of that name, unless the worker is too old to know it."""
+    """The application's `defaults` setting. It is empty if the worker is too old to know it."""
     suits_forking: bool = False
-    """True if `dida check` should recommend `fork`. Only that command asks."""
+    """True if `dida check` should recommend `fork`. It is computed only for that command."""
     periodic: Periodic | None = None
-    """What its framework's settings say about periodic tasks."""
+    """The periodic tasks in the settings of the application's framework."""
     changes: tuple[str, ...] = ()
-    """What the latest `defaults` would change for its tasks. Only `dida check` asks."""
+    """What the latest `defaults` would change for the bundle's tasks. It is computed only for `dida check`."""
     unimported: tuple[str, ...] = ()
-    """The labels whose modules were not imported. Those may have further tasks, such as Celery's."""
+    """The worker labels whose modules were not imported. Those modules may define more tasks, such as Celery's."""
 
     @cached_property
     def specs(self) -> Specs:
-        """The spec of each operator."""
+        """The `TaskSpec` of each operator."""
         return self.read(self.operators)
 
     @property
     def unread(self) -> list[str]:
-        """The operators whose specs no worker has tried to complete."""
+        """The operators whose specs are incomplete because no worker has tried to import them yet."""
         return [name for name, spec in self.specs.items() if not (spec.is_complete or spec.problem)]
 
     def with_specs(self, specs: Specs) -> Manifest:
-        """Return the same with other specs."""
+        """Return a copy of the manifest with its specs replaced."""
         return replace(self, **tables_of(specs, self.operators, self.sensitive))
 
 
 def combined(manifests: Sequence[Manifest]) -> Manifest:
-    """Return what several workers have found in one bundle. Those with other labels have imported other modules."""
+    """Merge several workers' manifests of one bundle. Workers with different labels import different modules."""
     return replace(
         manifests[0],
         operators={name: file for each in manifests for name, file in each.operators.items()},
@@ -113,12 +116,12 @@ def combined(manifests: Sequence[Manifest]) -> Manifest:
 
 
 def label_hint(label: str) -> str:
-    """Return what to do about an operator whose label no worker has."""
+    """Return the advice for a user whose operator needs a label that no worker has."""
     return f"it needs a worker with the label {label}: start one with --label {label}"
 
 
 def bounded_warnings(warnings: list[str]) -> list[str]:
-    """Return the first warnings in a form that a message can carry, and count the others."""
+    """Truncate warnings in number and length to fit a message, and add a count of the omitted ones."""
     first = [text.encode(errors="backslashreplace").decode()[:MAX_WARNING_LENGTH] for text in warnings[:MAX_WARNINGS]]
     if len(warnings) > MAX_WARNINGS:
         first.append(f"dida check lists {len(warnings) - MAX_WARNINGS} more warnings")
@@ -126,9 +129,9 @@ def bounded_warnings(warnings: list[str]) -> list[str]:
 
 
 def deploy_timeout(import_timeout: float) -> float:
-    """Return the seconds for checking a bundle with that `import-timeout`, or with 0 if it has none.
+    """Return the seconds allowed for checking a bundle, given its `import-timeout` (0 if unset).
 
-    A worker imports it twice, to inspect it and to start its runner, and each node keeps some time for its reply.
+    A worker imports it twice, to inspect it and to start its runner, and each node reserves some time for its reply.
     """
     return DEPLOY_TIMEOUT + 3 * import_timeout
 
@@ -168,9 +171,9 @@ class Deploy(Request, frozen=True):
     version: CodeVersion | None = None
     files: dict[str, str] = {}
     id: ClientId = ""
-    """Makes the request safe to repeat."""
+    """A client-chosen id that makes the request safe to repeat."""
     queues: tuple[ChangeQueue, ...] = ()
-    """The limits that come with the code. A queue that never had any gets them as the code becomes current."""
+    """The queue limits that come with the code. A queue that never had any gets them as the code becomes current."""
 
     def __post_init__(self) -> None:
         if any(queue.action != "set" for queue in self.queues):
@@ -199,7 +202,7 @@ class Build(Request, frozen=True):
     version: CodeVersion
     url: str
     afresh: bool = False
-    """True if an earlier failure does not count."""
+    """True to try the installation again even if it has failed before."""
 
 
 class Inspect(Request, frozen=True):
@@ -210,7 +213,8 @@ class Inspect(Request, frozen=True):
     version: CodeVersion
     url: str
     late: bool = False
-    """True if it is deployed already. A broken file of a directory is then only the problem of its own operators."""
+    """True if the bundle is already deployed. A broken file in an operators folder then fails only its own
+    operators."""
 
 
 class TryImport(Request, frozen=True):
@@ -218,7 +222,7 @@ class TryImport(Request, frozen=True):
     about: ClassVar[str] = "import the worker's application anew in a process of its own, as a restart would"
     permission: ClassVar[Permission] = Permission.NODE
     labels: tuple[str, ...] = ()
-    """Those that the worker will have after its restart."""
+    """The labels that the worker will have after its restart."""
 
 
 DEPLOYMENT = (Upload, Install, Deploy, ListDeployments, Download)

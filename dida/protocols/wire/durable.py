@@ -1,5 +1,7 @@
-"""The verbs for queues, schedules, retries and flows. A durable run is started by `run`
-(`dida.protocols.wire.runs`)."""
+"""The requests for queues, schedules, retries and flows.
+
+A durable run is started by `run` (`dida.protocols.wire.runs`).
+"""
 
 from __future__ import annotations
 
@@ -18,25 +20,25 @@ from dida.protocols.wire.runs import MAX_SHAPE, Phase
 
 Label = Annotated[str, Meta(pattern=r"^\w[\w.:-]{0,99}$(?!\n)", description="letters, digits and _.:-")]
 Limit = Annotated[int, Meta(ge=0, le=1_000_000)]
-"""0: no limit."""
+"""A concurrency limit, where 0 means no limit."""
 Rate = Annotated[float, Meta(ge=0, le=1_000_000)]
-"""Starts per second; 0: no limit."""
+"""A rate limit in starts per second, where 0 means no limit."""
 EntityTags = Annotated[tuple[Name, ...], Meta(max_length=100)]
 """Values of `etag` in the listings of queues and schedules, or `*` for any."""
 NO_QUEUE = "there is no queue {0}: create it with dida queue set {0}"
 MISSING_QUEUE = "missing_queue"
-"""The member of that error which has the queue's name."""
+"""The JSON field of the `NO_QUEUE` error that holds the queue's name."""
 UNDECLARED_QUEUE = "undeclared_queue"
-"""The member of the reply to `run` which says that the run has created its queue, and waits until that is declared."""
+"""The field of a reply to `run` which says that the run has created its queue, and is held until that is declared."""
 LABEL_IGNORED = "the scheduler is too old for a queue's label, and has set only its limits: upgrade it"
 NO_RUNS_ON_DEMAND = "the scheduler is too old to run a schedule on demand: upgrade it, or use dida run"
 Stage = Literal["active", "reserved", "scheduled"]
-"""Whether a task is executing, waits for its turn, or waits for its time."""
+"""Whether a task is executing (active), queued (reserved) or delayed (scheduled)."""
 MAX_REVOKED_AT_ONCE = 1000
 MAX_SIGNAL = 100_000
 """The most characters of a signal's value."""
 UNMET = "unmet"
-"""The word of the reply to a conditional change that was not made."""
+"""The word in the reply to a conditional change whose condition was not met."""
 
 
 class ListQueues(Request, frozen=True):
@@ -59,21 +61,21 @@ class ChangeQueue(RepeatableChange, frozen=True):
     rate: Rate | None = None
     per_key: Limit | None = None
     on: str | None = None
-    """The label of the workers that execute its runs; empty for any worker."""
+    """The label that a worker needs to execute the queue's runs; empty for any worker."""
     declared: bool = False
-    """True if `dida up` or `dida deploy` applies it. No `dida worker` changes such a queue."""
+    """True if the change comes from `dida up` or `dida deploy`. No `dida worker` changes such a queue."""
     fair: bool | None = None
-    """True if its keys take turns."""
+    """True if the queue alternates between its keys when it starts runs."""
     per_key_rate: Rate | None = None
 
     @property
     def limits(self) -> tuple[object, ...]:
-        """Its limits and its label. None leaves one as it is, and zero removes it."""
+        """The limits and the label to set. None leaves a setting unchanged, and zero removes it."""
         return self.concurrency, self.rate, self.per_key, self.on, self.fair, self.per_key_rate
 
     @property
     def sharing_limit(self) -> str:
-        """The name of a limit that it sets, and that a scheduler before format 6 would ignore. It may be empty."""
+        """`fair` or `per-key-rate` if the request sets one, else empty. Schedulers before format 6 ignore both."""
         return "fair" if self.fair else "per-key-rate" if self.per_key_rate else ""
 
     def __post_init__(self) -> None:
@@ -89,7 +91,7 @@ class ChangeQueueIf(ChangeQueue, frozen=True):
     if_match: EntityTags | None = None
     if_none_match: EntityTags = ()
     id: ClientId = ""
-    """Makes the request safe to repeat."""
+    """A client-chosen id that makes the request safe to repeat."""
 
 
 class ListSchedules(Request, frozen=True):
@@ -114,11 +116,11 @@ class ChangeSchedule(RepeatableChange, frozen=True):
     catch_up: Literal["none", "last", "all"] = "last"
     add_fields(vars(), ScheduleOptions)
     declared: bool = False
-    """True if it comes from a project's `dida.toml`."""
+    """True if the schedule comes from a project's `dida.toml`."""
     declared_by: Annotated[str, Meta(max_length=5000)] = ""
-    """That file, as HOST:PATH."""
+    """What has declared the schedule, such as a `dida.toml` in the form HOST:PATH."""
     shape: Annotated[str, Meta(max_length=MAX_SHAPE)] = ""
-    """The shape of the input, as in `CallInfo`. Releases up to 0.8 ignore it."""
+    """How the call in `input` was written (see `CallInfo.shape`). Releases up to 0.8 ignore it."""
 
 
 class ChangeScheduleIf(ChangeSchedule, frozen=True):
@@ -137,7 +139,7 @@ class RunSchedule(Request, frozen=True):
     permission: ClassVar[Permission] = Permission.ADMIN
     name: Label
     id: ClientId = ""
-    """Makes the request safe to repeat."""
+    """A client-chosen id that makes the request safe to repeat."""
     after: Timestamp = {}
 
 
@@ -147,11 +149,11 @@ class Retry(Request, frozen=True):
     permission: ClassVar[Permission] = Permission.RUNNER
     run: Name
     fresh: bool = False
-    """Ignore what was recorded."""
+    """True to ignore the results that the failed run has recorded."""
     id: ClientId = ""
-    """Makes the request safe to repeat."""
+    """A client-chosen id that makes the request safe to repeat."""
     continue_: bool = False
-    """Resume a flow at its failed call even if it has cleaned up after it."""
+    """True to resume a flow at its failed call, even if the flow has cleaned up since that failure."""
 
     def __post_init__(self) -> None:
         if self.fresh and self.continue_:
@@ -174,7 +176,7 @@ class Signal(Request, frozen=True):
     name: Name
     value: Annotated[str, Meta(max_length=MAX_SIGNAL)]
     id: ClientId = ""
-    """Makes the request safe to repeat."""
+    """A client-chosen id that makes the request safe to repeat."""
 
 
 class Tree(Request, frozen=True):
@@ -196,9 +198,10 @@ class Revoke(RepeatableChange, frozen=True):
     ] = ()
     terminate: bool = False
     kill: bool = False
-    """True: those that are terminated get no time to unwind."""
+    """True to give terminated tasks no time to clean up."""
     spare_native: bool = False
-    """Cancel only the runs that a framework has sent, which have an epilogue. Any other run may have the same tag."""
+    """True to cancel only runs that a framework has sent (those with an epilogue), since others may have the same
+    tag."""
 
 
 class ListTasks(Request, frozen=True):

@@ -1,10 +1,11 @@
-"""Decides which steps any worker may take. The leader and the workers both follow this.
+"""Decides which of DIDA's own steps any worker may execute: *endings*, which record how a task has ended, and
+*sendings*, which send a periodic task.
 
-There are two kinds: one records how a task has ended, and the other sends a periodic task. They are DIDA's own work,
-so they go first in their queue, and its pause, its label and the reservations of workers do not apply to them.
+The leader and the workers both follow these rules. Such steps go first in their queue, and its pause, its label and the
+reservations of workers do not apply to them.
 
 A sending must also be on time, so it has no limit or rate either, and does not wait for a worker's threads. Endings
-come in floods and call the application's handlers, so they keep to the limits of their queue.
+come in floods and call the application's handlers, so they obey the limits of their queue.
 """
 
 from __future__ import annotations
@@ -13,9 +14,9 @@ from dida.base.adapters import PERIODIC_SENDER
 from dida.protocols.wire.runs import CallInfo
 
 MAX_SENDINGS = 50
-"""The most sendings that the leader has launched at a time."""
+"""The most steps sending periodic tasks that the leader runs at a time."""
 SENDING_THREADS = 4
-"""The threads that a worker has for them beyond `--threads`."""
+"""The extra threads, beyond `--threads`, that a worker has for sending periodic tasks."""
 
 
 def is_sending(operator: str) -> bool:
@@ -29,5 +30,5 @@ def is_ending(call: CallInfo | None) -> bool:
 
 
 def is_exempt(operator: str, call: CallInfo | None) -> bool:
-    """Return True for a step that any worker may take."""
+    """Return True for a step that any worker may execute, whatever its queue's pause or label."""
     return is_ending(call) or is_sending(operator)

@@ -1,4 +1,5 @@
-"""What passes between the leader and the worker that runs a flow's code: events one way, commands the other."""
+"""The messages between the leading scheduler and the worker that runs a flow. In each *turn*, the leader sends events,
+and the flow's code runs until it replies with its next commands."""
 
 from __future__ import annotations
 
@@ -20,24 +21,24 @@ from dida.protocols.wire.runs import CallInfo
 T = TypeVar("T")
 
 SEMANTICS = 1
-"""The newest version of the rules by which a flow's code sees its events. A history keeps the one that it began with.
+"""The newest version of the rules for delivering events to a flow. A history keeps the version that it began with.
 
 0 is release 0.2. Since 1, values are checked for changes, generated defaults are recorded, each branch has its own
 context, and signals are read in the order of their arrival.
 """
 PAGE_ITEMS, PAGE_BYTES = 1000, 200_000
 PAGE_BLOB_BYTES = 2**26
-"""About the most bytes of blobs that a worker must fetch for one page."""
+"""The approximate limit on the bytes of blobs that a worker must fetch for one page of events."""
 MAX_BYTES = 2**26
-"""The most bytes of a history."""
+"""The maximum size of a flow's history, in bytes."""
 ENTRY_BYTES = 200
-"""What each event and command counts towards MAX_BYTES, besides its value."""
+"""The overhead in bytes that each event and command adds towards `MAX_BYTES`, besides its value."""
 SHOWN = 60
-"""The characters of a call's input that a history keeps; of a longer one it also has a hash."""
+"""How many characters of a call's input a flow's history stores. A longer input is truncated, and a hash is added."""
 INLINE = "inline"
-"""Release 0.3 gave this name to the result of a call for which it kept no run."""
+"""The `name` with which release 0.3 marked the result event of a call that has no run of its own."""
 TURN_WAIT = 0.25
-"""The most seconds for which the report of a step waits for the turn that has travelled with it."""
+"""The most seconds for which a worker delays a step's report to finish the turn that was sent along with the step."""
 TURN_SECONDS = 5.0
 """The longest that a flow's code may take for one page of events."""
 
@@ -68,7 +69,7 @@ class Event(Struct, frozen=True, array_like=True, omit_defaults=True, tag="e", g
 
 
 def _in_call(name: str, option: Option) -> Option:
-    """In a call, an option keeps its own name, and None stands for the flow's value."""
+    """Adapt a run option for a flow's call: it keeps its own name, and None inherits the flow's value if it can."""
     option = replace(option, member=name)
     return replace(option, type=option.type | None, default=None) if option.inherited else option
 
@@ -80,9 +81,9 @@ class CallOptions(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields
 
 
 class Command(Struct, frozen=True, omit_defaults=True):
-    """Something that a flow wants. Commands are numbered from 0, and a `target` is such a number.
+    """An action that a flow asks the leader to perform. Commands are numbered from 0, and `target` is such a number.
 
-    - call: run the operators in `name` on `value`. Its success makes `undo`, an operator and its input, owed.
+    - call: run the operators in `name` on `value`. Success registers the compensation `undo` (operator and input).
     - owe: register the compensation `name` with the input `value`.
     - wait: for the signal `name` of the type `value`, if any, and at most `seconds`.
     - take: the wait `target` has read the signal with the id `name`, or rejected it for the reason `value`.
@@ -102,52 +103,59 @@ class Command(Struct, frozen=True, omit_defaults=True):
     error: tuple[str, str] | None = None
     trace: str = ""
     rewind: tuple[int, int] | None = None
-    """The numbers of events and commands before the event that made the flow fail: a retry goes back there."""
+    """The point to which a retry rewinds: the counts of events and commands before the event that made the flow
+    fail."""
     cleanup: tuple[tuple[int, int], ...] | None = None
-    """The ranges of the calls that the code made after it had seen that event; None if the worker does not say."""
+    """The ranges of the calls that the flow made after the event that made it fail; None if the worker does not say."""
     planned: tuple[tuple[int, int], ...] = ()
-    """The ranges of the later calls that cannot be reactions to it: the items of a `map` that had begun before."""
+    """The ranges of the calls that follow the failure but are no reaction to it: items of a `map` that had begun
+    before."""
     call: CallInfo | None = None
     undo_call: CallInfo | None = None
     atomic: bool = False
-    """True if the call is atomic, needs nothing of its queue, and is all that the flow waits for. It may run ahead."""
+    """True if the worker may execute the call within the turn.
+
+    The call is atomic, needs nothing of its queue, and is all that the flow waits for.
+    """
     failure_kind: str = ""
-    """For `raise`, what similar failures are grouped by. Release 0.5 sends none."""
+    """For `raise`, the key by which similar failures are grouped. Release 0.5 sends none."""
     request: bool = False
-    """True if a wait is that of `flow.request`. This is only shown: a replay does not compare it."""
+    """True if the wait comes from `flow.request`. It is only for display: a replay does not compare it."""
     error_start: int = 0
     """For `raise`, the number of characters in `value` before the exception. Releases up to 0.6 send none."""
     failed_operator: str = ""
     """For `raise`, the operator of the failed call whose error the flow has not caught."""
     start: float = 0.0
-    """The time of day for a call whose `delay` is a datetime. It replaces the seconds, since the turn may come late."""
+    """The wall-clock start of a call whose `delay` is a datetime. It overrides the seconds, since the turn may be
+    late."""
 
 
 class RunAhead(Struct, frozen=True, array_like=True, gc=False):
-    """Lets a worker run atomic steps within a turn (`dida.worker.core.run_ahead`)."""
+    """What a worker needs to execute a flow's atomic steps within a turn (`dida.worker.core.run_ahead`)."""
 
     generation: int
     commands: int
-    """The number of the turn's first command. These two determine the ids of the steps."""
+    """The number of the turn's first command. With `generation`, it determines the ids of the steps."""
     after: Timestamp
     traceparent: str
     time: float = 0.0
-    """The leader's time of day. A leader of release 0.3, which would keep no runs for the steps, leaves it out."""
+    """The leader's wall-clock time. A leader of release 0.3, which would store no runs for the steps, omits it."""
     id_scheme: int = 0
-    """The flow's scheme for those ids (`dida.protocols.wire.run_ids`)."""
+    """The flow's scheme for computing the ids of its steps (`dida.protocols.wire.run_ids`)."""
 
 
 class Progress(Struct, frozen=True, array_like=True, gc=False):
-    """How far a flow has ever got in its history (`dida.functions.flows.outputs`)."""
+    """The furthest point that a flow has reached in its history (`dida.functions.flows.outputs`)."""
 
     reached: tuple[int, int] = (0, 0)
-    """The number of the first event whose outputs are not all recorded, and how many of its items are."""
+    """The number of the first event whose outputs are not all recorded, and how many of its stream items are
+    recorded."""
     patches: dict[str, int] = {}
     """The number of the event from which each patch applies."""
 
 
 class Output(Struct, frozen=True, omit_defaults=True, gc=False):
-    """Something that a flow says besides its commands.
+    """Something other than a command that a flow produces, such as stream items or a published value.
 
     - emit: the `values` are items of the stream, emitted in reaction to the event `number`.
     - gap: `count` items were dropped.
@@ -175,23 +183,24 @@ class Turn(Request, frozen=True):
     run: Name
     flow: Name
     session: ClientId = ""
-    """Names one replay from the start; never reused."""
+    """The id of the session, which is one replay of the flow from its start. It is never reused."""
     number: Counter = 0
-    """Of this turn in its session. The first one has `input` and `code`."""
+    """The number of this turn in its session. The first turn has `input` and `code`."""
     events: tuple[Event, ...] = ()
     input: str = ""
     code: ClientId = ""
     file: ClientId = ""
-    """The end of the path of the file in which its caller has found the flow."""
+    """The end of the path of the file that defines the flow, as its caller saw it."""
     scheduled: float = 0.0
     ahead: RunAhead | None = None
     progress: Progress | None = None
-    """In the first turn of a session, if all schedulers understand outputs."""
+    """How far the flow has got before. It is sent in a session's first turn, if all schedulers understand outputs."""
     root: ClientId = ""
-    """The outermost run, if that is another one."""
+    """The id of the outermost run, unless that is this flow itself."""
     blobs: str = ""
     blobs_paused: bool = False
-    """Both as in `Execute`."""
+    """True while an older worker is present, so that no new value may go to the blob store, whose location is
+    `blobs`."""
     queue: str = ""
     """The flow's queue. A leader before format 6 leaves it out."""
     hides_errors: bool = False
@@ -199,7 +208,7 @@ class Turn(Request, frozen=True):
 
 
 class AtomicStep(Struct, frozen=True, array_like=True, gc=False):
-    """A call that has run ahead."""
+    """An atomic call that the worker has executed within a turn, with its result."""
 
     call: Command
     result: Event
@@ -208,11 +217,11 @@ class AtomicStep(Struct, frozen=True, array_like=True, gc=False):
     printed: str = ""
     reads: tuple[Access, ...] = ()
     written: tuple[str, ...] = ()
-    """The keys that it has given a value, whose versions only the commit decides."""
+    """The keys that the step has written. Their versions are not known until the commit."""
 
 
 class AtomicSteps(Struct, frozen=True, array_like=True, gc=False):
-    """Consecutive calls that have run ahead, and the transaction over users' records that they make together."""
+    """Consecutive atomic calls that were executed within a turn, and their joint transaction on users' records."""
 
     steps: list[AtomicStep]
     checks: dict[str, Version | None]
@@ -228,7 +237,7 @@ class Turned(Struct, frozen=True, omit_defaults=True):
 
     commands: Sequence[Command] = ()
     more: bool = False
-    """True if further commands did not fit."""
+    """True if the flow has more commands than fit in this reply."""
     problem: str = ""
     """Why the flow's code cannot be loaded."""
     fatal: str = ""
@@ -237,25 +246,28 @@ class Turned(Struct, frozen=True, omit_defaults=True):
     """The numbers of events, each with the defaults that were generated for it in this turn."""
     warnings: Sequence[str] = ()
     atomic: AtomicSteps | None = None
-    """What follows the commands, if the turn had `ahead`."""
+    """The atomic calls that the worker has executed after `commands`, if the turn had `ahead`."""
     outputs: Sequence[Output] = ()
     needs_upgrade: bool = False
-    """True if the `problem` is that the first turn had no `progress`."""
+    """True if the `problem` is that the flow needs newer schedulers, because its first turn had no `progress`."""
     time: float = 0.0
-    """If the turn has travelled with a call, the time of the result that the flow has seen."""
+    """For a turn that was sent along with a call, the time of the result event that the flow has seen."""
 
 
 def turn_after(turn: Turn, output: str, seconds: float) -> Turn:
-    """Complete the turn that has travelled with a call, whose step has taken so long to give that output.
+    """Fill in the result event of a turn that was sent along with a call, given the step's output and duration.
 
-    Its time counts from the leader's, so a worker's wrong clock never enters a history.
+    The event's time counts from the leader's, so a worker's wrong clock never enters a history.
     """
     (event,) = turn.events
     return replace(turn, events=(replace(event, time=round(event.time + seconds, 6), value=output),))
 
 
 def page(items: Sequence[T], first: int = 0, used: int = 0) -> Sequence[T]:
-    """Return the items from `first` on that fit a line of which so many bytes are `used`; one always fits alone."""
+    """Return as many items from index `first` on as fit in a message that already has `used` bytes.
+
+    An empty message takes its first item, however large.
+    """
     found = items[first : first + PAGE_ITEMS]
     for count, item in enumerate(found if len(found) > 1 or used else ()):
         size = len(msgspec.json.encode(item))

@@ -1,12 +1,12 @@
-"""Recognition of other protocols on a DIDA port.
+"""Recognizes other protocols, such as HTTP, on a DIDA port, so that their lines are not executed as requests.
 
 A web page can make its visitor's browser send HTTP to any port of the visitor's machine, with any body. If a node
 executed each line, such a body would be commands. So a line that no client of DIDA sends, but HTTP, SMTP, Redis, SSH or
-TLS do, ends the connection, and nothing after it is looked at:
+TLS do, closes the connection, and nothing after it is processed:
 
-1. The first word is not a verb of the node, and the last one is `HTTP/` and a version: the request line of HTTP. 2. The
-first word is not a verb and ends in a colon: a header, of HTTP or of a mail. 3. It is the first line of its connection
-and begins as those of other protocols do (`opening`).
+1. The first word is not a verb of the node, and the last one is `HTTP/` and a version: the request line of HTTP.
+2. The first word is not a verb and ends in a colon: a header, of HTTP or of a mail.
+3. It is the first line of its connection and begins as those of other protocols do (`opening`).
 
 A page also chooses the method: `fetch(url, {method: "write"})` sends `write /path HTTP/1.1`, which is a valid line. A
 browser asks first, by OPTIONS, and is disconnected; but it does not ask if it takes the node for the page's own server
@@ -37,7 +37,7 @@ def opening(begun: bytes) -> bool | None:
 
 
 def is_request(line: bytes) -> bool:
-    """Return True if the line ends as the first one of HTTP does, whatever its method."""
+    """Return True if the line ends like an HTTP request line, whatever its method."""
     return _VERSION.fullmatch(line.rstrip().rpartition(b" ")[2].rpartition(b"\t")[2]) is not None
 
 
@@ -47,12 +47,15 @@ def is_header(line: bytes) -> bool:
 
 
 def is_foreign(line: bytes, verbs: Container[str]) -> bool:
-    """Return True if a node with these verbs must not reply to such a line, nor look at anything after it."""
+    """Return True if the line looks like an HTTP request line or a header, and begins with none of `verbs`.
+
+    The node must not reply to it, nor process anything after it.
+    """
     return (is_request(line) or is_header(line)) and _first(line).decode(errors="replace") not in verbs
 
 
 def _first(line: bytes) -> bytes:
-    """Return the first word after the tag."""
+    """Return the first word of a line, skipping its `#tag`."""
     words = line.split(None, 2)
     if len(words) > 1 and words[0].startswith(b"#"):
         del words[0]

@@ -17,10 +17,10 @@ _INSTALLED = re.compile(r".*/(?:site|dist)-packages/(.+)")
 _ADAPTED = [adapter.package.rpartition(".")[2] for adapter in ADAPTERS]
 _PACKAGES = "base|blobs|client|functions|protocols|pydantic_ai|scheduler/runs|sql|testing|worker"
 _FORMER_PACKAGES = "chains|engines|flows|runner|wire"
-"""Stored tracebacks have these, and the ids of their causes must not change."""
+"""DIDA's former package names. Stored tracebacks contain them, and the ids of their failure causes must not change."""
 _OWN = "|".join((*_ADAPTED, _PACKAGES, _FORMER_PACKAGES))
 _PLATFORM = re.compile(rf"^<|/lib(64)?/python3[.\dt]*/|/Lib/|/dida/({_OWN})/")
-"""Generated code, the standard library, and DIDA when it runs from a checkout."""
+"""Matches the paths of generated code, the standard library, and DIDA when it runs from a checkout."""
 _WRAPPERS = {
     *_ADAPTED,
     "asgiref",
@@ -45,13 +45,13 @@ class Frame(NamedTuple):
 
     @property
     def installed_path(self) -> str:
-        """The path below site-packages, or nothing if the file is elsewhere."""
+        """The path below site-packages, or an empty string if the file is elsewhere."""
         found = _INSTALLED.match(self.path)
         return found[1] if found else ""
 
     @property
     def package(self) -> str:
-        """The top-level installed package or module, or nothing if the file is not installed."""
+        """The top-level installed package or module, or an empty string if the file is not installed."""
         return self.installed_path.partition("/")[0].removesuffix(".py")
 
 

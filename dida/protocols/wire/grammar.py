@@ -1,4 +1,4 @@
-"""Lines to messages and back: the grammar of the line protocol. Nothing else parses or prints lines.
+"""Encodes and decodes the lines of the line protocol. Nothing else parses or prints lines.
 
     line  = [ "#" tag SP ] verb *( SP word ) [ SP object ] (CRLF | LF)
     reply = [ "#" tag SP ] ( "ok" | "no" | "error" SP code ) *( SP word ) [ SP object ]
@@ -35,60 +35,65 @@ from dida.protocols.wire.messages import FIRST, Epoch, Error, Form, No, Ok, Repl
 MAX_LINE = 2**20
 """Default limit of a line in bytes, without its line end."""
 HIGHEST_LIMIT = 2**30
-"""The highest limit of a line in bytes."""
+"""The highest line length limit that can be configured, in bytes."""
 LONGEST_LINE = HIGHEST_LIMIT + 2**26
-"""The limit for lines that another node has made of such lines: a record with its metadata, or a page."""
+"""The length limit for lines from a node, which may hold a maximum-size record with its metadata, or a page."""
 MAX_TAG = 64
 MAX_WORDS = 2000
-"""The most words of a line, with the verb: no verb takes as many."""
+"""The most words in a line, including the verb. No request needs that many."""
 _MANY_WORDS = f"more than {MAX_WORDS} words: no verb takes as many"
 _QUOTE_JSON = "if the JSON is a value, quote it: put it in double quotes, with a backslash before each quote inside"
 MAX_UNCOUNTED = 2**16
-"""Bytes of a line whose object is parsed whatever its parts."""
+"""The line length in bytes up to which the JSON object is parsed without checking `MAX_PARTS`."""
 MAX_PARTS = 40_000
-"""The most strings, commas, colons and brackets in the object of a longer line from a client. A small member takes a
-hundred bytes of memory."""
+"""The most strings, commas, colons and brackets in the object of a client's line that is longer than `MAX_UNCOUNTED`.
+
+This bounds memory, since even a small field takes a hundred bytes once it is parsed.
+"""
 _BEGIN = re.compile(rb'"(?:[^"\\]++|\\.)*+"?|(?:\A|[ \t])\{', re.DOTALL)
 _PART = re.compile(rb'"(?:[^"\\]++|\\.)*+"?|[:,\[{]', re.DOTALL)
-"""Both patterns take an unclosed string as one up to the end of the line: a search from each of its quotes would
-take for ever."""
+"""Matches one token that counts towards `MAX_PARTS`.
+
+Like `_BEGIN`, it lets an unclosed string run to the end of the line, since searching again from each of its quotes
+would take too long.
+"""
 MAX_TYPED = 4096
 """Bytes of the longest line that may have been typed on a terminal, with deleted characters."""
 MAX_IGNORED = 100
-"""The most names of ignored members in one reply."""
+"""The most ignored fields that one reply names."""
 MAX_NAME = 100
-"""The most characters of each."""
+"""The most characters of an unknown field's name that a reply quotes."""
 
 _TOKEN = re.compile(r'"(?:[^"\\]++|\\.)*+"|\{.*|[^ \t"\[][^ \t"]*+', re.DOTALL)
-"""Possessive, so that nothing is kept for backtracking: a string of a million escapes takes no memory."""
+"""Matches a quoted string, the object or a bare word. It is possessive, so a million escapes take no memory."""
 _BLANKS = re.compile(r"[ \t]*+")
 _CONTROL = re.compile(r"[\x00-\x08\x0a-\x1f\x7f-\x9f]")
 _NOT_IN_STRINGS = re.compile(r"[\x00-\x1f]")
 """Characters that JSON requires to be escaped."""
 _BARE = re.compile(r'[^#\s"\{\[\x00-\x1f\x7f-\x9f][^\s"\{\[\x00-\x1f\x7f-\x9f]*')
 _SPELLED_CHARACTERS = "".join(map(chr, (*range(0x7F, 0xA0), 0x2028, 0x2029)))
-"""Characters that JSON leaves as they are, but that a line has as escapes."""
+"""The characters that JSON allows unescaped, but that are escaped in a line."""
 _SPELLED = re.compile(f"[{_SPELLED_CHARACTERS}]")
 _SHORT_WORD = 500
-"""In a longer word, searching for each of those characters is quicker than the regular expression."""
+"""The word length above which searching for each of `_SPELLED_CHARACTERS` is quicker than the regular expression."""
 _NOT_SEPARATORS = bytes(set(range(256)) - set(b",:[{"))
 _TAGGED = re.compile(r"[ \t]*#([^\s\x00-\x1f\x7f-\x9f]{1,64})(?=[ \t]|\Z)")
 
 SURROGATES = "half a surrogate pair: text that can't be encoded as UTF-8"
 _WORDLESS = re.compile(rb"(?:#([\x21-\x7e]{1,64}) )?([a-z-]+) (?=\{)")
-"""A verb with an object and no words, as between nodes."""
+"""Matches a verb that is followed directly by an object, as is usual between nodes."""
 
 _LEDGER_COMMIT = re.compile(rb"(#\S+ )?ledger-commit ")
 _CR = ord("\r")
-"""`in` finds a number in a short line several times faster than it finds a bytes object."""
+"""The carriage return as a number, which `in` finds in a short line several times faster than a bytes object."""
 
 _parse_json = msgspec.json.Decoder().decode
 _scan_json = JSONDecoder().raw_decode
-"""It takes three times as long as `_parse_json`, but finds the end of a value by itself."""
+"""A JSON parser that finds the end of a value by itself. It takes three times as long as `_parse_json`."""
 
 
 class LineBuffer:
-    """Bytes to lines, whatever pieces the bytes come in.
+    """Splits a byte stream into lines, however it is chunked.
 
     It holds no more than one unfinished line of `limit` bytes. When a line is longer, `overlong` is True, and that line
     and all that follows is dropped. A `ledger-commit` may always have `MAX_LINE` bytes.
@@ -140,7 +145,7 @@ class LineBuffer:
 
 
 def _say(value: Any) -> Any:
-    """How msgspec encodes types that it does not know."""
+    """Encode a type that msgspec does not know (its `enc_hook`)."""
     if isinstance(value, Version):
         return str(value)
     if scalar_base(type(value)):
@@ -149,7 +154,7 @@ def _say(value: Any) -> Any:
 
 
 def _read(kind: type, value: Any) -> Any:
-    """How msgspec decodes types that it does not know."""
+    """Decode a type that msgspec does not know (its `dec_hook`)."""
     if kind is Version and isinstance(value, str):
         return Version.parse(value)
     raise ValueError(f"expected a {kind.__name__.lower()}")
@@ -201,7 +206,7 @@ def _split(line: bytes) -> tuple[str | None, list[str], dict[str, Any]]:
 
 
 def _scan(line: bytes) -> tuple[str | None, list[str], dict[str, Any]]:
-    """Do what `_split` does for any line, token by token."""
+    """Return the tag, words and object of any line, token by token. This is the slow path of `_split`."""
     try:
         text = line.decode()
     except UnicodeDecodeError as problem:
@@ -251,7 +256,10 @@ def _scan(line: bytes) -> tuple[str | None, list[str], dict[str, Any]]:
 
 
 def _usual_string(text: str, start: int) -> tuple[str, int] | None:
-    """Return the word in quotes at a column, and its end, if the next quote before a space or the end closes it."""
+    """Quickly parse the quoted word at `start`, guessing that the next quote before a space or the end closes it.
+
+    Return the word and its end, or None if the guess is wrong.
+    """
     end = text.find('" ', start + 1) + 1 or len(text)
     if text[end - 1] != '"':
         return None
@@ -327,10 +335,11 @@ def as_meant(line: bytes) -> bytes:
 def decode(
     line: bytes, vocabulary: Mapping[str, type[Request]], ignored: list[str] | None = None
 ) -> tuple[str | None, Request]:
-    """Return the request and the tag of a line. Raises BadRequest or UnknownVerb; `tag_of` finds the tag then.
+    """Return the tag and the request of a line.
 
-    Unknown members of the object are ignored, unless the verb is `strict`. Those of a client's line are added to
-    `ignored`, so that the reply can name them (`with_ignored`).
+    Raises BadRequest or UnknownVerb, after which `tag_of` finds the tag. Unknown fields of the object are ignored,
+    unless the verb is `strict`. For a client's line, their names are added to `ignored`, so that the reply can list
+    them (`with_ignored`).
     """
     match = _WORDLESS.match(line)
     if match is not None:
@@ -385,7 +394,7 @@ def decode(
 
 
 def decode_wordless(verb: str, members: msgspec.Raw, vocabulary: Mapping[str, type[Request]]) -> Request:
-    """Return the request between nodes, without words, of a verb and its object. Raises BadRequest or UnknownVerb."""
+    """Decode a node-to-node request that has only a verb and an object. Raises BadRequest or UnknownVerb."""
     kind = vocabulary.get(verb)
     if kind is None:
         raise UnknownVerb(verb)
@@ -399,8 +408,10 @@ def decode_wordless(verb: str, members: msgspec.Raw, vocabulary: Mapping[str, ty
 
 
 def _has_many_parts(line: bytes) -> bool:
-    """Return True if the object of a line has more than `MAX_PARTS` strings, commas, colons and brackets, and so may
-    have that many members and elements. The object is not parsed for that."""
+    """Return True if a line's object has more than `MAX_PARTS` strings, commas, colons and brackets.
+
+    It may then have that many fields and elements. The check does not parse the object.
+    """
     last_start = len(line) - MAX_PARTS + 2  # an object that begins later is too short
     if line.find(b"{", 0, last_start) < 0:
         return False
@@ -415,7 +426,7 @@ def _has_many_parts(line: bytes) -> bool:
 
 
 def _decoder_of(kind: type[Request]) -> msgspec.json.Decoder[Request] | None:
-    """Return the decoder from a line's object to a request, for lines that have only the verb and the object."""
+    """Return a JSON decoder for a node-to-node request class that has no words, or None for any other class."""
     decoding.prepare(kind)
     form = form_of(kind)
     if form.words or kind.permission is not Permission.NODE:
@@ -427,7 +438,7 @@ _decoder = cast("Callable[[type[Request]], msgspec.json.Decoder[Request] | None]
 
 
 def _path(problem: Exception, form: Form) -> str:
-    """Return msgspec's error text, with the member named as in the usage line."""
+    """Return msgspec's error text, with the field named as in the usage line."""
     text, _, where = str(problem).partition(" - at `")
     attribute = where.rpartition("$")[2].strip("`.")
     member = next((name for name, own, _ in form.members if own == attribute), attribute)
@@ -458,7 +469,7 @@ def encode(request: Request, tag: str | None = None) -> bytes:
 
 
 def wordless(verb: str, members: bytes, tag: str | None = None) -> bytes:
-    """Return the line of a verb without words; `members` is its object."""
+    """Return the line for a verb that has no words, given its encoded JSON object as `members`."""
     line = verb.encode() if tag is None else b"#%b %b" % (tag.encode(), verb.encode())
     return line if members == b"{}" else b"%b %b" % (line, members)
 
@@ -473,7 +484,7 @@ def epoch_in(members: Mapping[str, Any]) -> Epoch:
 
 
 def with_ignored(reply: Reply, ignored: Sequence[str]) -> Reply:
-    """Return the reply with the names of what was ignored in the line that it answers."""
+    """Return the reply with the names of the request's ignored fields added, if there were any."""
     return structs.replace(reply, object={**reply.object, "ignored": list(ignored)}) if ignored else reply
 
 
@@ -490,7 +501,7 @@ def encode_reply(reply: Reply, tag: str | None = None) -> bytes:
 
 
 def encode_object(members: Mapping[str, Any] | list[Any] | msgspec.Struct) -> bytes:
-    """Return the object at the end of a line; BadRequest if it has lone surrogates, which are not text."""
+    """Encode the JSON object that ends a line. Raises BadRequest if it has lone surrogates."""
     try:
         return _json(members)
     except UnicodeEncodeError:
@@ -520,7 +531,7 @@ _shape_decoder = cast("Callable[[Any], msgspec.json.Decoder[Any]]", cache(_decod
 
 
 def decode_object(text: bytes, shape: type[_Shape]) -> _Shape:
-    """Return what `encode_object` has written, as `shape`; BadRequest if it has another form."""
+    """Decode the output of `encode_object` as the type `shape`. Raises BadRequest if it does not match."""
     try:
         return cast("_Shape", _shape_decoder(shape).decode(text))
     except ValueError as problem:
@@ -561,8 +572,11 @@ def decode_reply(line: bytes) -> tuple[str | None, Reply]:
 def structure(
     members: Mapping[str, Any], shape: type[_Shape], what: str = "unexpected reply", strict: bool = True
 ) -> _Shape:
-    """Return an object as `shape` (a class of attrs or msgspec); BadRequest, which begins with `what`, if it has
-    another form. If not `strict`, a number may be a text."""
+    """Convert a decoded JSON object to `shape`, an attrs or msgspec class.
+
+    Raises BadRequest, with a text that begins with `what`, if it does not match. Unless `strict`, a number may be given
+    as a string.
+    """
     try:
         return decoding.convert(members, shape, strict=strict, dec_hook=_read)
     except (ValueError, RecursionError) as problem:

@@ -10,9 +10,9 @@ import re
 from collections.abc import Iterator
 
 HIDDEN = "(hidden)"
-"""Takes the place of a value."""
+"""The placeholder for a value that must not be shown."""
 FAILED_COMPENSATION = "; a compensation failed"
-"""Continues the reason of a flow."""
+"""The text that is appended to a flow's failure reason if one of its compensations has failed too."""
 
 _FAILED_CALL = re.compile(r"(?:\S+ )?failed(?: at [^:]+ line \d+)?: \S+ raised [^\s:]+")
 _SEPARATOR = re.compile(r":\s|\n")
@@ -32,7 +32,10 @@ _GAP = re.compile(r" … [\d,]+ characters more … ")
 
 
 def hide_reason(reason: str) -> str:
-    """Return a reason as far as its first colon, or as far as the type of the error of a flow's call."""
+    """Return a failure reason with its error message replaced by `HIDDEN`.
+
+    The text up to the first colon remains, or for a flow's failed call, up to the error's type.
+    """
     separator = _SEPARATOR.search(reason)
     if separator is None:
         return reason

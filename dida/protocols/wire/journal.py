@@ -1,11 +1,12 @@
-"""The journal of a run: what its executions got from the storage, so that a step that is executed again gets the same.
+"""A run's journal: the recorded results of its storage calls, which are replayed when a step is executed again. Each
+update carries the entries that its shard lacks into the storage.
 
-Theory of operation. A step that is executed again must not take another way than its lost execution did, whose updates
-count. So each update carries, into the storage, what was delivered to the run since its last update of the same shard:
-reads, refusals, errors, updates of other shards, outputs of steps. A new execution first fences the older ones
-(`dida.storage.replication.commit.fences`) and gets all that. `resume` makes of it the position from which the run goes
-on and the entries that are known; `History` answers the calls of the operator from them, one by one, and fails if a
-call differs. After the last entry all is for real.
+A step that is executed again must not take another path than its lost execution did, whose updates count. So each
+update carries what was delivered to the run since its last update of the same shard: reads, refusals, errors, updates
+of other shards, outputs of steps. A new execution first fences the older ones
+(`dida.storage.replication.commit.fences`) and gets all those entries. From them, `resume` computes the position at
+which the run continues and the known entries. `History` answers the operator's calls from them, one by one, and fails
+if a call differs. After the last entry, calls go to the storage.
 
 An entry is a list; its second part is the number of the call, which contains the position of the step:
 
@@ -20,7 +21,7 @@ An entry is a list; its second part is the number of the call, which contains th
 
 A long value is left out (null), and its hash follows. Pure: no clock, no connection.
 
-The module is a little long because what writes an entry and what reads it again stand side by side.
+The module is a little long because the code that writes an entry and the code that reads it stand side by side.
 """
 
 from __future__ import annotations
@@ -48,15 +49,15 @@ ONCE_HINT = (
 MAX_CALLS = 1_000_000
 """The most storage calls of one step of a run."""
 LONG = 4096
-"""Length of a value, in bytes, from which on the journal has its hash only."""
+"""The length from which the journal stores only a value's hash."""
 LONG_KEY = 64 * 1024
-"""Length of a key, in characters, from which on the journal has its beginning and its hash only."""
+"""The length in characters from which the journal stores only a key's beginning and hash."""
 MAX_NOTED = 64 * 1024
-"""Length of the entries, in bytes, that one update or note carries, about."""
+"""The approximate limit on the bytes of entries that one update or `note` request carries."""
 MAX_VALUES = 4 * 2**20
-"""Length of the entries of a run, in bytes, from which on the journal has no values, only their hashes."""
+"""The size of a run's journal, in bytes, above which new entries have hashes instead of values."""
 MAX_JOURNAL = 8 * 2**20
-"""Length of the entries of a run, in bytes, from which on there are no more."""
+"""The size of a run's journal, in bytes, above which further reads, refusals and errors are not recorded."""
 TOO_MUCH = "it read more than its journal can hold"
 CALLS = {
     "r": "read",
@@ -67,11 +68,11 @@ CALLS = {
     "d": "delete",
     "t": "commit",
 }
-"""The storage call of each verb."""
+"""The name of the storage call for each one-letter verb."""
 SWAPS = "cvad"
-"""Those that may be refused."""
+"""The verbs of the conditional updates, which the storage may refuse."""
 HOW = {"w": "written", "d": "deleted"}
-"""How an update accesses its record (`Access.how`), if it is not `updated`."""
+"""The `Access.how` of each update verb, where it is not `updated`."""
 
 Entry = Sequence[Any]
 PARTS = {"r": 5, "n": 5, "x": 6, "u": 6, "s": 5, "o": 4, "e": 4, "!": 2}
@@ -81,16 +82,16 @@ _ENTRIES = msgspec.json.Decoder(list[tuple[Any, ...]])
 
 @define(eq=False)
 class Kept:
-    """An entry, and the shards that have it."""
+    """A journal entry, and the shards that have stored it."""
 
     entry: Entry
     carried: set[int] = field(factory=set)
     lost: bool = False
-    """True if it is an update that no member has: it must be made again."""
+    """True if the entry is an update that no storage node has, so that it must be made again."""
 
 
 def fold(digest: int, *parts: str) -> int:
-    """Return the next link, 63 bits, of a hash chain."""
+    """Extend a hash chain with `parts`, and return its new 63-bit digest."""
     try:
         text = msgspec.json.encode((digest, parts))
     except UnicodeEncodeError:  # a surrogate, which no storage node would accept
@@ -100,13 +101,13 @@ def fold(digest: int, *parts: str) -> int:
 
 
 def encoded(some: Iterable[Kept]) -> str:
-    """Return entries as an update carries them."""
+    """Encode entries as the JSON that an update carries, or as an empty string if there are none."""
     entries = [kept.entry for kept in some]
     return msgspec.json.encode(entries).decode() if entries else ""
 
 
 def decoded(entries: str) -> list[tuple[Any, ...]]:
-    """Return the entries that an update has carried. Raises Hole."""
+    """Decode the entries that an update has carried. Raises Hole if they are malformed."""
     try:
         found = _ENTRIES.decode(entries) if entries else []
     except (ValueError, RecursionError):
@@ -122,12 +123,12 @@ def _is_entry(entry: Entry) -> bool:
 
 
 def commit_text(commit: Commit) -> str:
-    """Return what must be equal when a commit is made again."""
+    """Return a commit's checks and writes as canonical JSON, for comparing it with a repeated commit."""
     return msgspec.json.encode((commit.checks, commit.writes), enc_hook=str, order="sorted").decode()
 
 
 def versions_text(versions: Mapping[str, Version | None]) -> str:
-    """Return the versions of several keys as an entry has them."""
+    """Encode the versions of several keys as the JSON that an entry stores."""
     return msgspec.json.encode(versions, enc_hook=str, order="sorted").decode()
 
 
@@ -137,40 +138,40 @@ def versions_in(text: str) -> dict[str, Version | None]:
 
 
 def start_of(input: str) -> Mark:
-    """Return the mark of a run before its first step."""
+    """Return the `Mark` (fingerprint of progress) of a run before its first step."""
     return Mark(fold(0, input))
 
 
 def mark_before(request: Execute) -> Mark:
-    """Return the mark of a request at the beginning of its next step."""
+    """Return the `Mark` (fingerprint of progress) of a run at the beginning of its next step."""
     return request.chain[request.next - 1].mark if request.next else start_of(request.input)
 
 
 @define(eq=False)
 class Call:
-    """One storage call of an operator. `entry`: its result in an earlier execution, or an earlier try of this one."""
+    """One storage call of an operator. `entry` is its result from an earlier execution or attempt, if any."""
 
     number: int
     verb: str
     key: str
     digest: int
-    """Of an update: the link that it ends."""
+    """For an update, the digest of the run's hash chain up to and including this call."""
     entry: Kept | None
     carries: Sequence[Kept] = ()
-    """The entries that its update carries."""
+    """The journal entries that are sent along with this update."""
     value: str = ""
     """What an update writes."""
     outcome: tuple[Any, ...] = ()
-    """Of an atomic step's commit: its output, and whether it stops the chain."""
+    """For an atomic step's commit, the step's output and whether it stops the chain."""
 
     @property
     def answered(self) -> bool:
-        """True if the journal answers it; an update that no member has is made again."""
+        """True if the journal has the call's result. False for a lost update, which is made again."""
         return self.entry is not None and not self.entry.lost
 
 
 class History:
-    """The calls of one step, in one execution: each attempt begins with `begin`."""
+    """Records and replays the storage calls of one execution of a step. Each attempt starts with `begin`."""
 
     def __init__(self, request: Execute, known: Mapping[int, Kept] | None = None) -> None:
         """`known`: the entries of an earlier execution, as `resume` returns them."""
@@ -182,9 +183,9 @@ class History:
         self.number = request.number
         """The number in the id of the last update."""
         self.bytes = request.bytes
-        """About the length of the run's entries."""
+        """The approximate size of the run's journal."""
         self.unsure = False
-        """True if the outcome of an update is not known: whatever goes on from here is a new execution."""
+        """True if the outcome of an update is unknown, so that the run can continue only as a new execution."""
         self.committing = False
         """True once an atomic step has sent a commit: it may have succeeded, whatever happens to the attempt."""
         self._request = request
@@ -192,16 +193,16 @@ class History:
         self._digest, self._updates, self._last = self._start.digest, self._start.updates, self._start.last
         self._first = request.next * MAX_CALLS
         self._asked: list[str] = []
-        """The calls since the last link."""
+        """The calls that have not been folded into the hash chain yet."""
         self._before: list[Kept] | None = None
-        """The entries that the request carries; None as long as nobody needs them, as in a step without calls."""
+        """The entries that came with the request. None until they are needed, which a step without calls never does."""
         self._kept: list[Kept] = []
         self._known: Mapping[int, Kept] = known or {}
         self._memory: dict[int, Kept] = {}
         self._made = 0
 
     def begin(self) -> None:
-        """Begin another attempt: it gets again what this one got up to its last update. Raises Hole."""
+        """Begin an attempt, which replays the known results up to the last update. Raises Hole if some are missing."""
         entries = {**self._known, **self._memory}
         last = max((number for number, kept in entries.items() if kept.entry[0] == "u"), default=-1)
         if any(number <= last and kept.entry[0] == "!" for number, kept in entries.items()):
@@ -223,7 +224,7 @@ class History:
 
     @property
     def mark(self) -> Mark:
-        """Where the run stands."""
+        """The fingerprint of what the run has done so far."""
         return Mark(self._linked(), self._updates, self._last)
 
     @property
@@ -240,7 +241,10 @@ class History:
     # --- calls ----------------------------------------------------------------------------------
 
     def call(self, verb: str, key: str, *rest: str) -> Call:
-        """Note the next call; raise not-deterministic if it was another one before."""
+        """Register the operator's next storage call, and return it with its recorded result, if any.
+
+        Raises not-deterministic if an earlier attempt made a different call at this point.
+        """
         self._made += 1
         if self._made >= MAX_CALLS:
             raise BadRequest(f"too many storage calls in one step (limit {MAX_CALLS}): split the operator")
@@ -270,12 +274,12 @@ class History:
         return DidaError(NOT_DETERMINISTIC, f"executed again, is not deterministic: {what}{ONCE_HINT}")
 
     def next_number(self) -> int:
-        """Return a number for the id of an update that was never used before."""
+        """Return an unused number for the id of an update."""
         self.number += 1
         return self.number
 
     def journal(self, call: Call, shard: int) -> Journal:
-        """Return what the update of a call carries to its shard."""
+        """Return the journal data to send with an update, including the entries that its shard lacks."""
         call.carries = [kept for kept in self.kept if shard not in kept.carried]
         return Journal(
             self.epoch.number,
@@ -287,9 +291,9 @@ class History:
         )
 
     def note(self, shard: int, room: int = MAX_NOTED, most: int = MAX_NOTED) -> tuple[Journal, list[Kept]] | None:
-        """Return a note that must go to a shard ahead of its next update; None if that has room for all entries.
+        """Return a batch of entries to send to a shard ahead of its next update, or None if all fit in the update.
 
-        `room`: length of the entries that the update has room for, in bytes, about; `most`: that the note has room for.
+        `room` and `most` are the approximate bytes of entries that fit in the update and in the batch.
         """
         if self.bytes <= room:
             return None
@@ -308,17 +312,17 @@ class History:
 
     @property
     def long(self) -> bool:
-        """True if a request should not carry all the entries that some shard lacks."""
+        """True if the entries that some shard lacks are too large to travel with the request."""
         return self.bytes > MAX_NOTED and sum(_size(kept.entry) for kept in self.kept) > MAX_NOTED
 
     def touched(self) -> set[str]:
-        """Return the keys of the calls whose entries are kept."""
+        """Return the record keys in the entries that some shard lacks."""
         return {kept.entry[2] for kept in self.kept if kept.entry[0] in "rnxu"}
 
     # --- what was delivered ---------------------------------------------------------------------
 
     def replayed(self, call: Call) -> None:
-        """Note that a call was answered by its entry."""
+        """Record that a call was answered from the journal."""
         kept = call.entry
         assert kept is not None
         if kept.entry[0] == "u":
@@ -330,7 +334,7 @@ class History:
         self._add(["r", call.number, _named(call.key), str(version)], value)
 
     def refused(self, call: Call, found: tuple[Version, str] | None, unpinned: Version | None = None) -> None:
-        """Note that a compare-and-swap was refused, and what it has found, or which version it found deleted."""
+        """Record a refused compare-and-swap, with the version and value that it found, or the version found deleted."""
         entry: list[Any] = ["n", call.number, _named(call.key)]
         if found is None:
             self._add([*entry, None, str(unpinned or "")], None)
@@ -349,7 +353,7 @@ class History:
         )
 
     def updated(self, call: Call, version: Version | str, shard: int, shards: int) -> None:
-        """Note that an update was acknowledged: its shard has what it carried."""
+        """Record an acknowledged update, and that its shard now has the entries that it carried."""
         self.carried(call.carries, shard)
         kept = Kept(("u", call.number, _named(call.key), call.verb, str(version), call.digest), {shard})
         self._count(call)
@@ -390,7 +394,10 @@ class History:
     # --- the end of the step --------------------------------------------------------------------
 
     def skip_committed(self) -> tuple[str, bool, tuple[Access, ...]] | None:
-        """If this is an atomic step that has committed, pass over its calls; return its output, stop and accesses."""
+        """Skip the calls of an atomic step that has already committed, or else return None.
+
+        Return the step's output, whether it stops the chain, and its accesses to records.
+        """
         mine = [kept for number, kept in self._known.items() if self._first < number < self._first + MAX_CALLS]
         if not mine or len(last := mine[-1].entry) != PARTS["u"] + 2:
             return None
@@ -400,7 +407,8 @@ class History:
         return last[6], last[7], tuple(access for kept in mine for access in _access(kept.entry))
 
     def end(self, output: str) -> Mark:
-        """End the step and return the run's mark; raise not-deterministic if it had made more calls before."""
+        """Finish the step, and return the run's mark. Raises not-deterministic if an earlier attempt made more
+        updates."""
         made, following = self._first + self._made, self._first + MAX_CALLS
         more = [number for number, kept in self._known.items() if kept.entry[0] == "u" and made < number < following]
         if more:
@@ -421,7 +429,7 @@ class History:
         return bool(self._known) and any(number > (self.position + 1) * MAX_CALLS for number in self._known)
 
     def travelling(self) -> tuple[Any, ...]:
-        """Return what the request carries on: entries that some shard lacks, and the shards that have them."""
+        """Return the entries that some shard lacks, each with the shards that have it, for the next step's request."""
         return _travelling(self.kept) if self._before is not None else self._request.kept
 
 
@@ -433,7 +441,7 @@ class Hole(Exception):
 
 
 def borne_out(mark: Mark, shards: Sequence[Fenced]) -> bool:
-    """Return True if an outcome with that mark is that of the execution whose updates the storage has."""
+    """Return True if an outcome's mark matches the updates in the storage, so that both come from one execution."""
     journals = [update.journal for shard in shards for update in shard.updates]
     # who was not told that an update was made did not count it
     untold = {entry[1] for journal in journals for entry in decoded(journal.entries) if entry[0] == "x"}
@@ -443,10 +451,10 @@ def borne_out(mark: Mark, shards: Sequence[Fenced]) -> bool:
 
 
 def resume(request: Execute, shards: Sequence[Fenced]) -> tuple[Execute, dict[int, Kept]]:
-    """Return the request as it goes on after a fence, and the known entries from its next step on. Raises Hole.
+    """Return the request with which a run continues after a fence, and the entries to replay from its next step on.
 
-    `shards`: their replies to the fence. The journal is the longest that one of them makes. If it is longer than what
-    the request has seen, the run goes on at the first step whose end it does not have.
+    `shards` are the shards' replies to the fence, of which the longest journal is used. If it is longer than what the
+    request has seen, the run continues at the first step whose end is not in the journal. Raises Hole.
     """
     own = {update.journal.call: update for shard in shards for update in shard.updates if update.journal.verb != "n"}
     entries: dict[int, Entry] = {}
@@ -472,9 +480,9 @@ def resume(request: Execute, shards: Sequence[Fenced]) -> tuple[Execute, dict[in
 
 
 def _as_made(entry: Entry, update: KnownUpdate | None) -> Entry:
-    """Return the entry of an update with its version: a lost write may have been made again since.
+    """Return an update's entry with the version that the storage has, since a lost write may have been made again.
 
-    That of an atomic step's commit is followed by its output and stop.
+    For an atomic step's commit, the step's output and stop flag are appended.
     """
     if entry[0] == "u" and update is not None and update.versions is not None:
         return (*entry[:4], versions_text(update.versions), entry[5], *outcome_of(update))
@@ -484,12 +492,12 @@ def _as_made(entry: Entry, update: KnownUpdate | None) -> Entry:
 
 
 def outcome_of(update: KnownUpdate) -> tuple[Any, ...]:
-    """Return the output and stop that were committed with an update, if it is an atomic step's."""
+    """Return the output and stop flag that an atomic step has committed with an update, or else an empty tuple."""
     return next((entry[2:] for entry in decoded(update.journal.entries) if entry[0] == "o"), ())
 
 
 def _joined(updates: Sequence[KnownUpdate]) -> dict[int, Entry]:
-    """Return the history that the updates of one shard make, by the numbers of the calls."""
+    """Rebuild the journal from the updates of one shard, as entries by call number."""
     found: dict[int, Entry] = {}
     for update in updates:
         journal = update.journal
@@ -551,12 +559,15 @@ def _rewound(
 
 
 def _travelling(kept: Iterable[Kept]) -> tuple[Any, ...]:
-    """Return entries as a request carries them; the end of a step that no shard has is in the chain."""
+    """Convert entries to the form that a request carries.
+
+    A step's end that no shard has is omitted, since the request's chain has it.
+    """
     return tuple((each.entry, sorted(each.carried)) for each in kept if each.carried or not _ends_a_step(each.entry))
 
 
 def _kept_by(request: Execute) -> list[Kept]:
-    """Return the entries that a request carries, and the ends of the steps that no update of the run has followed."""
+    """Return the entries that a request carries, plus an end entry for each step that no later update has followed."""
     if not request.next:
         return []
     found = {entry[1]: Kept(tuple(entry), set(carried)) for entry, carried in request.kept}
@@ -591,7 +602,7 @@ def _access(entry: Entry) -> list[Access]:
 
 
 def _named(key: str) -> str:
-    """Return a key as entries have it."""
+    """Return a key as entries store it: a very long one is truncated and hashed."""
     return key if len(key) < LONG_KEY else f"{key[:60]}… {fold(0, key):x}"
 
 

@@ -1,6 +1,6 @@
-"""The verbs for runs while they are under way: streams, published values, requests, `once` and upgrades.
+"""The requests that concern runs in progress: streams, published values, requests to flows, `ctx.once` and upgrades.
 
-Values in streams, publications, replies and records of `once` are JSON, so that a text and a number stay apart.
+Values in streams, publications, replies and records of `once` are JSON, so that a text and a number stay distinct.
 """
 
 from __future__ import annotations
@@ -20,38 +20,43 @@ MAX_VALUE = 64 * 1024
 MAX_ONCE = 256 * 1024
 """The most bytes of a result that `once` records."""
 BEGUN = "\nbegun"
-"""The record which says that a step has begun that must not begin twice. No user can give that name to `once`."""
+"""The name of the `once` record which says that an at-most-once step has begun. No user can choose this name."""
 DECISION, DELIVERED = "\ndecision", "\ndelivered"
-"""The records which say how a step ends, and that this ending has had its effects. They need format 5."""
+"""The names of the `once` records for how a step ends, and for its ending's effects being done. They need format 5."""
 IGNORED = "ignored "
-"""Begins the decision of a step that succeeds only because it has dropped its task."""
+"""The prefix of the `DECISION` record of a step that succeeds only because it has dropped its task."""
 IN_DOUBT, COMMITTED, ROLLED_BACK = "\nin doubt", "\ncommitted", "\nrolled back"
-"""What an attempt at an SQL step says about the step's transaction (`dida.functions.fences`). They need format 5."""
+"""The names of the records in which an SQL step notes its transaction's state (`dida.functions.fences`).
+
+They need ledger format 5.
+"""
 UNSETTLED = "cannot tell yet whether its SQL has committed"
-"""The beginning of the error of a step that waits for its database."""
+"""The prefix of the error message of an SQL step that is waiting for its database."""
 MAX_UNSTORED = 4 * 2**20
-"""The most bytes that a step or a flow may have emitted and not stored yet. Older items then become a gap."""
+"""The most bytes of emitted items that a step or flow buffers until they are stored. Older items then become a gap."""
 ITEM_BYTES = 32
-"""What each item counts towards the limits, besides its value."""
+"""The overhead in bytes that each stream item adds towards the size limits, besides its value."""
 NEEDS_UPGRADE = "{0} needs a newer release on every scheduler: upgrade them"
 HAS_OLDER_SCHEDULER = "has_older_scheduler"
-"""The member of the error with that text from a leader that has been asked for a live feature, such as `upgrade`."""
+"""The JSON field that identifies the `NEEDS_UPGRADE` error for a feature of running runs, such as `upgrade`."""
 NEEDS_FORMAT = "needs a newer release on every scheduler and worker: upgrade them"
 LEDGER_FORMAT = 7
 """The newest format of the ledger that this release knows. From release 0.2 on, release 0.N has format N."""
 TASKS_FORMAT = 4
-"""The format that postponed steps and a framework's tasks need."""
+"""The ledger format that postponed steps and a framework's tasks need."""
 DECISIONS_FORMAT = 5
 SHARING_FORMAT = 6
-"""The format that fair queues, the rates of keys and operators, and reserved workers need of every scheduler."""
+"""The ledger format that every scheduler needs for fair queues, per-key and per-operator rates, and reserved
+workers."""
 NO_ROOM = {"full": True}
-"""The members of a leader's `unavailable` if it lacks room for a record. Unlike an outage, that fails a step."""
+"""The fields of the leader's `unavailable` error when it has no room for a record. Unlike an outage, this fails a
+step."""
 PACKS_FORMAT = 7
-"""The format in which ended runs, results and keys are compressed. It asks nothing of workers."""
+"""The ledger format in which finished runs, results and keys are compressed. Workers need not know it."""
 WORKERS_FORMAT = 6
-"""The newest format that asks anything of workers."""
+"""The newest ledger format that needs support from workers."""
 SENSITIVE_FORMAT = 6
-"""Nodes of an earlier format do not hide sensitive arguments and results."""
+"""The first ledger format whose nodes hide sensitive arguments and results."""
 NEEDS_DURABLE = "{0} needs a durable run: start it with durable=True or --durable, or call it from a flow"
 OTHER_ARGUMENTS = (
     "ctx.once({0!r}, …) got the result that an earlier attempt recorded for other arguments:"
@@ -64,18 +69,19 @@ Kind = Literal["item", "superseded", "gap"]
 
 
 class Items(Struct, frozen=True, omit_defaults=True, gc=False):
-    """Consecutive items of a stream, of which the first has `offset`. A notice has one offset and no values."""
+    """Consecutive items of a stream, from `offset` on, or a `gap` or `superseded` notice with one offset and no
+    values."""
 
     offset: int
     kind: Kind = "item"
     values: list[str] = []
     step: str = ""
-    """The run whose step or flow has emitted them."""
+    """The run whose step or flow has emitted the items."""
     operator: str = ""
     superseded: list[tuple[int, int]] = []
-    """Of such a notice: the first and last offset of each range of items that no longer count."""
+    """In a `superseded` notice, the first and last offset of each range of items that are no longer valid."""
     missing: int = 0
-    """Of a gap: the number of items that were dropped."""
+    """In a `gap` notice, the number of items that were dropped."""
 
 
 class ReadStream(Request, frozen=True):
@@ -85,7 +91,7 @@ class ReadStream(Request, frozen=True):
     run: Name
     after: Counter = 0
     wait: Wait = 0.0
-    """Seconds to wait if there is no item after that offset yet."""
+    """Seconds to wait if there is no item beyond the offset `after` yet."""
 
     def __post_init__(self) -> None:
         force_setattr(self, "deadline", max(self.deadline, self.wait + 0.5))
@@ -140,10 +146,10 @@ class Emit(FromAttempt, frozen=True, kw_only=True):
     usage: ClassVar[str] = "emit"
     about: ClassVar[str] = "from a worker: add to a run's stream; {run, epoch, attempt, first, values, once}"
     first: Counter = 0
-    """The number of the first value among those of the attempt."""
+    """The index of the first of `values` among all that the attempt has emitted."""
     values: list[str] = []
     once: tuple[ClientId, ...] = ()
-    """The calls of `once` inside which they were emitted."""
+    """The `ctx.once` calls inside which the values were emitted."""
 
 
 class Once(FromAttempt, frozen=True, kw_only=True):
@@ -151,9 +157,10 @@ class Once(FromAttempt, frozen=True, kw_only=True):
     about: ClassVar[str] = "from a worker: ok {value} of the first record; {run, epoch, attempt, name, value, failed}"
     name: ClientId = ""
     value: str | None = None
-    """None only asks for the record."""
+    """The result to record, or None to only read the record."""
     failed: bool = False
-    """True if the function has raised, so that the items which it has emitted no longer count."""
+    """True if the function given to `ctx.once` has raised, so that the items that it has emitted are no longer
+    valid."""
     arguments: ClientId = ""
     """A digest of the function's arguments. It is empty if the worker is too old to send one."""
 

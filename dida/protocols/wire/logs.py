@@ -18,7 +18,7 @@ class LogLine(Struct, frozen=True, gc=False):
 
     time: float
     level: str
-    """That of `logging`, such as INFO. Otherwise STDOUT, STDERR, or GAP for a notice that lines are missing."""
+    """A `logging` level such as INFO, or STDOUT, STDERR, or GAP for a notice that lines are missing."""
     text: str
     run: str = ""
     """The run that the step belongs to, which may be a call of a flow."""
@@ -31,9 +31,9 @@ class LogPage(Struct, frozen=True, gc=False):
     """The reply to `logs`."""
 
     incarnation: str
-    """Of the worker. If it changes, so do the numbers of the lines."""
+    """Identifies one start of the worker. If it changes, so does the numbering of the lines."""
     next: int
-    """The `after` of the next request."""
+    """The cursor to send as `after` in the next request."""
     lines: list[LogLine] = []
     missing: int = 0
     """The number of lines before these that are no longer kept."""

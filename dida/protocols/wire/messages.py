@@ -1,7 +1,7 @@
-"""One frozen class per verb of the wire, and the three replies.
+"""The protocol's basic messages: one frozen class for each request verb, and the three kinds of reply.
 
 A request's `usage` is its whole form on the line: the words in capitals are fields of the same name in lower case
-(brackets: optional; an ellipsis: all the rest). Every other field is a member of the line's object (without a trailing
+(brackets: optional; an ellipsis: all the rest). Every other field goes in the line's JSON object (without a trailing
 underscore, as in `from_`). `help` prints the usage, and `dida.protocols.wire.grammar` decodes and encodes by it, so a
 verb is described in one place. Field types are checked while decoding (msgspec). The module is long because it is one
 list.
@@ -26,9 +26,10 @@ from dida.errors import BadRequest, DidaError, UserError
 DURABLE_TTL = 7 * 86_400.0
 """The seconds for which the storage keeps a durable step's journal. It must outlast an outage of all schedulers."""
 PORT_IS_CLOSED = "port_is_closed"
-"""A member of `Unreachable`: the machine has refused the connection."""
+"""The field of an `Unreachable` error which says that the machine has refused the connection."""
 IN_DOUBT = "in_doubt"
-"""The member of an `unavailable` or `timed-out` whose request may have been applied, and can be repeated as it was."""
+"""The field of an `unavailable` or `timed-out` error whose request may have been applied, and can be resent
+unchanged."""
 DEFAULT_DEADLINE = 10.0
 """Default deadline of a request, in seconds."""
 
@@ -48,14 +49,14 @@ Digest = Annotated[int, Meta(ge=0, le=2**63 - 1)]
 UpdateId = Annotated[str, Meta(min_length=1, max_length=200)]
 Timestamp = dict[StreamName, Counter]
 Concern = Annotated[int, Meta(ge=1, le=1000)] | Literal["all"]
-"""The number of members that must have a write before it is answered; "all": all living ones."""
+"""The write concern: how many replicas must have a write before it is acknowledged. "all" means all living ones."""
 
 
 class Epoch(Struct, frozen=True, order=True, array_like=True, gc=False):
     """The number of an execution of a run, and who began it. The storage refuses updates of all but the highest one."""
 
     number: Counter = 0
-    """0: the execution that nobody can have begun before."""
+    """The execution's number. 0 is a first execution, which no other can have preceded."""
     by: Annotated[str, Meta(max_length=300)] = ""
 
     def __str__(self) -> str:
@@ -63,29 +64,29 @@ class Epoch(Struct, frozen=True, order=True, array_like=True, gc=False):
 
 
 FIRST = Epoch()
-"""The epoch of what is executed once."""
+"""The epoch of a run's first execution."""
 
 
 JournalVerb = Literal["w", "c", "v", "a", "d", "t", "n"]
 
 
 class Journal(Struct, frozen=True, array_like=True, gc=False):
-    """What the storage keeps of a run with one of its updates: the execution, the call, and what was delivered before.
+    """The journal data stored with a run's update: its epoch, its call, and the results of earlier calls.
 
     The storage reads the epoch only; `dida.protocols.wire.journal` writes and reads the rest.
     """
 
     number: Counter
     by: Annotated[str, Meta(max_length=300)]
-    """These two are the epoch."""
+    """Who began the execution. With `number`, it forms the epoch."""
     call: Counter
     """The position of the step and the number of the call within the step."""
     digest: Digest
     """A hash chain over the input, the calls so far and the outputs."""
     verb: JournalVerb
-    """`w`: write, `c`: updateif, `v`: replace, `a`: create, `d`: delete, `t`: commit, `n`: a note."""
+    """The kind of update: `w` write, `c` updateif, `v` replace, `a` create, `d` delete, `t` commit, `n` note."""
     entries: str = ""
-    """What the run got since its last update of the same shard: JSON, or empty."""
+    """The results that the run has received since its last update of the same shard, as JSON, or empty."""
 
     @property
     def epoch(self) -> Epoch:
@@ -94,7 +95,7 @@ class Journal(Struct, frozen=True, array_like=True, gc=False):
 
 @attrs_compatible
 class Ok(Struct, frozen=True, gc=False):
-    """`ok WORD… {object}`"""
+    """A successful reply: `ok WORD… {object}`."""
 
     words: tuple[str, ...] = ()
     object: Mapping[str, Any] = {}
@@ -102,7 +103,7 @@ class Ok(Struct, frozen=True, gc=False):
 
 @attrs_compatible
 class No(Struct, frozen=True, gc=False):
-    """`no WORD… {object}`: a plain reply, not a failure."""
+    """A negative reply that is not a failure: `no WORD… {object}`."""
 
     words: tuple[str, ...] = ()
     object: Mapping[str, Any] = {}
@@ -110,7 +111,7 @@ class No(Struct, frozen=True, gc=False):
 
 @attrs_compatible
 class Error(Struct, frozen=True, gc=False):
-    """`error CODE WORD… {object}`; the codes are in `dida.errors`."""
+    """An error reply: `error CODE WORD… {object}`. The codes are in `dida.errors`."""
 
     code: str
     words: tuple[str, ...] = ()
@@ -130,7 +131,7 @@ def expect_ok(reply: Reply) -> Ok:
 
 
 def _on_the_wire(attribute: str) -> str:
-    """Return the name of a member: that of its attribute, which may be a word of Python with an underscore."""
+    """Return an attribute's name on the wire, without the trailing underscore that avoids a Python keyword."""
     return attribute.rstrip("_")
 
 
@@ -146,22 +147,22 @@ class Request(Struct, frozen=True, kw_only=True, omit_defaults=True, rename=_on_
     of_connection: ClassVar[bool] = False
     """True if the reply depends on who is at the other end of the connection."""
     is_repeatable_change: ClassVar[bool] = False
-    """True if it changes something, and a client repeats it after a lost reply although it has no `id`."""
+    """True if the request changes something, and a client repeats it after a lost reply although it has no `id`."""
     speaks_for: ClassVar[str] = ""
-    """The field with the id of the node that sends it, which must be that of its certificate."""
+    """The name of the field that holds the sending node's id, which must match its certificate."""
     only_from: ClassVar[str] = ""
-    """The one kind of node whose certificate allows it, besides those that allow everything."""
+    """The only kind of node that may send the request, apart from holders of certificates that allow everything."""
     strict: ClassVar[bool] = False
-    """True if unknown members are refused, because ignoring a misspelt one could lose data."""
+    """True if unknown fields are refused, because ignoring a misspelt one could lose data."""
     held: ClassVar[bool] = False
-    """True if the request is cancelled when the client closes its side: it counts only while it is open."""
+    """True if the request is cancelled when the client closes its side of the connection."""
     permission: ClassVar[Permission]
-    """The least one that the sender needs."""
+    """The minimum permission that the sender needs."""
     deadline: Seconds = DEFAULT_DEADLINE
 
 
 class Form(Struct, frozen=True):
-    """A verb's form, taken from its usage line."""
+    """The syntax of a request, parsed from its usage line."""
 
     verb: str
     usage: str
@@ -171,11 +172,11 @@ class Form(Struct, frozen=True):
     required: int
     rest: bool
     plain: int
-    """A line of at most so many words is the class called with them: each may be any string."""
+    """How many leading words are string fields that need no conversion, or -1 if a line always needs converting."""
     members: tuple[tuple[str, str, Any], ...]
-    """(name on the wire, name of the field, default) of all other fields."""
+    """The wire name, attribute name and default of each field that goes in the JSON object."""
     names: frozenset[str]
-    """The names of the members on the wire."""
+    """The wire names of the fields in the JSON object."""
 
 
 def _form_of(kind: type[Request]) -> Form:
@@ -240,7 +241,7 @@ class Status(Request, frozen=True):
     about: ClassVar[str] = "the node's state, the nodes it considers alive or dead, its counters"
     permission: ClassVar[Permission] = Permission.VIEWER
     detail: bool = False
-    """Makes a worker add its slots and memory."""
+    """True to have a worker also report its slots and memory."""
 
 
 class Crash(Request, frozen=True):
@@ -332,11 +333,11 @@ class Update(Dependent, frozen=True, kw_only=True):
     id: UpdateId | None = None
     """The client's unique update id, best as SESSION:N."""
     retry: bool = True
-    """False: the client promises that it sends this id for the first time (saves asking the others)."""
+    """False if the client promises that it sends this id for the first time, which saves asking other replicas."""
     lowest: Counter = 0
-    """The lowest N of the session that the client may still retry."""
+    """The lowest N, among the session's SESSION:N ids, that the client may still retry."""
     journal: Journal | None = None
-    """Of an update of a run."""
+    """The journal data to store with the update, if it comes from a run."""
 
 
 class Write(Update, frozen=True):
@@ -345,9 +346,9 @@ class Write(Update, frozen=True):
     key: str
     value: str
     concern: Concern = 1
-    """The number of members that must have it before the reply; at least `--write-concern`."""
+    """How many replicas must have the write before the reply. At least `--write-concern` applies."""
     early: bool = False
-    """True if the client soon asks for a second copy: another member is to have it at once."""
+    """True to send the write to a second replica at once, because the client will soon ask for a second copy."""
 
 
 class UpdateIf(Update, frozen=True):
@@ -396,7 +397,7 @@ class Note(Dependent, frozen=True):
     about: ClassVar[str] = "from a worker: a part of a run's journal, where KEY is held; changes no record"
     key: str
     id: UpdateId
-    """A new one each time that it is sent."""
+    """An update id, which is new each time that the note is sent."""
     journal: Journal
     permission: ClassVar[Permission] = Permission.NODE
 
@@ -409,19 +410,19 @@ class Fence(Request, frozen=True):
     run: UpdateId
     epoch: Epoch
     from_: Counter = 0
-    """The lowest number of an update in the reply."""
+    """The update number at which the reply starts, for paging."""
     permission: ClassVar[Permission] = Permission.NODE
 
 
 class KnownUpdate(Struct, frozen=True, array_like=True, gc=False):
-    """An update of a run, as a reply to `fence` has it."""
+    """One of a run's stored updates, as the reply to `fence` lists it."""
 
     number: Counter
     version: Version | None
     key: str
     journal: Journal
     versions: dict[str, Version | None] | None = None
-    """Of a commit."""
+    """For a commit, the version of each key."""
 
 
 class Fenced(Struct, frozen=True):
@@ -429,11 +430,11 @@ class Fenced(Struct, frozen=True):
 
     updates: tuple[KnownUpdate, ...] = ()
     next: Counter | None = None
-    """The number from which the next reply goes on; None: this one is the last."""
+    """The update number at which the next page starts, or None on the last page."""
     highest: Counter = 0
-    """The highest number of an update that a member knows, refused ones included."""
+    """The highest update number of the run that any replica knows, including refused updates."""
     after: Timestamp = {}
-    """The timestamp that all of them make."""
+    """The merged timestamp of the run's updates."""
 
 
 class ListRecords(Dependent, frozen=True):
@@ -473,11 +474,11 @@ class WatchKey(Request, frozen=True):
     about: ClassVar[str] = "wait for changes to KEY, or to a prefix written as P*"
     key: str
     after: Timestamp | None = None
-    """What the client has seen: it gets the changes after that. None: those from now on."""
+    """The timestamp after which the client wants changes, or None for changes from now on."""
     paged: bool = False
     """True if the client understands `skipped`, and a gap whose `records` come in pages."""
     from_: str | None = None
-    """The key with which such a listing goes on."""
+    """The key at which a paged listing of `records` continues."""
     wait: Seconds | None = None
     """How long to wait for a change, if not until the deadline."""
     permission: ClassVar[Permission] = Permission.VIEWER
@@ -527,7 +528,7 @@ class Member(Struct, frozen=True):
 
 
 class View(Struct, frozen=True):
-    """The reply to `watch`."""
+    """The reply to `watch`: the storage group's current membership."""
 
     view: str
     number: Counter = 0
@@ -535,7 +536,7 @@ class View(Struct, frozen=True):
     dead: tuple[str, ...] = ()
     groups: tuple[tuple[int, ...], ...] = ()
     elsewhere: tuple[Member, ...] = ()
-    """Nodes of other groups, as they were named to the node at its start."""
+    """The nodes of other storage groups, as configured when this node started."""
     coordinator: int | None = None
     """The replica that coordinates all keys of the group, once it uses transactions."""
 

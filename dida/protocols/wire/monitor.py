@@ -1,4 +1,4 @@
-"""The verb `monitor`, and the events that it shows. `dida.protocols.monitor` records them."""
+"""The `monitor` request, which shows a node's messages live, and its events. `dida.protocols.monitor` records them."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ DEFAULT_TOPICS = frozenset(TOPICS) - {PINGS}
 
 REQUEST, REPLY = "request", "reply"
 BLOCKED = "blocked"
-"""The kind of a message that a cut holds. Its receiver reports it anew if it arrives."""
+"""The event kind for a message that a simulated partition holds back. Its receiver reports it again if it arrives."""
 NOTE, NEW_VIEW, CRASH = "note", "view", "crash"
 """The kinds of events that happen at one node."""
 
@@ -47,7 +47,7 @@ class Monitor(Request, frozen=True):
 
     @property
     def topics(self) -> frozenset[str]:
-        """The topics that it asks for."""
+        """The requested topics, or the default ones if none are named."""
         return frozenset(self.topic) or DEFAULT_TOPICS
 
 
@@ -77,7 +77,7 @@ class Event(Struct, frozen=True, omit_defaults=True, gc=False):
     receiver: str
     """Empty unless the event is a message."""
     text: str
-    """What it means, for people."""
+    """A human-readable description of the event."""
     message: str = ""
     """Identifies a message between two nodes. Both report it under this name, perhaps as several events."""
 
@@ -87,4 +87,4 @@ class Events(Struct, frozen=True):
 
     events: list[Event]
     skipped: int = 0
-    """The number of events before these for which there was no room."""
+    """The number of events before these that were dropped for lack of buffer space."""

@@ -72,7 +72,7 @@ def needs_upgrade(error: str) -> bool:
 
 
 def is_epilogue(listed_input: str, sent_by: str) -> bool:
-    """Return True if a run that release 0.10 or earlier has listed reacts to the end of another."""
+    """Return True if a run that release 0.10 or earlier has listed is an epilogue, which handles another run's end."""
     return bool(sent_by) and listed_input == f"for run {sent_by}"
 
 
@@ -82,5 +82,5 @@ def is_leaderless(error: str) -> bool:
 
 
 def refuses_call_id(error: str) -> bool:
-    """Return True if a strict verb of release 0.11 or earlier was refused because of its member `once`."""
+    """Return True if a node of release 0.11 or earlier has refused a request because of its unknown field `once`."""
     return "unknown member 'once'" in error

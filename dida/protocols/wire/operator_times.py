@@ -29,7 +29,7 @@ class _Outcome(Struct):
 
 
 class _Detail(Struct):
-    """The part of an entry's detail that is counted."""
+    """The part of an archived run's detail that the statistics need."""
 
     outcome: _Outcome
     due: float | None = 0.0
@@ -40,14 +40,14 @@ _FAILED, _RUNNING, _QUEUED = "f", "r", "q"
 
 
 class Times(Struct):
-    """The figures of one operator. The histograms count milliseconds, rounded to two significant digits."""
+    """The statistics of one operator. The histograms count milliseconds, rounded to two significant digits."""
 
     failures: int = 0
     running: dict[str, int] = {}
     queued: dict[str, int] = {}
 
     def merge(self, other: Times) -> None:
-        """Add the figures of another page."""
+        """Add the counts of `other` to these."""
         self.failures += other.failures
         for histogram, more in ((self.running, other.running), (self.queued, other.queued)):
             for ms, count in more.items():
@@ -73,7 +73,7 @@ class TimesPage(Struct, omit_defaults=True):
     warning: str = ""
 
     def of(self, operator: str) -> Times:
-        """Return an operator's figures, which begin empty."""
+        """Return an operator's statistics, creating them if necessary."""
         if operator not in self.operators:
             self.operators[operator] = Times()
         return self.operators[operator]
@@ -84,7 +84,7 @@ class TimesPage(Struct, omit_defaults=True):
             self.add_sample(sample)
 
     def add_sample(self, sample: str, count: int = 1) -> None:
-        """Count something that `samples` has returned, so many times."""
+        """Add `count` occurrences of a sample from `samples`."""
         bucket, _, operator = sample[1:].partition(" ")
         times = self.of(operator)
         if sample[0] == _FAILED:
@@ -95,9 +95,9 @@ class TimesPage(Struct, omit_defaults=True):
 
 
 def samples(detail: str) -> list[str]:
-    """Return what a run adds to the figures. Its time in the queue goes to its first operator.
+    """Return the samples that an archived run adds to the statistics. Its queue time goes to its first operator.
 
-    Archives store these texts: a letter for the figure, the bucket if it is a time, a space, and the operator.
+    Archives store these texts: a letter for the kind, the bucket if it is a time, a space, and the operator.
     """
     entry = _decode_detail(detail)
     run, steps = entry.outcome, entry.outcome.steps

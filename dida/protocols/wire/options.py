@@ -26,7 +26,7 @@ Deadline = Annotated[float, Meta(ge=0.001, le=MAX_DEADLINE)]
 Delay = Annotated[float, Meta(ge=0, le=MAX_DELAY)]
 Priority = Annotated[int, Meta(ge=-1_000_000, le=1_000_000)]
 ClientId = Annotated[str, Meta(max_length=200)]
-"""A name that a client gives; empty if it gives none."""
+"""A name that a client chooses, or an empty string for none."""
 MAX_TAGS = 20
 MAX_TAG_KEY, MAX_TAG_VALUE = 100, 200
 """The most characters of a tag's key, and of its value."""
@@ -42,18 +42,18 @@ LEFT_TO_TASK = ("queue", "priority")
 
 
 class Option(Struct, frozen=True):
-    """How an option is sent and described. `type` is its type on the wire; None keeps the option in the client."""
+    """How an option is sent and described. `type` is its type on the wire, or None if it is not sent."""
 
     help: str
     type: Any = None
     default: Any = None
-    """What stands for "not set". It must be false."""
+    """The value that means "not set". It must be falsy."""
     metavar: str | None = None
     """The name of the flag's value. With DURATION, the flag and HTTP accept a text such as `10m`."""
     flag: str | None = ""
-    """The flag, if it is not named after the option; None if there is none."""
+    """The command-line flag. Empty derives it from the option's name, and None means that there is no flag."""
     member: str = ""
-    """The name in requests and HTTP bodies, if it is not that of the option."""
+    """The option's field name in requests and HTTP bodies, if that differs from its own name."""
     durable: bool = True
     """True if setting it makes a run durable."""
     inherited: bool = False
@@ -111,7 +111,7 @@ class RunOptions(SingleRunOptions, total=False):
 
 _HINTS = {name: get_args(hint) for name, hint in get_type_hints(RunOptions, include_extras=True).items()}
 _RELEASED_ORDER = ("durable", "queue", "queue_key", "priority", "delay", "deadline", "application")
-"""The order of the members in released messages, on which the ETags of schedules depend. Newer options follow."""
+"""The order of the options in released messages, on which the ETags of schedules depend. Newer options follow."""
 OPTIONS: dict[str, Option] = {
     name: replace(_HINTS[name][1], member=_HINTS[name][1].member or name) for name in (*_RELEASED_ORDER, *_HINTS)
 }
@@ -119,7 +119,7 @@ DURATIONS = {name for name, (hint, _) in _HINTS.items() if timedelta in get_args
 
 
 def sent(scope: type) -> dict[str, Option]:
-    """Return the options of one of the classes above that are sent to the scheduler, by name."""
+    """Return, by name, the options of a class such as `RunOptions` that are sent to the scheduler."""
     return {name: option for name, option in OPTIONS.items() if name in scope.__annotations__ and option.type}
 
 
@@ -142,7 +142,7 @@ def options_of(message: Any) -> dict[str, Any]:
 
 
 def option_of(message: Any, name: str) -> Any:
-    """Return one of them."""
+    """Return one option's value from a Struct that has called `add_fields`."""
     return getattr(message, message.option_fields[name])
 
 
@@ -151,7 +151,10 @@ class _Validated(Struct):
 
 
 def to_members(options: Mapping[str, Any], scope: type) -> dict[str, Any]:
-    """Return keyword arguments as members of a request. Raises TypeError for a bad name, BadRequest for a bad value."""
+    """Validate run options, and return them as request fields.
+
+    Raises TypeError for a bad name, and BadRequest for a bad value.
+    """
     if unknown := options.keys() - scope.__annotations__.keys():
         raise TypeError(f"there is no run option {min(unknown)}: choose from {', '.join(scope.__annotations__)}")
     if isinstance(start := options.get("delay"), datetime):  # it is converted only when a run is sent
@@ -162,7 +165,7 @@ def to_members(options: Mapping[str, Any], scope: type) -> dict[str, Any]:
 
 
 def members_at(members: Mapping[str, Any], now: float) -> dict[str, Any]:
-    """Return the members for a run that is sent now, with a `datetime` as seconds of delay. Raises BadRequest."""
+    """Return request fields with a `datetime` delay converted to seconds from `now`. Raises BadRequest."""
     if isinstance(start := members.get("delay"), datetime):
         return {**members, **to_members({"delay": seconds_until(start, now), "durable": True}, RunOptions)}
     return dict(members)
@@ -180,7 +183,7 @@ def documented(scope: type) -> Callable[[F], F]:
 
 
 def merged_options(members: Mapping[str, Any], options: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a request's members with more run options. Tags add up, and other options replace earlier values."""
+    """Return a request's fields with more run options. Tags are merged, and other options replace earlier values."""
     merged = {**members, **to_members(options, RunOptions)}
     if members.get("tags") and options.get("tags") is not None:
         merged |= to_members({"tags": members["tags"] | merged["tags"]}, RunOptions)

@@ -1,4 +1,4 @@
-"""The verbs that show and administer the outboxes in the application's databases.
+"""The requests that show and administer outboxes: SQL tables whose rows a relay process submits as runs.
 
 Only relays can reach a database. Each reports to the leader once a second, and finds its commands in the reply.
 """
@@ -57,7 +57,10 @@ class CommandResult(Struct, frozen=True):
 
 
 class Instructions(Struct, frozen=True):
-    """The reply to a report. `system` is the name that the owner row must have; it is empty during an upgrade."""
+    """The leader's reply to a relay's report.
+
+    `system` is the name that the outbox's owner row must have. It is empty during an upgrade.
+    """
 
     system: str = ""
     commands: dict[str, Command] = {}
@@ -70,7 +73,7 @@ class ReportOutbox(Request, frozen=True):
     database: Name
     relay: Name
     backlog: Backlog | None = None
-    """None if the relay cannot read the database."""
+    """The outbox's unsent rows, or None if the relay cannot read the database."""
     problem: Text = ""
     results: Annotated[dict[Name, CommandResult], Meta(max_length=100)] = {}
     token: Text = ""

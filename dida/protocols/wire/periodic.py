@@ -7,38 +7,41 @@ from msgspec import Struct
 from dida.protocols.wire.durable import ChangeSchedule
 
 PERIODIC_FORMAT = 6
-"""The format that every scheduler needs, both for these schedules and for Celery's kind of crontab."""
+"""The ledger format that every scheduler needs for periodic tasks, and for Celery's kind of crontab."""
 TASK_KEY = "beat/"
-"""How the idempotency key of a periodic task's run begins."""
+"""The prefix of the idempotency key of a periodic task's run."""
 _DECLARER = "beat_schedule of "
 _IN_IMAGE = " (dida worker)"
 
 
 class Periodic(Struct, frozen=True, omit_defaults=True):
-    """An application that does not want its periodic tasks run still reports its name, so that they end."""
+    """An application's periodic tasks, as a worker reports them.
+
+    An application that has disabled them still reports its name, so that its schedules are removed.
+    """
 
     application: str = ""
-    """The module that has it."""
+    """The module that defines the application."""
     schedules: tuple[ChangeSchedule, ...] = ()
     is_enabled: bool = False
 
     def declarer(self, is_image: bool) -> str:
-        """Return the `declared_by` of its schedules. An image is the code of a `dida worker`."""
+        """Return the `declared_by` value for these schedules. `is_image` is True for the code of a `dida worker`."""
         return _DECLARER + self.application + (_IN_IMAGE if is_image else "")
 
 
 def application_of(declared_by: str | None) -> str:
-    """Return the application whose periodic task a schedule is; empty for any other schedule."""
+    """Return the application named in a schedule's `declared_by`, or an empty string if it is no periodic task."""
     if not declared_by or not declared_by.startswith(_DECLARER):
         return ""
     return declared_by.removeprefix(_DECLARER).removesuffix(_IN_IMAGE)
 
 
 def input_for(name: str, position: str) -> str:
-    """Return the input of an entry's schedule.
+    """Return the input for the schedule of a periodic task: its name, and its `position` if it has one.
 
-    The name of an unnamed entry's schedule depends on its times, which may differ between processes and releases of
-    the application. Such an entry also has a `position` among those of its task, by which it is recognized then.
+    The name of an unnamed entry's schedule depends on its times, which may differ between processes and releases of the
+    application. Such an entry is then recognized by its `position` among the entries of its task.
     """
     return f"{name} {position}" if position else name
 

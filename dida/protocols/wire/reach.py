@@ -10,9 +10,12 @@ from dida.base.permissions import Permission
 from dida.protocols.wire.messages import Request
 
 LEADERLESS = "leaderless"
-"""The member of a scheduler's `unavailable` which says that it knows of no leader, although another one may."""
+"""The field of an `unavailable` error which says that the scheduler knows of no leader, although another may."""
 REFERRAL = "referral"
-"""Marks the refusal of a standby that cannot reach its `leader`. Every forwarded reply names the leader too."""
+"""The field that marks an error from a standby that cannot reach its `leader`.
+
+The `leader` field alone would not tell, since every forwarded reply has it.
+"""
 CANNOT_REPORT = "cannot_report"
 """The member by which a worker's reply to `scheduler` says that its own link to that scheduler is broken."""
 
@@ -25,16 +28,16 @@ class TryReach(Request, frozen=True):
 
 
 class Reached(Struct, frozen=True):
-    """The reply to `reach`: the node at that address."""
+    """The reply to `reach`, which identifies the node that has answered at the requested address."""
 
     id: str
     role: str
     format: int = 0
-    """The format of the ledger that it understands, if it is a scheduler."""
+    """The ledger format that the node understands, if it is a scheduler."""
 
 
 class BrokenLink(Struct, frozen=True):
-    """An item of `unreachable` in a status: the living node at the other end."""
+    """A node that is alive but cannot be reached, as listed under `unreachable` in a status."""
 
     id: str
     url: str

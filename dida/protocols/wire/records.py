@@ -1,7 +1,7 @@
-"""The records that travel along a chain from worker to worker.
+"""The data that is passed from worker to worker while a run executes its chain (sequence) of operators.
 
 A run is a request: the `Meta` record, the input, and one `Assignment` per operator, which has its worker and, after the
-execution, its outcome. The line of a request is `dida.protocols.wire.chains.Execute`.
+execution, its outcome. The request itself is `dida.protocols.wire.chains.Execute`.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from dida.protocols.wire.messages import Counter, Digest, Name, Timestamp
 from dida.protocols.wire.runs import TraceParent
 
 SHORT = 6
-"""Characters after the hyphen of a run's id that people see."""
+"""How many characters after the hyphen a shortened run id has."""
 
 Position = Annotated[int, msgspec.Meta(ge=0, lt=MAX_OPERATORS)]
 Port = Annotated[int, msgspec.Meta(ge=1, le=65535)]
@@ -34,7 +34,7 @@ class Meta(Struct, omit_defaults=True, gc=False):
 
     run: Name
     scheduler: str
-    """`host:port`"""
+    """The scheduler's address, as `host:port`."""
     storage: tuple[str, ...] = ()
     """The living storage nodes, each as `R=ID@host:port`."""
     view: Counter = 0
@@ -42,16 +42,16 @@ class Meta(Struct, omit_defaults=True, gc=False):
     versions: dict[str, Version] = {}
     """The version of every record that the run has read or written; later reads return the same version."""
     after: Timestamp = {}
-    """The run's timestamp at the storage."""
+    """The storage timestamp that covers what the run has seen."""
     traceparent: TraceParent = ""
-    """Of the trace to which the run belongs, for operators that call other systems; empty if there is none."""
+    """The W3C `traceparent` of the run's trace, or empty. Operators can pass it on to other systems."""
 
     def copy(self) -> Self:
         """Return a copy that can be changed without affecting this one."""
         return msgspec.structs.replace(self, versions=dict(self.versions), after=dict(self.after))
 
     def of_step(self, position: int) -> StepMeta:
-        """Return a copy for an operator, which may change it."""
+        """Return a copy for the operator at `position`, which may change it."""
         mine = dict(self.versions), dict(self.after)
         return StepMeta(self.run, self.scheduler, self.storage, self.view, *mine, self.traceparent, position)
 
@@ -60,26 +60,27 @@ class StepMeta(Meta):
     """The meta record as an operator gets it."""
 
     position: int = 0
-    """The operator's place in the chain, from 0."""
+    """The operator's index in the chain, from 0."""
 
 
 @attrs_compatible
 class Mark(Struct, frozen=True, array_like=True, gc=False):
-    """What a run has done by a moment: equal marks are of equal executions (`dida.protocols.wire.journal`)."""
+    """A fingerprint of what a run has done so far. Equal marks mean equal executions
+    (`dida.protocols.wire.journal`)."""
 
     digest: Digest = 0
     """A hash chain over the input, the calls so far and the outputs."""
     updates: Counter = 0
-    """The number of updates."""
+    """The number of storage updates that the run has made."""
     last: Digest = 0
-    """The digest at the last one."""
+    """The digest at the run's last update."""
 
 
 NO_MARK = Mark()
 
 
 class KnownValue(Struct, frozen=True, array_like=True, gc=False):
-    """What a run has read or written: later steps read it without a storage node."""
+    """A record that a run has read or written, cached so that later steps need not ask a storage node."""
 
     key: str
     version: Version
@@ -102,7 +103,7 @@ class Assignment(Struct, frozen=True, omit_defaults=True, gc=False):
     start: float = 0.0
     """The start of the execution, in seconds since 1970 on the worker's clock."""
     records: tuple[Access, ...] = ()
-    """The accesses to records, in order. Before an execution: those of an earlier one."""
+    """The step's accesses to records, in sequence. Before it executes, they are those of an earlier execution."""
     after: Timestamp = {}
     """The run's timestamp at the end of the step."""
     mark: Mark = NO_MARK
@@ -121,7 +122,7 @@ class Step:
     start: float = 0.0
     attempt: int = 1
     why: str = ""
-    """The reason for the worker: the scheduler's counts at each worker."""
+    """Why the worker was chosen, such as the scheduler's load counts for each worker."""
     records: tuple[Access, ...] = ()
     printed: str = ""
     warnings: tuple[str, ...] = ()
@@ -150,13 +151,13 @@ def steps(
 
 
 def short_id(run: str) -> str:
-    """Return a run's id as people see it; the scheduler accepts it, too."""
+    """Return the shortened run id that people see. The scheduler accepts it too."""
     head, hyphen, rest = run.partition("-")
     return head + hyphen + rest[:SHORT]
 
 
 def versions_after(steps: Iterable[Assignment]) -> dict[str, Version]:
-    """Return the versions that these steps, executed in this order, have left a run with."""
+    """Return the version of each record that a run has seen after executing these steps in sequence."""
     versions: dict[str, Version] = {}
     for step in steps:
         for touch in step.records:

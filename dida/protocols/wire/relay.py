@@ -1,4 +1,5 @@
-"""The verbs with which a relay submits the rows of an SQL outbox, and finds the receipts that are still needed."""
+"""The requests with which a relay process submits an SQL outbox's rows as runs, and finds which receipts (stored
+results of SQL steps) are still needed."""
 
 from __future__ import annotations
 
@@ -21,7 +22,7 @@ class RelayRuns(Request, frozen=True):
     permission: ClassVar[Permission] = Permission.RUNNER
     runs: Annotated[tuple[Run, ...], Meta(max_length=MAX_BATCH)] = ()
     recheck: Annotated[tuple[Name, ...], Meta(max_length=MAX_BATCH)] = ()
-    """The keys that the ledger may have forgotten. A run that the history has is not started again."""
+    """The idempotency keys that the ledger may have forgotten. A run found in the history is not started again."""
 
     def __post_init__(self) -> None:
         for run in self.runs:
@@ -29,12 +30,12 @@ class RelayRuns(Request, frozen=True):
 
 
 class Relayed(Struct, frozen=True, omit_defaults=True):
-    """The reply to `relay`, by key. A run that it does not mention is stored, or has been before."""
+    """The reply to `relay`, by idempotency key. A run that it does not mention was stored, now or earlier."""
 
     refused: dict[str, str] = {}
-    """The errors that concern only their own run."""
+    """The error of each run that was refused for a reason of its own."""
     postponed: dict[str, str] = {}
-    """The errors of a system that takes no runs at the moment."""
+    """The error of each run that was not stored because the system accepts no runs at the moment."""
     deleted: list[str] = []
     """The runs that a user has erased."""
     missing_queue: list[str] = []

@@ -27,10 +27,10 @@ MAX_FILES = 100
 """The most files that may include each other."""
 _OPTION = re.compile(r"(--[a-z-]+|-[a-z])[=\s]*(.*)")
 _ONE_OPTION = re.compile(r"""(?:-e|--editable).*|-(?:"[^"]*"|'[^']*'|\S|\s+(?![\s-]))*""")
-"""An option with its value. All that follows `--editable` belongs to that package."""
+"""Matches an option with its value. All that follows `--editable` belongs to that package."""
 _SHORT = {"-r": "--requirement", "-c": "--constraint", "-f": "--find-links", "-e": "--editable"}
 _LOCATION = re.compile(r"(?:([\w.-]+)\s*(\[[^\]]*\])?\s*@\s*)?(.+?)(\[[^\]]*\])?((?:\s*;\s|\s+;|\s+--).*)?")
-"""pip's forms of a path or a URL, which the standard does not cover: name, extras, location, extras, and the rest."""
+"""Matches pip's nonstandard forms of a path or a URL. Its groups are name, extras, location, extras, and the rest."""
 
 
 class Line(Struct, frozen=True):
@@ -39,19 +39,19 @@ class Line(Struct, frozen=True):
     file: str
     number: int
     text: str
-    """For the installer, which runs in a directory with the project's `path`."""
+    """The line to give the installer, which runs in a directory that contains the project's `path`."""
     constraint: bool
     kind: Literal["option", "package", "links"] = "option"
-    """`links` is `--find-links` with a directory of the project."""
+    """What the line holds. `links` is `--find-links` with a directory of the project."""
     name: str = ""
-    """The normalized name of its package, if the line tells."""
+    """The normalized name of the package, or empty if the line does not show it."""
     pinned: bool = False
     path: str = ""
     """The file or directory of the project that it refers to."""
 
     @property
     def place(self) -> str:
-        """Where it is, for a message."""
+        """The file name and line number, for messages."""
         return f"{self.file} line {self.number}"
 
     def needs(self, file: str) -> bool:
@@ -62,9 +62,10 @@ class Line(Struct, frozen=True):
 
 
 class Requirements:
-    """The file `name`. Both functions take a path within the project; `read` returns None unless that is a file.
+    """The parsed requirements file `name`, with the files that it includes. Raises BadRequest.
 
-    `release` is that of the worker's DIDA, for the `warnings`. Raises BadRequest.
+    `read` and `exists` take a path within the project, and `read` returns None unless that is a file. `release` is the
+    worker's DIDA version, for the `warnings`.
     """
 
     def __init__(
@@ -154,7 +155,7 @@ class Requirements:
 
 
 def _separated(text: str) -> list[str]:
-    """Return a line, or each of its options if it consists of options. pip takes several in a line, but uv only one."""
+    """Split a line of options into single options, since uv accepts only one per line. Other lines stay whole."""
     if not text.startswith("-"):
         return [text]
     options = _ONE_OPTION.findall(text)

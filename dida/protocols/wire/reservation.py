@@ -20,7 +20,7 @@ def parse_queues(text: str) -> list[str]:
 
 
 def doubt_about(queue: str, known: Collection[str]) -> str:
-    """Return a question about a reserved worker's queue if it is not among those that the project names elsewhere."""
+    """Return a warning that a reserved worker's queue may be misspelt, or an empty string if the name is known."""
     from difflib import get_close_matches
 
     if queue in known or queue == DEFAULT_QUEUE:

@@ -1,4 +1,7 @@
-"""The verbs for results that a framework keeps under its own keys (`dida.scheduler.ledger.ended.results`)."""
+"""The requests for results that a framework such as Celery stores under its own keys.
+
+See `dida.scheduler.ledger.ended.results`.
+"""
 
 from __future__ import annotations
 
@@ -13,12 +16,12 @@ from dida.protocols.wire.options import Delay
 MAX_KEYS = 500
 MAX_KEY = 500
 SMALL_VALUE = 256
-"""A value of at most this length may use the reserve for open groups."""
+"""The longest value that may use the reserve space once the results of unfinished groups have filled their budget."""
 ResultKey = Annotated[str, Meta(max_length=MAX_KEY)]
 MAX_WITH_OUTCOME = 8192
-"""The most characters of a result that travels with its step's outcome."""
+"""The most characters of a result that is sent along with its step's outcome."""
 Finality = Literal["interim", "finished", "sealed"]
-"""Finished and sealed results are dropped first when there is no room. A sealed one is never replaced."""
+"""How final a result is. Finished and sealed ones are evicted first, and a sealed one is never replaced."""
 
 
 class AttemptId(Struct, frozen=True, gc=False):
@@ -36,14 +39,14 @@ class PutResult(Request, frozen=True):
     key: ResultKey
     value: str | None = None
     ttl: Delay = 0.0
-    """With 0 it stays until its room is needed."""
+    """The seconds for which the result is stored. With 0, it stays until its space is needed."""
     finality: Finality = "finished"
     group: ResultKey = ""
     weight: Annotated[int, Meta(ge=-(2**40), le=2**40)] = 0
     attempt: AttemptId | None = None
-    """If this attempt is superseded, nothing is stored. It needs format 5."""
+    """The attempt that sends the result. Nothing is stored if it has been superseded. This needs ledger format 5."""
     sensitive: bool = False
-    """True if a viewer must not read it."""
+    """True if clients with only the `viewer` permission must not read the result."""
 
 
 class GetResults(Request, frozen=True):
@@ -55,4 +58,4 @@ class GetResults(Request, frozen=True):
     wait: Seconds = 0.0
     group: ResultKey = ""
     from_: ResultKey = ""
-    """The key of the group's first part that is wanted."""
+    """The key at which the listing of the group's results starts."""

@@ -1,6 +1,6 @@
-"""The verbs of the scheduler's clients (start a run, read its result, list runs and workers, cancel), and of workers'.
+"""The requests by which clients start, read, list and cancel runs, and list or drain workers.
 
-The verbs between the scheduler and its workers are in `dida.protocols.wire.chains`.
+The requests between the scheduler and its workers are in `dida.protocols.wire.chains`.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ COMPENSATION, EPILOGUE = "compensation", "epilogue"
 
 Operators = Annotated[tuple[Name, ...], msgspec.Meta(min_length=1, max_length=MAX_OPERATORS)]
 TRACE_PARENT = r"[0-9a-f]{2}-[0-9a-f]{32}-[0-9a-f]{16}-[0-9a-f]{2}"
-"""The form of a trace's name (https://www.w3.org/TR/trace-context/#traceparent-header)."""
+"""The pattern of a W3C `traceparent` (https://www.w3.org/TR/trace-context/#traceparent-header)."""
 TraceParent = Annotated[str, msgspec.Meta(pattern=f"^({TRACE_PARENT})?$", description="W3C traceparent, or empty")]
 
 CauseId = Annotated[
@@ -50,16 +50,16 @@ MAX_SUMMARY = 200
 MAX_CARRIED = 100
 MAX_SHAPE = 40 * 1024
 EMPTY_SHAPE = "[0]"
-"""The shape of a call without arguments."""
+"""The `CallInfo.shape` of a call without arguments."""
 SENT_BY = "sent-by/"
-"""An idempotency key that goes on with a run's id and a slash need not hold beyond the end of that run."""
+"""The prefix of idempotency keys like `sent-by/RUN/…`, which may be forgotten once that run has finished."""
 OUTBOX_KEY = "dida-outbox-5c1e9a7f/"
 """The prefix of an outbox row's idempotency key. The id of its run follows from the key alone.
 
 The arbitrary digits keep it apart from the keys that applications already use.
 """
 OUTBOX_SUFFIX = "sql"
-"""The end of that id. No other kind of id has the same length."""
+"""The suffix of the id of an outbox row's run. No other kind of id has the same length."""
 OUTCOME_DROPPED = (
     "its result is no longer kept, because it was too old or others needed the room"
     " (a scheduler has more with a blob store, --overflow-size and --keep-runs)"
@@ -69,11 +69,15 @@ TASK_ID = "task_id"
 MAP_TAG = "map"
 KEY_ORDER = "(the order of a dictionary's keys counts too)"
 EARLIER = "earlier"
-"""The member of a reply with the phase of a run that an earlier start of its map has left. It is empty for others."""
+"""The reply field with the phase of a map item's run, if an earlier start of the map has left one. Otherwise it is
+empty."""
 
 
 class Input(NamedTuple):
-    """The encoded arguments of a call. Pass it on whole: its text alone is ambiguous, and sets all unset fields."""
+    """The encoded arguments of a call.
+
+    Pass it on whole: `text` alone is ambiguous, and makes all unset fields count as set.
+    """
 
     text: str
     form: str = ""
@@ -88,28 +92,35 @@ class CallInfo(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     files: Annotated[dict[str, ClientId], msgspec.Meta(max_length=MAX_OPERATORS)] = {}
     """By operator name, the end of the path of the file that defines it."""
     summary: Annotated[str, msgspec.Meta(max_length=MAX_SUMMARY)] = ""
-    """What lists show in place of the input."""
+    """The text that run listings show instead of the input."""
     awaits_operator: bool = False
     """True if the run waits while no worker knows its operator, and is neither refused nor failed."""
     epilogue: ClientId = ""
-    """An operator that gets the input if the run ends behind its step's back
-    (`dida.scheduler.ledger.queueing.epilogues`)."""
+    """An operator to run on the input if the run finishes without its step's involvement.
+
+    See `dida.scheduler.ledger.queueing.epilogues`.
+    """
     ending: tuple[str, str] | None = None
-    """For an epilogue, and for a step that is being settled, the kind of ending and its description."""
+    """How the task has ended, as a kind and a description. It is set for an epilogue, and for a step that is being
+    settled."""
     arguments: Annotated[str, msgspec.Meta(max_length=MAX_ARGUMENTS)] = ""
-    """A task's arguments as in a call, without the values that its sender has hidden."""
+    """The task's arguments for display, written as in a call, without the values that the sender has hidden."""
     sent_by: ClientId = ""
-    """The run whose step has sent this one."""
+    """The id of the run whose step has submitted this run."""
     full_name: Annotated[str, msgspec.Meta(max_length=1000)] = ""
-    """Identifies a durable run's only operator if its name changes. Workers list it as a name, or as an alias."""
+    """A stable name for a durable run's only operator, in case its name changes. Workers list it as a name or an
+    alias."""
     sensitive: bool = False
     """True if the run's arguments and results must not be shown (`dida.protocols.wire.sensitive`)."""
     carries: Annotated[tuple[ClientId, ...], msgspec.Meta(max_length=MAX_CARRIED)] = ()
-    """Other operators whose arguments are in the input. A full list counts as having a sensitive one, if any exists."""
+    """The other operators whose arguments are in the input.
+
+    A list of the maximum length is assumed to include a sensitive operator, if any exists.
+    """
     shape: Annotated[str, msgspec.Meta(max_length=MAX_SHAPE)] = ""
     """How the call was written (`dida.functions.call_shapes`). Releases up to 0.7 send none, and ignore it."""
     map: ClientId = ""
-    """For an item of `task.map`, the map's key or a generated id. The reply then has the member EARLIER.
+    """For an item of `task.map`, the map's key or a generated id. The reply then has the field `EARLIER`.
 
     Releases up to 0.9 ignore it.
     """
@@ -125,12 +136,18 @@ class CallInfo(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
 
 
 def shown_tags(tags: Mapping[str, str], call: CallInfo | None) -> Mapping[str, str]:
-    """Return a run's own tags together with that of its map, which takes none of their places and gives way to them."""
+    """Return a run's tags plus a `map` tag if it is a map item.
+
+    The added tag does not count towards the limit, and the run's own tag of that name wins.
+    """
     return {MAP_TAG: call.map, **tags} if call is not None and call.map else tags
 
 
 class Continuation(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
-    """What a step changes for its later attempts. These count as new work, so its records of `once` are dropped."""
+    """The input and options that a step sets for its later attempts.
+
+    Those attempts count as new work, so the step's `ctx.once` records are dropped.
+    """
 
     input: str
     queue: ClientId = ""
@@ -138,7 +155,7 @@ class Continuation(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     is_failure: bool = False
     """True if the attempt has failed, as with Celery's retry. The next one then prefers another worker."""
     expires: bool = False
-    """True if the next attempt must begin by some time, and so cannot wait for such a worker."""
+    """True if the next attempt must begin by some time, and so cannot wait for a preferred worker."""
 
 
 def is_outbox_run(id: str) -> bool:
@@ -152,14 +169,14 @@ def final_phase(state: str, reason: str) -> str:
 
 
 class EarlierEncoding(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """How a call would have been stored while its task had only its first parameter."""
+    """How a call would have been stored before its task gained parameters beyond the first."""
 
     ids: Annotated[tuple[Name, ...], msgspec.Meta(max_length=4)]
     forms: Annotated[tuple[str, ...], msgspec.Meta(max_length=8)]
-    """The forms under which such an input is the argument of that parameter."""
+    """The values of `CallInfo.form` under which the stored input is the argument of the first parameter."""
 
     def matches(self, run: str, call: CallInfo | None) -> bool:
-        """Return True if a stored run is that call."""
+        """Return True if a stored run is the same call in its earlier encoding."""
         return run.startswith(self.ids) and (call.form if call else "") in self.forms
 
 
@@ -173,26 +190,26 @@ class Run(Request, frozen=True):
     operator: Operators
     after: Timestamp = {}
     id: Name | None = None
-    """The client's id for the run."""
+    """The client's idempotency key for the run."""
     retry: bool = True
-    """False: the client promises that it sends this id for the first time (saves asking workers and storage nodes)."""
+    """False if the client promises that it sends this id for the first time, which saves asking other nodes."""
     application: ClientId = ""
     mark: bool = False
-    """True: the reply has `"repeated": true` if the id was known. Without it a repeated line gets the same reply."""
+    """True to get `"repeated": true` in the reply if the id was known. Otherwise a repeat gets an identical reply."""
     wait: Seconds = 0.0
     """Seconds to wait for the run's end: the reply is then that of `result`."""
     traceparent: TraceParent = ""
-    """Of the client's trace (W3C Trace Context): operators find it in their meta record."""
+    """The W3C `traceparent` of the client's trace. Operators find it in their meta record."""
     run_deadline: Deadline | None = None
     """Seconds in which the whole run must end, waiting included; None: the scheduler's default applies."""
     client: ClientId = ""
-    """The sender's session. Updates in `after` that are lost fail only one run of each client."""
+    """The id of the sender's session. If updates in `after` are lost, only one run of each session fails."""
     durable: bool = False
-    """True: it is acknowledged once it is in the replicated store."""
+    """True to acknowledge the run only once it is in the replicated store."""
     add_fields(vars(), RunOptions)
     call: CallInfo | None = None
     earlier: EarlierEncoding | None = None
-    """It counts only if `id` is in use. Releases up to 0.10 ignore it."""
+    """The call's earlier encoding, which is checked only if `id` is already in use. Releases up to 0.10 ignore it."""
 
     def __post_init__(self) -> None:
         force_setattr(self, "deadline", max(self.deadline, self.wait))
@@ -206,10 +223,14 @@ class Result(Request, frozen=True):
     run: Name
     timeout: Seconds | None = None
     detail: bool = False
-    """True: the reply `timed-out` has the steps that have ended by then, and `ok` the beginnings of `values`, as far as
-    they have travelled with the run, and its `start`. It adds when a durable run `began`, and the failed `attempt`."""
+    """True to ask for more detail in the reply.
+
+    `timed-out` then has the steps that have finished so far. `ok` has the run's `start`, and the beginnings of the
+    `values` that have travelled with the run. The reply also says when a durable run `began`, and which `attempt`
+    failed.
+    """
     others: bool = False
-    """True: if `run` is a number that several runs have, reply with their ids instead: `ok {run, others, matches}`."""
+    """True to get the matching ids, as `ok {run, others, matches}`, if `run` is a number that several runs have."""
 
     def __post_init__(self) -> None:
         if self.timeout is not None:
@@ -227,47 +248,47 @@ class ListRuns(Request, frozen=True):
     limit: Annotated[int, msgspec.Meta(ge=1, le=10_000)] = 1000
     state: str | None = None
     operator: Name | None = None
-    """Runs whose chain has this operator."""
+    """Lists only runs whose chain has this operator."""
     application: ClientId | None = None
-    """Runs of this application; empty: runs without an application's name."""
+    """Lists only runs of this application. An empty string selects runs without an application name."""
     since: Annotated[float, msgspec.Meta(ge=0)] | None = None
-    """Runs that began at this time or later, in seconds since 1970 on the scheduler's clock."""
+    """Lists only runs that began at this time or later, in seconds since 1970 on the scheduler's clock."""
     record: str | None = None
-    """Runs that have changed the record with this key; each then has the versions that it `wrote`."""
+    """Lists only runs that have changed the record with this key, each with the versions that it `wrote`."""
     from_: Annotated[str, msgspec.Meta(max_length=200)] = ""
-    """The run to begin with; empty: the newest."""
+    """The run at which the listing starts, or empty for the newest."""
     phase: Phase | None = None
     queue: Name | None = None
     key: Name | None = None
-    """The run that has this idempotency key."""
+    """Lists only the run that has this idempotency key."""
     age: Annotated[float, msgspec.Meta(ge=0)] | None = None
-    """Runs that began at most this many seconds ago."""
+    """Lists only runs that began at most this many seconds ago."""
     until: Annotated[float, msgspec.Meta(ge=0)] | None = None
-    """Runs that began before this time."""
+    """Lists only runs that began before this time, in seconds since 1970."""
     min_age: Annotated[float, msgspec.Meta(ge=0)] | None = None
-    """Runs that began more than this many seconds ago."""
+    """Lists only runs that began more than this many seconds ago."""
     tags: Tags = {}
-    """Runs that have all of these."""
+    """Lists only runs that have all of these tags."""
     cause: CauseId | None = None
-    """Failed runs with this cause (`dida.scheduler.runs.causes`)."""
+    """Lists only failed runs with this cause (`dida.scheduler.runs.causes`)."""
     sent_by: Name | None = None
-    """Runs that were sent by the run with this whole id."""
+    """Lists only runs that were submitted by the run with this full id."""
     expected: bool | None = None
     """Whether to include the runs that failed with an expected error. By default, only a search by cause does not."""
 
     @property
     def lists_expected(self) -> bool:
-        """True if it also finds the runs that failed with an expected error."""
+        """True if the search includes runs that failed with an expected error."""
         return self.cause is None if self.expected is None else self.expected
 
     @property
     def lists_calls(self) -> bool:
-        """True if it also finds the calls of flows."""
+        """True if the search includes the runs that flows have called."""
         return bool(self.queue or self.operator or self.tags)
 
     @property
     def selects_by_end(self) -> bool:
-        """True if its period applies to when runs have failed, instead of when they began."""
+        """True if the search's period applies to when runs failed, instead of when they began."""
         return self.cause is not None
 
     def at(self, now: float) -> Self:
@@ -301,7 +322,7 @@ class Stats(Request, frozen=True):
     about: ClassVar[str] = "recent throughput, errors and latency of runs, operators and deployments"
     permission: ClassVar[Permission] = Permission.VIEWER
     range: Literal["hour", "day", "week"] | None = None
-    """Adds the finished runs and the queues' depths of that time."""
+    """The period for which the reply also has the finished runs and the queue depths, if any."""
 
 
 class Cancel(RepeatableChange, frozen=True):
@@ -317,7 +338,7 @@ class ListWorkers(Request, frozen=True):
     permission: ClassVar[Permission] = Permission.VIEWER
     having: str = ""
     detail: bool = False
-    """Adds each worker's slots and memory."""
+    """True to also report each worker's slots and memory."""
 
 
 class FindBlobs(Request, frozen=True):
@@ -335,7 +356,7 @@ class Drain(Request, frozen=True):
 
     @property
     def seconds(self) -> float:
-        """The least time that every step gets."""
+        """The minimum time that each step gets to finish."""
         return 120.0 if self.within is None else self.within
 
 
@@ -345,15 +366,15 @@ class ListOperators(Request, frozen=True):
     detail: bool = False
     code: ClientId = ""
     since: float = 0.0
-    """From a scheduler: the current deployment, and when it became current."""
+    """From a scheduler: when the current deployment, `code`, became current."""
     has_databases: bool = False
-    """From a scheduler: True if that deployment needs a relay."""
+    """From a scheduler: True if the current deployment has an SQL outbox, and so needs a relay process."""
     semantics: int = 0
-    """From a scheduler: the newest rules for flows that it knows. The reply has the newest that both know."""
+    """From a scheduler: the newest version of the flow rules that it knows. The reply has the newest that both know."""
     format: int = 0
-    """From a scheduler: the newest ledger format that it understands. One before format 6 leaves it out."""
+    """From a scheduler: the newest ledger format that it understands. Schedulers before format 6 omit it."""
     needed: tuple[str, ...] | None = None
     """From a scheduler since release 0.9: the operators to import, because runs wait for their specs."""
     suspect: tuple[str, ...] = ()
-    """The needed operators that a worker was importing when it died. They are tried in another process first."""
+    """The operators in `needed` that a worker was importing when it died. They are tried in another process first."""
     permission: ClassVar[Permission] = Permission.VIEWER

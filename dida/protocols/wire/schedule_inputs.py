@@ -15,7 +15,7 @@ MAX_LISTED_CHARACTERS = 200
 
 
 def listed_input(text: str) -> dict[str, str]:
-    """Return the members for an input: its beginning, and a digest of the whole if it is longer."""
+    """Return the fields that show an input in a listing: its beginning, and a digest of the whole if it is longer."""
     if len(text) <= MAX_LISTED_CHARACTERS:
         return {"input": text}
     return {"input": text[:MAX_LISTED_CHARACTERS], "input_digest": sha256(text.encode()).hexdigest()[:16]}

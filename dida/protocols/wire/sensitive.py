@@ -37,23 +37,23 @@ class Patterns:
         return bool(self.all)
 
     def match(self, name: str) -> bool:
-        """Return True if one of them stands for that name."""
+        """Return True if any pattern matches the operator name."""
         return name in self.all or any(fnmatchcase(name, each) for each in self._wildcards)
 
 
 def as_sensitive(call: CallInfo | None) -> CallInfo:
-    """Return a run's call with the mark."""
+    """Return a copy of a run's `CallInfo`, or a new one, with `sensitive` set."""
     return replace(call or CallInfo(), sensitive=True)
 
 
 def without_arguments(outcome: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the object of a reply to `result` without the run's input, and without the defaults that complete it."""
+    """Return the fields of a `result` reply without the run's input, and without its generated default arguments."""
     kept = {name: value for name, value in outcome.items() if name != "step_context"}
     return kept | {"input": HIDDEN, "arguments": HIDDEN}
 
 
 def without_values(outcome: Mapping[str, Any]) -> dict[str, Any]:
-    """Do the same, and leave out its outputs, the values of its records and the messages of its errors too."""
+    """Return the fields of a `result` reply without the run's input, outputs, record values and error messages."""
     outcome = without_messages(outcome)
     kept = {name: value for name, value in without_arguments(outcome).items() if name != "values"}
     kept["steps"] = [{**step, "output": HIDDEN} for step in outcome["steps"]]
@@ -61,12 +61,12 @@ def without_values(outcome: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def has_hidden_errors(outcome: Mapping[str, Any]) -> bool:
-    """Return True for the object of a reply to `result` whose errors only a runner may read."""
+    """Return True for the fields of a `result` reply whose error messages need the `runner` permission."""
     return "steps" in outcome and bool(outcome.get("sensitive") or outcome.get("sensitive_error"))
 
 
 def without_messages(run: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a run's members with only the types and frames of its errors."""
+    """Return a run's fields with its errors reduced to their types and frames."""
     hidden = {name: hide_reason(run[name]) for name in ("reason", "last_error") if name in run}
     if "traceback" in run:
         hidden["traceback"] = hide_traceback(run["traceback"])
@@ -74,7 +74,7 @@ def without_messages(run: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def with_errors_hidden(reply: Reply) -> Reply:
-    """Return any reply without the messages of errors that only a runner may read."""
+    """Return a reply without the error messages that need the `runner` permission."""
     if not has_hidden_errors(reply.object):
         return reply
     if isinstance(reply, Ok) and reply.words[0] == FAILED:
@@ -83,7 +83,10 @@ def with_errors_hidden(reply: Reply) -> Reply:
 
 
 def for_viewer(reply: Reply) -> Reply:
-    """Return what a client without the permission `runner` gets. No program may take HIDDEN for a result."""
+    """Return a reply as a client without the `runner` permission may see it.
+
+    A sensitive result becomes a `forbidden` error, so that no program mistakes `HIDDEN` for the result.
+    """
     reply = with_errors_hidden(reply)
     members = reply.object
     if members.get("sensitive") is not True:

@@ -12,24 +12,27 @@ from dida.protocols.wire.messages import Request
 
 MAX_SERVERS = 9
 MAX_NUMBER = 200
-"""The most names that a cluster's servers can have over its life. The list must fit on a line."""
+"""The most distinct server names that a cluster can ever have. The list must fit in one message."""
 CHANGE_TIMEOUT = 15.0
-"""Seconds for which a PCS tries to change the list."""
+"""Seconds for which a machine's PCS (process-creation service) tries to change the list of servers."""
 ListVersion = tuple[int, str, int]
-"""The number and the tie-break of the last recovery, and the number of changes since then."""
+"""A server list's version: the number and tie-breaker of the last recovery, and the count of changes since."""
 FOUNDING: ListVersion = (0, "", 0)
 _Name = Annotated[str, Meta(max_length=400)]
 
 
 class ServerList(Struct, frozen=True):
-    """The list admits servers and numbers them. Quorums are counted against what the storage's views record."""
+    """The servers that a cluster admits, with their permanent numbers.
+
+    Quorums are not counted against this list, but against what the storage's views record.
+    """
 
     names: tuple[str, ...]
     numbered: tuple[str, ...]
     """Every name that has ever been listed, in the order of their permanent numbers."""
     version: ListVersion = FOUNDING
     joining: tuple[str, ...] = ()
-    """The listed servers that have not had the data yet."""
+    """The listed servers that have not received the storage's data yet."""
     leaving: str = ""
     """The listed server that is being removed, if any."""
 
@@ -43,12 +46,12 @@ class ServerList(Struct, frozen=True):
         return (*self.numbered, name).index(name) + 1
 
     def adding(self, name: str) -> ServerList:
-        """Return the next list, which has one more server."""
+        """Return the next version of the list, with a server added as joining."""
         numbered = self.numbered if name in self.numbered else (*self.numbered, name)
         return replace(self._next(), names=(*self.names, name), numbered=numbered, joining=(*self.joining, name))
 
     def without_leaver(self) -> ServerList:
-        """Return the next list, which lacks the server that is being removed."""
+        """Return the next version of the list, without the server that is being removed."""
         names = tuple(name for name in self.names if name != self.leaving)
         joining = tuple(name for name in self.joining if name != self.leaving)
         return replace(self._next(), names=names, joining=joining, leaving="")
@@ -68,10 +71,10 @@ class ChangeServers(Request, frozen=True, kw_only=True):
     add: _Name = ""
     remove: _Name = ""
     absent: tuple[_Name, ...] = ()
-    """The servers that were named at the founding and have not joined."""
+    """The servers that were named when the cluster was created, and have not joined."""
 
     def is_done_in(self, servers: ServerList) -> bool:
-        """Return True if the list needs no further change."""
+        """Return True if the given list already shows the requested change."""
         if self.add:
             return self.add in servers.names and self.add != servers.leaving
         return self.remove not in servers.names

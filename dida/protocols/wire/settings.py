@@ -1,4 +1,4 @@
-"""Requests from settings as users write them in Python, flags, TOML or JSON: `delay="10m"`, `rate="5/s"`."""
+"""Parses settings as users write them in Python, flags, TOML or JSON (`delay="10m"`, `rate="5/s"`) into requests."""
 
 from __future__ import annotations
 

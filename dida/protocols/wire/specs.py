@@ -1,4 +1,4 @@
-"""What the cluster must know of a task, how the reports of several workers are merged, and how they travel.
+"""Task specs (the options of a task that the cluster must know): their wire format, and how workers' reports merge.
 
 To add an option, give `TaskSpec` a field whose default means "not set" (docs/contributors/extend.md).
 """
@@ -15,12 +15,13 @@ from dida.protocols.wire.grammar import structure
 
 
 class TaskSpec(Struct, frozen=True, omit_defaults=True):
-    """One task, operator or flow. A durable run starts only once its spec is complete."""
+    """The options of one task, operator or flow. A durable run starts only once its spec is complete."""
 
     is_complete: bool = True
-    """False until a worker has imported it and found it valid. The other fields then have only what its text shows."""
+    """False until a worker has imported the task and found it valid. Until then, the spec has only what its source
+    shows."""
     problem: str = ""
-    """Why it stays incomplete, if a worker has tried."""
+    """Why the spec stays incomplete, if a worker has tried to import the task."""
     is_flow: bool = False
     is_sql_step: bool = False
     is_pooled: bool = False
@@ -35,7 +36,7 @@ class TaskSpec(Struct, frozen=True, omit_defaults=True):
 
     @property
     def needs_ledger(self) -> bool:
-        """True if its runs are always durable."""
+        """True if the task's runs are always durable."""
         return bool(self.is_flow or self.is_sql_step or self.on_failure or self.rate)
 
 
@@ -55,7 +56,10 @@ def merged(reports: Iterable[Specs]) -> dict[str, TaskSpec]:
 
 
 def _merged(older: TaskSpec, newer: TaskSpec) -> TaskSpec:
-    """A complete spec wins. Otherwise an option holds while any worker has it: the newest value, or the lowest rate."""
+    """Merge two specs of one task. A complete spec wins over an incomplete one.
+
+    Otherwise an option is set if either has it, with the newer value or the lower rate.
+    """
     if older.is_complete != newer.is_complete:
         return older if older.is_complete else newer
     options = {name: value for name, value in asdict(newer).items() if value != getattr(NO_OPTIONS, name)}
@@ -67,23 +71,26 @@ def _merged(older: TaskSpec, newer: TaskSpec) -> TaskSpec:
 
 
 class SpecTables(Struct, frozen=True, omit_defaults=True, kw_only=True):
-    """Specs as they are sent and stored. Releases up to 0.8 know only the table of each option."""
+    """Specs as they are sent and stored, with one table per option. Releases up to 0.8 do not know `more_specs`."""
 
     flows: tuple[str, ...] = ()
     sql_steps: tuple[str, ...] = ()
     pooled: tuple[str, ...] = ()
     sensitive: tuple[str, ...] = ()
-    """It also has the patterns of `[app]`."""
+    """The names of the sensitive tasks, and the patterns for such names from `[app]`."""
     labels: dict[str, str] = {}
     engines: dict[str, str] = {}
     rates: dict[str, float] = {}
     failure_hooks: dict[str, str] = {}
     task_queues: dict[str, tuple[str, int | None]] = {}
     more_specs: dict[str, TaskSpec] = {}
-    """The specs that those tables cannot express."""
+    """The specs that the per-option tables cannot express."""
 
     def read(self, operators: Collection[str]) -> dict[str, TaskSpec]:
-        """Return the specs. `operators` are those that the sender can execute; of others it may know only the label."""
+        """Convert the tables to a spec for each operator.
+
+        `operators` are those that the sender can execute. For others, it may know only the label.
+        """
         options: dict[str, dict[str, Any]] = {name: {} for name in operators}
         for table, field in _FLAGS.items():
             for name in getattr(self, table):
@@ -100,7 +107,7 @@ class SpecTables(Struct, frozen=True, omit_defaults=True, kw_only=True):
 _FLAGS = {"flows": "is_flow", "sql_steps": "is_sql_step", "pooled": "is_pooled", "sensitive": "sensitive"}
 _VALUES = {"labels": "label", "engines": "engine", "rates": "rate", "failure_hooks": "on_failure"}
 _IN_REPLY = {name: "on" if name == "labels" else name for name in SpecTables.__struct_fields__ if name != "engines"}
-"""The member for each table. A worker's reply has its own labels and engines under those two names."""
+"""The field name of each table in a worker's reply, where `labels` and `engines` mean the worker's own."""
 
 
 def tables_of(specs: Specs, operators: Collection[str], patterns: Iterable[str] = ()) -> dict[str, Any]:
@@ -120,7 +127,10 @@ def tables_of(specs: Specs, operators: Collection[str], patterns: Iterable[str] 
 
 
 def reply_members(specs: Specs, operators: Collection[str], patterns: Iterable[str]) -> dict[str, Any]:
-    """Return specs as members of the reply to `operators`. That says by itself what a worker lacks the engine for."""
+    """Return specs as fields of the reply to `operators`.
+
+    Engines are omitted, since that reply already says which operators lack theirs.
+    """
     specs = {name: replace(spec, engine="") if spec.engine else spec for name, spec in specs.items()}
     specs = {name: spec for name, spec in specs.items() if name in operators or spec != NO_OPTIONS}
     tables = tables_of(specs, operators, patterns)

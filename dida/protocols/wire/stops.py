@@ -1,4 +1,4 @@
-"""How long a stop waits for a step. Workers, the PCS and `dida up` all follow `seconds_for`."""
+"""How long a graceful stop waits for a running step. Workers, the PCS and `dida up` all follow `seconds_for`."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from typing import NamedTuple
 from dida.protocols.wire.messages import DRAIN
 
 HURRIED = 1.0
-"""The seconds for a step that the stop does not await."""
+"""The seconds that a step still gets if the stop is not set to wait for it."""
 LONG_DRAIN = 3600.0
-"""The seconds for a task, if the application's defaults say that a stop waits for tasks."""
+"""The seconds for which a stop waits for a task, if the application's defaults say that it waits for tasks."""
 
 
 class Awaited(Enum):
-    """The steps that get more than a moment."""
+    """Which steps a stop waits for. The others get only a moment."""
 
     NONE = auto()
     DURABLE = auto()
@@ -23,14 +23,14 @@ class Awaited(Enum):
 
 
 class StopSettings(NamedTuple):
-    """What decides a stop."""
+    """The settings that decide how long a stop waits."""
 
     awaited: Awaited = Awaited.ALL
     drain: float | None = None
     """The user's own limit, in seconds."""
     waits_for_tasks: bool = False
     finishes_all: bool = False
-    """True for `dida worker`, whose platform sets the limit."""
+    """True if the stop has no limit of its own, as for `dida worker`, whose platform sets one."""
 
 
 BY_DEFAULTS = {
@@ -39,7 +39,7 @@ BY_DEFAULTS = {
     "0.7": StopSettings(Awaited.DURABLE, waits_for_tasks=True),
     "0.8": StopSettings(Awaited.DURABLE, waits_for_tasks=True),
 }
-"""The stop of a system on one machine, for each value of `defaults`. A cluster and a restart await all steps."""
+"""The stop settings of a single machine, for each value of `defaults`. A cluster and a restart await all steps."""
 
 
 class StepKind(NamedTuple):
@@ -51,7 +51,7 @@ class StepKind(NamedTuple):
 
 
 def seconds_for(settings: StopSettings, step: StepKind) -> float:
-    """Return the seconds after the beginning of a stop for which a step holds it up."""
+    """Return how many seconds a stop waits for a step, counted from the beginning of the stop."""
     if not step.is_repeatable:
         return inf
     if settings.awaited is Awaited.NONE or (settings.awaited is Awaited.DURABLE and not step.is_durable):
@@ -67,5 +67,8 @@ def seconds_for(settings: StopSettings, step: StepKind) -> float:
 
 
 def lending_seconds(settings: StopSettings, step: StepKind) -> float:
-    """Return for how long runs may still start in a waiting step's slot. It is finite, since the step may loop."""
+    """Return for how many seconds of a stop a waiting step may still lend its slot to other runs.
+
+    The time is finite, since the step may loop.
+    """
     return seconds_for(settings._replace(finishes_all=False), step._replace(is_repeatable=True))

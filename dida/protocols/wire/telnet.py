@@ -20,7 +20,10 @@ WILL, WONT, DO, DONT = 251, 252, 253, 254
 TIMING_MARK = 6
 
 _SUBNEGOTIATION = rb"\xfa (?: (?!\r\n)[^\xff] | \xff\xff ){0,512}"
-"""One that is longer, or runs past a CRLF, counts as text. Its line is then refused, and the next one works."""
+"""The pattern of a telnet subnegotiation.
+
+One that is longer, or runs past a CRLF, counts as text. Its line is then refused, and the next one works.
+"""
 _COMMAND = re.compile(
     rb"""\xff (?: [\xfb-\xfe].             # WILL, WONT, DO or DONT, and an option
                 | [\xec-\xf9\xff]          # a command of one byte, or an escaped IAC
@@ -61,7 +64,7 @@ class TelnetReader:
         return lines, bytes(answers)
 
     def _take_text(self, text: bytes) -> list[bytes]:
-        """CR NUL ends a line too, since the Enter key sends it in character mode."""
+        """Buffer text, and return the lines that it completes. CR NUL (Enter in character mode) ends a line too."""
         lines: list[bytes] = []
         if text.startswith(b"\0") and self._buffer.unfinished.endswith(b"\r"):
             del self._buffer.unfinished[-1]

@@ -1,4 +1,4 @@
-"""Strings of operators and scripts as the storage and the wire take them: keys and values by their characters."""
+"""Validates the keys, values and versions that operators and scripts pass to the storage."""
 
 from __future__ import annotations
 
@@ -13,7 +13,10 @@ TOO_LONG = "put the content in a dida.Blob with keep=True, and store that"
 
 
 def plain(*values: object, max_line: int = grammar.MAX_LINE) -> tuple[str, ...]:
-    """Return keys and values by their characters; bad-request, or line-too-long if they don't fit on a line."""
+    """Return keys and values as plain `str` objects.
+
+    Raises bad-request for anything but valid text, and line-too-long if they do not fit in one message.
+    """
     texts = []
     size = ENVELOPE
     for value in values:
@@ -32,7 +35,7 @@ def plain(*values: object, max_line: int = grammar.MAX_LINE) -> tuple[str, ...]:
 
 
 def plain_version(version: object) -> Version | None:
-    """Return the version that a read wants, if it wants one; bad-request if it is not a version."""
+    """Return the optional version argument of a read. Raises bad-request unless it is None or a Version."""
     if version is None or isinstance(version, Version):
         return version
     raise BadRequest(f"a version must be a Version, not {type(version).__name__}: use Version.parse")

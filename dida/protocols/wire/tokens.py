@@ -21,13 +21,13 @@ class Certify(Request, frozen=True, kw_only=True):
     key: _Short
     """The worker's public key, in PEM."""
     host: _Short = ""
-    """Where others reach the worker. It is empty if the worker only asks what has changed."""
+    """The host at which others reach the worker. It is empty if the worker only asks what has changed."""
     digest: _Short = ""
-    """That of the last reply from this server."""
+    """The `digest` from this server's last reply, so that an unchanged view need not be sent again."""
 
 
 class WorkerView(Struct, frozen=True):
-    """What a `dida worker` knows of its cluster, in place of the roster."""
+    """What a `dida worker` knows of its cluster, instead of the full member list."""
 
     authority: str
     settings: ClusterSettings
@@ -45,7 +45,7 @@ class Certified(Struct, frozen=True):
     lifetime: float
     certificate: str = ""
     view: WorkerView | None = None
-    """None if the request had its digest."""
+    """What the worker must know of the cluster, or None if the request's `digest` shows that it is unchanged."""
 
 
 class NewToken(Request, frozen=True):

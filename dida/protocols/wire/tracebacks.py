@@ -7,9 +7,9 @@ from collections.abc import Iterator, Sequence
 
 OMITTED = "(The traceback is shown above.)"
 CLASS_NOTE = "exception class: "
-"""Begins the last line of a Django task's stored traceback. Clients read the exception's import path from it."""
+"""The prefix of the last line of a Django task's stored traceback, which gives clients the exception's import path."""
 COMPARED_WIDTH = 200
-"""Only so many characters of an exception's line are compared, because a long message may have been cut."""
+"""How many characters of an exception's line are compared. A long message may have been truncated."""
 
 _CLASS_NOTE = re.compile(rf"\n{CLASS_NOTE}\S+(?=\Z|\n\n)")
 _FRAME = re.compile(r'[ |]*File "')
@@ -18,7 +18,7 @@ _HEADER = re.compile(r"[ |+]*(Exception Group )?Traceback \(most recent call las
 
 
 def without_class_note(traceback: str) -> str:
-    """Remove the line that is only meant for programs."""
+    """Return a traceback without its `exception class:` line, which is only meant for programs."""
     return _CLASS_NOTE.sub("", traceback)
 
 

@@ -1,4 +1,4 @@
-"""What a port tells people about its verbs: the text of `help`, and the hint for an unknown verb."""
+"""The help that a node gives people who type requests: the text of `help`, and the hint for an unknown verb."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _SYNONYMS = {
 
 
 def forms_for(verb: str | None, vocabulary: Mapping[str, type[Request]]) -> list[Form]:
-    """Return the form of one verb, or those of all verbs for None. Raises UnknownVerb."""
+    """Return the syntax of one verb, or of all verbs if `verb` is None. Raises UnknownVerb."""
     if verb is None:
         return [form_of(kind) for kind in vocabulary.values()]
     if verb.lower() not in vocabulary:

@@ -17,7 +17,7 @@ from dida.protocols.wire.servers import ServerList
 MAX_SCHEDULERS = 10
 """The most schedulers that a node knows."""
 REMEMBERED = 30.0
-"""Time after which a scheduler that does not send its address any more is forgotten, in seconds."""
+"""The seconds after which a node forgets a scheduler that has stopped sending its address."""
 
 
 class KnownNode(Struct, frozen=True):
@@ -46,7 +46,7 @@ def whole(
     pcs: Iterable[NodeAddress] = (),
     http: Iterable[NodeAddress] = (),
 ) -> Ok:
-    """Return the reply of a node that knows these nodes."""
+    """Return a reply to `system` that lists the given nodes."""
     return Ok(
         (),
         {
@@ -70,7 +70,7 @@ class Schedulers:
         self._seen_at: dict[NodeAddress, float] = {}
 
     def note(self, scheduler: NodeAddress, now: float) -> None:
-        """Take note of a scheduler's address."""
+        """Record that a scheduler has sent its address at the time `now`."""
         self._seen_at.pop(scheduler, None)
         self._seen_at[scheduler] = now
         if len(self._seen_at) > MAX_SCHEDULERS:

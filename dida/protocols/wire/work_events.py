@@ -19,7 +19,7 @@ class WorkEvent(Struct, frozen=True, omit_defaults=True, gc=False):
     position: int | None = None
     attempt: int | None = None
     root: str = ""
-    """The outermost run, if that is another one."""
+    """The id of the outermost run, unless that is this run itself."""
     level: str = ""
     """The level of a line of output, as in `LogLine`."""
     text: str = ""
@@ -27,16 +27,17 @@ class WorkEvent(Struct, frozen=True, omit_defaults=True, gc=False):
     seconds: float | None = None
     traceback: str = ""
     logged_traceback: str = ""
-    """Takes the place of `traceback` if the attempt's output has it already."""
+    """The traceback, sent here instead of in `traceback` if the attempt's output already contains it."""
 
 
 class WorkPage(Struct, frozen=True, gc=False):
     """The reply to `worklog`."""
 
     recording: str
-    """It changes when the worker restarts, or has not been followed for a while."""
+    """The id of the worker's current recording. It changes after a restart, or if nobody has read the log for a
+    while."""
     next: int
-    """The `after` of the next request."""
+    """The cursor to send as `after` in the next request."""
     events: list[WorkEvent] = []
     missing: int = 0
     """The number of events before these that are no longer kept."""

@@ -22,7 +22,7 @@ from dida.scheduler.runs.failing_workers import NEWEST_RUNS, FailedStep
 
 FAILED = ENDINGS.index("failed")
 AT_ONCE = 2000
-"""The most entries that are classified in one call."""
+"""The most entries that one call of `classify` gives a cause."""
 
 _SCHEMA = f"""
 BEGIN;
@@ -42,7 +42,7 @@ IS_EXPECTED = f"""
 EXISTS (SELECT 1 FROM terms WHERE term = {term(*EXPECTED)}
 AND ending = {FAILED} AND place = {{0}}.place AND id = {{0}}.id)
 """  # noqa: S608
-"""The condition that an entry has failed with an expected error. It takes the alias of the entry's table."""
+"""The SQL condition that an entry has failed with an expected error. Format it with the alias of the entry's table."""
 
 
 def prepare(db: sqlite3.Connection) -> None:
@@ -82,7 +82,10 @@ def matching(db: sqlite3.Connection, search: Search) -> tuple[str, list[object]]
 
 
 def grouped(db: sqlite3.Connection, search: Search, open_runs: Sequence[str]) -> dict[str, Any]:
-    """Return the reply to `failures`. The entries of `open_runs` do not count, because those are being retried."""
+    """Return the reply to `failures`: the matching failed runs, grouped by cause.
+
+    The runs in `open_runs` are left out, because they are being retried.
+    """
     clauses, parameters = matching(db, search)
     query = f"""
     SELECT count(*), min(ended), max(ended), substr(max(printf('%016d', ended) || id), 17),
@@ -103,7 +106,7 @@ def grouped(db: sqlite3.Connection, search: Search, open_runs: Sequence[str]) ->
 
 
 def failed_steps(db: sqlite3.Connection, search: Search, cause: str) -> list[FailedStep]:
-    """Return where the newest runs of a cause have failed."""
+    """Return the operator and worker at which each of the newest runs with a cause has failed."""
     clauses, parameters = matching(db, search._replace(cause=None))
     query = f"""
     SELECT json_extract(outcome, '$.operator'), json_extract(outcome, '$.worker') FROM (

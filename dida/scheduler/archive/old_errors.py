@@ -23,7 +23,7 @@ MAX_WORKFLOWS = 100
 
 
 def shown_entry(db: sqlite3.Connection, entry: Entry) -> Entry:
-    """Return an entry as anybody may read it."""
+    """Return an entry with the messages of sensitive errors hidden."""
     summary = shown_summary(db, entry.id, entry.summary)
     if not entry.detail or (summary == entry.summary and '"reason"' not in entry.detail):
         return replace(entry, summary=summary)
@@ -42,7 +42,7 @@ def shown_entry(db: sqlite3.Connection, entry: Entry) -> Entry:
 
 
 def shown_summary(db: sqlite3.Connection, id: str, summary: str) -> str:
-    """Return an entry's summary as anybody may read it."""
+    """Return an entry's summary with the messages of sensitive errors hidden."""
     if '"reason"' not in summary and '"last_error"' not in summary:
         return summary
     members = json.decode(summary)

@@ -1,6 +1,6 @@
-"""Reads the entries that another archive copies next.
+"""Reads the next page of entries for another scheduler's archive to copy.
 
-Both functions take the rows after `start` and up to `end`, except those that came from the `reader`. They stop after
+Both functions read the rows after `start` and up to `end`, except those that came from the `reader`. They stop after
 about `size` bytes, and return the entries and the number of the last row.
 """
 
@@ -39,7 +39,7 @@ _decode_entry = json.Decoder(Entry).decode
 
 
 def expanded(db: sqlite3.Connection, reader: str, start: int, end: int, size: int) -> tuple[object, int]:
-    """Return a list of `Entry`, which every release reads."""
+    """Return a page of decompressed `Entry` objects, which every release can read, and its last row number."""
     entries = []
     for number, head, stored in db.execute(_ROWS, {"reader": reader, "start": start, "end": end}):
         size -= 50
@@ -52,7 +52,8 @@ def expanded(db: sqlite3.Connection, reader: str, start: int, end: int, size: in
 
 
 def as_stored(db: sqlite3.Connection, reader: str, start: int, end: int, size: int) -> tuple[object, int]:
-    """Return the JSON of a list of `StoredEntry`. SQLite builds it without the interpreter."""
+    """Return a page of `StoredEntry` objects as JSON, and its last row number. SQLite builds the JSON without
+    Python."""
     sizes = db.execute(_SIZES, {"reader": reader, "start": start, "end": end}).fetchone()[0]
     for count, (number, length) in enumerate(sorted(json.decode(sizes)), 1):
         size -= length

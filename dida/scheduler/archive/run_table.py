@@ -1,7 +1,7 @@
-"""The runs of a scheduler on disk, one row each, in a file that `sqlite3` reads.
+"""Stores a scheduler's plain (not durable) runs in an SQLite file, one row each.
 
-A row has the run's id, whether it has ended, and all else as JSON (`dida.scheduler.runs.kept_run`). What `save` was
-given has survived any crash once it returns.
+A row has the run's id, whether it has ended, and all else as JSON (`dida.scheduler.runs.kept_run`). Once `save`
+returns, its rows survive any crash.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from dida.storage.disk.folder import DataFolder, is_still_there
 
 FILE = "runs.sqlite"
 MAX_NAMES = 100_000
-"""The most runs of which the id alone is kept, when newer ones have taken their room."""
+"""The most evicted runs whose ids are still stored."""
 WAIT = 1.0
 """Seconds to wait for another process that writes to the file, as somebody may do by hand."""
 
@@ -36,16 +36,16 @@ _FAILED = """instr(run, '"state":"failed"') > 0"""
 _ENDS = f"SELECT number, length(run), {_FAILED} FROM runs WHERE ended AND run IS NOT NULL ORDER BY number DESC"  # noqa: S608
 _DAMAGED = {sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR}
 _NOT_SYNCED = {sqlite3.SQLITE_IOERR_FSYNC, sqlite3.SQLITE_IOERR_DIR_FSYNC} | _DAMAGED
-"""Errors after which it can't be known what is on the disk. After all others it has what it had before."""
+"""The SQLite errors that leave the state of the disk unknown. After any other error, it is unchanged."""
 
 
 class Row(NamedTuple):
-    """One run."""
+    """One run as the table stores it."""
 
     id: str
     ended: bool
     run: str | None
-    """None if only its id is left."""
+    """The run as JSON, or None if it was evicted and only its id is left."""
 
 
 class NotNow(Exception):
@@ -59,7 +59,7 @@ def _code(problem: Exception) -> int:
 
 
 class RunTable:
-    """The table in a folder. Its methods block.
+    """The SQLite table of runs in a data folder. Its methods block.
 
     The newest `keep` successes stay whole, or as many as fit `max_bytes`, and separately as many failures. So it has
     whatever mixture of the two the scheduler keeps in memory.
@@ -72,11 +72,12 @@ class RunTable:
         self._max_bytes = max_bytes
         self._connection: sqlite3.Connection | None = None
         self._new = 0
-        """Rows since old ones were last looked for."""
+        """The number of rows written since old ones were last evicted."""
         self._new_bytes = 0
 
     def load(self) -> Iterator[Row]:
-        """Return all runs, those that have ended in that order. UserError if the file can't be read and written."""
+        """Yield all runs, with the finished ones in the order of finishing. Raises UserError if the file is
+        unusable."""
         try:
             connection = self._open()
             self._drop(connection)
@@ -113,7 +114,7 @@ class RunTable:
             raise sqlite3.OperationalError(f"{self.path} was removed")
 
     def _drop(self, connection: sqlite3.Connection) -> None:
-        """Forget the oldest ends, as far as newer ones need the room."""
+        """Evict the oldest finished runs beyond the count and size limits, and retain only their ids."""
         self._new = self._new_bytes = 0
         kept, size, surplus = [0, 0], [0, 0], []
         for number, length, failed in connection.execute(_ENDS):

@@ -1,7 +1,8 @@
-"""The marks of the ledger's packs whose runs an archive has stored, so that a new leader need not read those again.
+"""Records which of the ledger's packs (compressed batches of finished runs) are archived, so that a new leader need not
+read them again. A pack's *mark* is its hash.
 
-A mark takes its number from the sequence of the entries. So another archive copies it after the entries that it
-vouches for, and it is as true there. Earlier releases ignore the table.
+Marks are numbered from the same sequence as entries. So another archive copies a mark after the entries that it vouches
+for, and it holds there too. Earlier releases ignore the table.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ def last_number(db: sqlite3.Connection) -> int:
 
 
 def unseen(db: sqlite3.Connection, marks: Sequence[int]) -> list[int]:
-    """Return the marks that are not stored."""
+    """Return those of the given marks that are not stored."""
     (text,) = db.execute(_UNSEEN, (msgspec.json.encode(marks).decode(),)).fetchone()
     return msgspec.json.decode(text, type=list[int])
 
@@ -47,7 +48,7 @@ def add(db: sqlite3.Connection, marks: Sequence[int], most: int) -> None:
 
 
 def after(db: sqlite3.Connection, number: int, most: int) -> list[tuple[int, int]]:
-    """Return the first marks after a number, each as its number and itself."""
+    """Return up to `most` marks whose row numbers follow `number`, as pairs of row number and mark."""
     query = """
     SELECT json_group_array(json_array(number, mark))
     FROM (SELECT * FROM packs WHERE number > ? ORDER BY number LIMIT ?)

@@ -1,4 +1,5 @@
-"""The column from which SQLite adds up the operators' times, without reading details or holding up the reactor.
+"""The archive's `times` column, from which SQLite sums operators' timings without reading details or delaying the
+reactor.
 
 It is null in the entries that earlier releases have written, so those are counted from their details.
 """
@@ -13,10 +14,10 @@ import msgspec
 from dida.protocols.wire.operator_times import TimesPage, samples
 
 Cursor = tuple[int, int]
-"""The end and the number of an entry."""
+"""A position in the archive: an entry's finish time and row number."""
 END: Cursor = (2**62, 0)
 BYTES = 200
-"""What an entry that has the column counts towards the size of a page."""
+"""The bytes that an entry with a `times` column counts towards the size of a page."""
 
 _AFTER = "FROM runs WHERE ending = :ending AND (ended, number) > (:ended, :number)"
 _COUNTED = f"""
@@ -42,7 +43,7 @@ def prepare(db: sqlite3.Connection) -> None:
 
 
 def column(detail: str) -> list[str]:
-    """Return what is stored for an entry. A tombstone has no times."""
+    """Return the timing samples to store for an entry, given its detail. A tombstone has none."""
     try:
         return samples(detail)
     except msgspec.DecodeError:
@@ -52,7 +53,10 @@ def column(detail: str) -> list[str]:
 def count(
     db: sqlite3.Connection, page: TimesPage, ending: int, after: Cursor, place: int, skipped: Sequence[str], size: int
 ) -> Cursor:
-    """Count about `size` bytes of entries, as far as they start at `place` or later. Return the last one, or END."""
+    """Add the timings of about `size` bytes of entries to `page`, and return the cursor of the last one, or END.
+
+    Entries whose sort key is below `place` are not counted.
+    """
     values = {"ending": ending, "place": place, "skipped": msgspec.json.encode(skipped).decode()}
 
     def between(first: Cursor, last: Cursor) -> dict[str, object]:

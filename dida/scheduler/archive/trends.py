@@ -1,4 +1,7 @@
-"""The archive's table for the buckets of `dida.scheduler.runs.trends`. Earlier releases ignore it."""
+"""The archive's table for the time buckets of the dashboard's charts (`dida.scheduler.runs.trends`).
+
+Earlier releases ignore it.
+"""
 
 from __future__ import annotations
 

@@ -19,11 +19,14 @@ ALONE_FOR = 6.0
 """The seconds without a worker after which the leader asks the standbys, and between two such inquiries."""
 CONFIRMATIONS = 3
 CONFIRMATION_PAUSE = 2.0
-"""How often in a row a standby must have workers, and the seconds in between. A new worker reaches both by then."""
+"""The seconds between the `CONFIRMATIONS` consecutive checks that a standby has workers.
+
+A new worker reaches both schedulers before the last check.
+"""
 
 
 class Abdication:
-    """The rule for one scheduler."""
+    """Makes a leader without workers resign in favour of a standby that has some."""
 
     def __init__(self, context: Context, election: Election) -> None:
         self._context = context
@@ -32,7 +35,7 @@ class Abdication:
         self._is_asking = False
 
     def tick(self, now: float) -> None:
-        """Ask the standbys if this leader has been without workers for long."""
+        """Ask the standbys whether they have workers, once this leader has had none for `ALONE_FOR` seconds."""
         if self._is_asking or not self._is_alone():
             self._alone_since = inf
             return
@@ -43,7 +46,10 @@ class Abdication:
             self._context.tasks.start(self._look_for_successor())
 
     def _is_alone(self) -> bool:
-        """Where the storage can split, no standby would take over."""
+        """Return True if this scheduler leads, reaches no worker, and could be replaced.
+
+        No standby would take over where the storage can split.
+        """
         election, workers = self._election, self._context.workers
         if workers.reachable or workers.there:
             return False

@@ -13,9 +13,10 @@ from dida.scheduler.ledger.store.rows import DONE, ENDED, Job
 
 
 def ended_among(machine: SchedulerMachine, ids: Iterable[str]) -> dict[str, Any]:
-    """Return the members of the reply to `await-runs`. There are none while all the runs are open.
+    """Return the fields of the reply to `await-runs`, or an empty dict while all the runs are open.
 
-    `ended` has each run's output, or None if only `result` can tell all about it. The same goes for the `unknown` ones.
+    `ended` has each finished run's output, or None if the client must ask `result` for it. The client must also ask
+    about the `unknown` runs.
     """
     ledger = machine.election.state.ledger if machine.election.state.certain else None
     ended: dict[str, str | None] = {}

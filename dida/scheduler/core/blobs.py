@@ -19,7 +19,10 @@ def _of_plain(run: RunRecord) -> set[str]:
 
 
 def named_blobs(machine: SchedulerMachine, ended_too: bool = False) -> set[str]:
-    """Return the hashes of the blobs that open runs, retryable runs and schedules name; or all runs in memory."""
+    """Return the hashes of the blobs that open runs, retryable runs and schedules refer to.
+
+    With `ended_too`, all runs in memory count.
+    """
     named: set[str] = set()
     for run in machine.runs.open:
         named |= _of_plain(run)
@@ -53,7 +56,10 @@ def result_blobs(machine: SchedulerMachine) -> set[str]:
 
 
 def last_uses(machine: SchedulerMachine, ids: Collection[str]) -> dict[str, float]:
-    """Return the blobs that those ended runs name, as far as they are in memory, each with the end of the last one."""
+    """Return the blobs that the given finished runs refer to, each with the latest finish time of those runs.
+
+    Only runs that are still in memory count.
+    """
     uses: list[tuple[float, set[str]]] = []
     uses += ((run.start + run.ms / 1000, _of_plain(run)) for id in ids if (run := machine.runs.get(id)))
     if (ledger := machine.election.state.ledger) is not None:
@@ -65,6 +71,6 @@ def last_uses(machine: SchedulerMachine, ids: Collection[str]) -> dict[str, floa
 
 
 def may_delete(machine: SchedulerMachine) -> bool:
-    """Return True if no ledger can name a blob that `named_blobs` does not return."""
+    """Return True if blobs are safe to delete, because no ledger can refer to one that `named_blobs` misses."""
     election = machine.election
     return election.has_no_ledger or election.state.is_sole_leader

@@ -1,4 +1,4 @@
-"""What all parts of the scheduler share, and what its driver keeps up to date."""
+"""The state that all parts of the scheduler share, including the node directories that its I/O driver maintains."""
 
 from __future__ import annotations
 
@@ -20,27 +20,27 @@ class WorkerDirectory(Sized, Protocol):
 
     @property
     def reachable(self) -> Places:
-        """Those that may get steps."""
+        """The workers to which steps may be sent."""
 
     @property
     def there(self) -> Collection[str]:
-        """Those that reply, leaving ones included."""
+        """The workers that reply, including those that are shutting down."""
 
     @property
     def silent(self) -> Collection[str]:
-        """Those that are connected and do not reply."""
+        """The workers that are connected but do not reply."""
 
     @property
     def lost_at(self) -> Mapping[str, float]:
-        """When each was last lost."""
+        """The time at which each worker was last lost."""
 
     @property
     def all_reported(self) -> bool:
-        """True once all have reported the runs of earlier schedulers, or had the time to."""
+        """True once all workers have reported the runs of earlier schedulers, or have had the time to."""
 
     @property
     def ready(self) -> bool:
-        """True once every declared one was reached, or had the time to come."""
+        """True once every declared worker has been reached, or has had the time to appear."""
 
     def has(self, step: Assignment) -> bool:
         """Return True if the step's worker is known at the step's address."""
@@ -74,7 +74,10 @@ class FixedStorage:
 
 @define(eq=False)
 class Context:
-    """`now` is a steady clock and `wall` the time of day, in seconds. `new_id` never returns the same text twice."""
+    """The state and services that the scheduler's parts share.
+
+    `now` is a monotonic clock and `wall` the time of day, in seconds. `new_id` never returns the same text twice.
+    """
 
     me: NodeAddress
     runs: Runs
@@ -88,9 +91,9 @@ class Context:
     url: str = Factory(lambda self: str(self.me.address), takes_self=True)
 
     def threads(self, label: str = "") -> int:
-        """Return the threads of the reachable workers that have a label, or of all."""
+        """Return the total threads of the reachable workers, or only of those with `label`."""
         return self.runs.catalog.count_threads(label, self.workers.reachable)
 
     def processes(self, label: str = "") -> int:
-        """Return the number of processes in the pools of the same workers."""
+        """Return the total pool processes of the reachable workers, or only of those with `label`."""
         return self.runs.catalog.count_processes(label, self.workers.reachable)

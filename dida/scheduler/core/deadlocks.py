@@ -21,14 +21,17 @@ from dida.scheduler.runs.run_record import RunRecord
 
 INTERVAL = 1.0
 REPORT_AFTER = 3.0
-"""The seconds for which a deadlock must last, since the reports of workers lag."""
+"""The seconds for which a deadlock must last before it is reported, since the workers' reports lag."""
 REPORT_BOUNDED_AFTER = 20.0
-"""The seconds for which it must last if the step may give up by itself."""
+"""The seconds for which a deadlock must last before it is reported, if the step's wait can time out."""
 MAX_NAMED = 3
 
 
 class _Shared(NamedTuple):
-    """What several runs hold. `name` is the queue of slots, the worker of threads, or the label of the others."""
+    """A resource that several runs hold, as a node of the wait-for graph.
+
+    `name` is the queue for slots, the worker for threads, and otherwise the label.
+    """
 
     kind: Literal["slots", "threads", "labelled threads", "processes", "due runs"]
     name: str = ""
@@ -38,7 +41,7 @@ _Node = OpenRun | _Shared
 
 
 class Deadlocks:
-    """It costs nothing while no step is waiting for a run."""
+    """Searches periodically for deadlocked steps. It costs nothing while no step is waiting for a run."""
 
     def __init__(self, waits: Waits, loans: Loans) -> None:
         self._waits = waits
@@ -46,12 +49,13 @@ class Deadlocks:
         self._runs = waits.runs
         self._searched_at = -inf
         self._confirmed_at = -inf
-        """The time of the last search before which the ledger could make loans, as it cannot during a commit."""
+        """The time of the last search before which waiting steps had a chance to lend their slots, as they lack during
+        a commit."""
         self._ledger_ticks = 0
         self._stuck_since: dict[RunRecord, float] = {}
 
     def tick(self, now: float) -> None:
-        """Search again if that is due."""
+        """Search for deadlocks, unless the last search is less than `INTERVAL` seconds old."""
         if now < self._searched_at + INTERVAL:
             return
         self._searched_at = now

@@ -1,4 +1,4 @@
-"""The work that needs a worker now. It tells an idle cluster from a stuck one, and a platform when to scale up."""
+"""Measures the work that needs a worker now, to tell an idle cluster from a stuck one, and to guide autoscaling."""
 
 from __future__ import annotations
 
@@ -29,7 +29,8 @@ def waiting_without_slot(ledger: Ledger) -> Counter[str]:
 def has_waiting_work(
     runs: Runs, ledger: Ledger | None, workers: Collection[str], with_limited_queues: bool = True
 ) -> bool:
-    """Return True if work is due that none of these workers has. Delayed runs and sleeping flows are not due."""
+    """Return True if some work is due and none of `workers` is executing it. Delayed runs and sleeping flows are not
+    due."""
     if any(run.unassigned or (run.current is not None and run.current.worker not in workers) for run in runs.open):
         return True
     if ledger is None:

@@ -27,7 +27,10 @@ BATCH_SIZE = 500
 
 
 class Dispatcher:
-    """`on_ended` gets each run that fails here. `is_verifying` tells whether a run's outcome is being verified."""
+    """Sends steps to workers, and reassigns those that are refused or lost.
+
+    `on_ended` is called with each run that fails here. `is_verifying` tells whether a run's outcome is being verified.
+    """
 
     def __init__(
         self,
@@ -41,16 +44,17 @@ class Dispatcher:
         self._workers = context.workers
         self._on_ended = on_ended
         self._sending: set[RunRecord] = set()
-        """Not by id, since the next attempt of a postponed step has the id of the one before."""
+        """The runs whose `Execute` awaits a reply. They are not stored by id, since a postponed step's next attempt
+        reuses it."""
         self._recovered = context.now()
         self.on_storage_change()
 
     def on_storage_change(self) -> None:
-        """Note which storage nodes the requests name from now on."""
+        """Refresh the list of living storage nodes that requests to workers carry."""
         self._storage = tuple(map(str, self._context.storage.living))
 
     def request(self, run: RunRecord) -> Execute:
-        """Return the request with which a run goes on."""
+        """Return the `Execute` request that continues a run."""
         it = self._context
         return placement.next_request(self._runs, run, it.url, self._storage, it.storage.number, it.now())
 
@@ -59,7 +63,7 @@ class Dispatcher:
         return placement.current_request(self._runs, run, it.url, self._storage, it.storage.number, it.now())
 
     def send(self, run: RunRecord) -> None:
-        """Send the current step of a run, unless it is on its way."""
+        """Send a run's current step to its worker, unless an earlier send still awaits its reply."""
         step = run.current
         if step is None:
             return
@@ -82,7 +86,7 @@ class Dispatcher:
             self._context.tasks.start(self._offer(run, step, self.request(run)))
 
     def fill_pools(self, leading: bool) -> None:
-        """Send the steps for which processes have become free. What this leaves out goes with the next tick."""
+        """Send the steps for which pool processes have become free. Any that this skips are sent on the next tick."""
         pools = self._runs.pools
         while (run := pools.next_to_start(self._workers.reachable)) and (run.parent is None or leading):
             if run.redispatch_reason:
@@ -122,7 +126,8 @@ class Dispatcher:
                 self._runs.await_confirmation(run, step.position, now)
 
     def _refused(self, run: RunRecord, step: Assignment, code: str, why: str, sure: bool) -> None:
-        """Choose another worker for a step, or fail the run. `sure`: the worker has not begun it."""
+        """Reassign a step that its worker has not accepted, or fail the run. `sure` means that the step has not
+        begun."""
         if run.state != GOING_ON or run.current is not step:
             return
         run.redispatch_reason = f"{step.worker} did not accept it: {why}"
@@ -138,7 +143,10 @@ class Dispatcher:
             epochs.start_new_epoch(runs, run)
 
     def _is_awaited(self, step: Assignment | None, run: RunRecord) -> bool:
-        """Return True if only a silent worker can execute the step. It may be busy, and must not get it twice."""
+        """Return True if the step's worker is unresponsive, and no other can execute the step.
+
+        That worker may just be busy, and must not get the step twice.
+        """
         if step is None or step.worker not in self._workers.silent:
             return False
         catalog = self._runs.catalog
@@ -148,7 +156,7 @@ class Dispatcher:
         return self._is_awaited(run.current, run) or self.patience.is_spared(run)
 
     def resume_saved(self, now: float) -> None:
-        """Start the runs again that an earlier incarnation has accepted, and that no worker has."""
+        """Restart the saved runs that this scheduler accepted before its own restart, and that no worker has."""
         runs, workers, begun = self._runs, self._workers, 0
 
         def begin(run: RunRecord) -> None:
@@ -183,7 +191,7 @@ class Dispatcher:
                 self._isolated(run, self.send)
 
     def _isolated(self, run: RunRecord, change: Callable[[RunRecord], RunRecord | None]) -> None:
-        """Change one of many runs. If that raises, fail only this run."""
+        """Apply `change` to a run. If it raises, fail only this run, so that the caller can continue with others."""
         try:
             self._on_ended(change(run))
         except Exception as problem:  # noqa: BLE001 - whatever it is, it is about this run

@@ -1,4 +1,4 @@
-"""What the scheduler asks its driver to do.
+"""The effects, such as I/O and timers, that the scheduler's state machine asks its driver to perform.
 
 The driver passes the result of a `Query` to `Tasks.resume`, at once or later. Any result may be a DidaError.
 """
@@ -59,9 +59,10 @@ class ConfirmUpdates(Query, eq=False):
 
 
 class WatchRecords(Query, eq=False):
-    """Wait for changes of one storage group's records with that prefix.
+    """Wait for changes to the records under `prefix` in one storage group.
 
-    The result has their keys, the next `after`, and whether some may be missing. Without `after` it comes at once.
+    The result has the changed keys, the next `after`, and whether some may be missing. Without `after` it comes at
+    once.
     """
 
     group: int
@@ -83,20 +84,21 @@ class SaveRun(Query, eq=False):
 
 
 class Wait(Query, eq=False):
-    """Wait for `Tasks.notify` with that key. The driver sees only those with `seconds`, and resumes them then."""
+    """Wait for a `Tasks.notify` of `key`, or for `seconds`. The driver sees only waits with `seconds`, and times
+    them."""
 
     key: Hashable = None
     seconds: float | None = None
 
 
 class StopWaiting(Struct):
-    """The timer of a wait is no longer needed."""
+    """Cancel the timer of a `Wait`."""
 
     wait: Wait
 
 
 class Respond(Struct):
-    """A task that was started for a `caller` has ended."""
+    """Give a `caller` the result of the task that was started for it."""
 
     caller: object
     result: Reply | Exception
@@ -107,11 +109,12 @@ class TellWorkers(Struct):
 
     request: Request
     only: str = ""
-    """The one worker that it concerns, if that is known."""
+    """The only worker that needs the request, if that is known."""
 
 
 class Introduce(Struct):
-    """Tell the workers of this scheduler's new role. `all_reported` is false until they have reported their steps."""
+    """Announce this scheduler's new role to the workers. `all_reported` is false until they have reported their
+    steps."""
 
     report: ReportTo
     expected: int = 0
@@ -129,13 +132,13 @@ class DropRun(Struct):
 
 
 class RunEnded(Struct):
-    """The outcome of a run is stored, so clients may hear it."""
+    """Announce that a run's outcome is stored, so that clients may receive it."""
 
     run: RunRecord | Job
 
 
 class NewRole(Struct):
-    """The leader has changed. `deposed`: it was this scheduler."""
+    """Announce that the leader has changed. `deposed` is True if this scheduler has lost the lead."""
 
     deposed: bool
 

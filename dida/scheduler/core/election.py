@@ -1,6 +1,7 @@
-"""Runs a scheduler's part in the ledger (`dida.scheduler.ledger.leading.leadership`).
+"""Runs a scheduler's part in the leader election. The leader writes the ledger, which stores the durable runs.
 
-It is dormant, and sends nothing, until a durable feature is used or a storage node mentions that it holds a ledger.
+The rules are in `dida.scheduler.ledger.leading.leadership`. The election is dormant, and sends nothing, until a durable
+feature is used or a storage node mentions that it holds a ledger.
 """
 
 from __future__ import annotations
@@ -50,21 +51,21 @@ from dida.scheduler.ledger.store.table import LEADER
 T = TypeVar("T")
 
 LIVE_FORMAT = 3
-"""The format of the ledger that live runs need."""
+"""The ledger format needed for the features of runs in progress, such as streams and `ctx.once`."""
 PROBE_TIMEOUT = 0.5
 """Seconds for the storage to say whether it holds a ledger."""
 STORAGE_TIMEOUT = 3.0
-"""Seconds after the scheduler's start for which plain runs wait for that."""
+"""Seconds after the scheduler's start for which plain runs wait for the storage to say whether it holds a ledger."""
 CHECK_INTERVAL = 2.0
-"""Seconds between two questions to another scheduler about its release."""
+"""Seconds between two polls of another scheduler for the ledger format that it supports."""
 MAX_NAMED = 20
-"""The most nodes that the status names as holding the format back."""
+"""The most nodes that the status lists as too old for a newer ledger format."""
 RESTART_DELAY = 1.0
 """Seconds before the next try after the storage has refused the ledger."""
 RELEASE_TIMEOUT = 2.0
-"""The seconds for which a stopping leader tries to hand over. After that, its standbys take it for dead."""
+"""The seconds for which a stopping leader tries to hand over. After that, its standbys treat it as dead."""
 LAST_COMMIT_TIMEOUT = 8.0
-"""The seconds for which a stopping leader without a standby tries to commit. It must end within 10 in all."""
+"""The seconds for which a stopping leader without a standby tries to commit. The whole stop must take at most 10."""
 UNCOMMITTED = "stopping before the storage has taken the last changes: tasks that have just ended may run again"
 NO_STORAGE = "durable runs need a storage node: start the scheduler with --storage R=ID@URL"
 NEEDS_MAJORITY = "a standby needs storage with --membership majority: across machines it will not take over without"
@@ -77,12 +78,12 @@ class NotLeading(Unavailable):
 
 
 def repeatable(request: Request) -> bool:
-    """Return False for a request that could have an id, and has none."""
+    """Return True if a request is safe to repeat: it has an id, or its class has no `id` field."""
     return bool(getattr(request, "id", True))
 
 
 class ElectionListener(Protocol):
-    """See `SchedulerMachine`."""
+    """The callbacks by which an election reports to the `SchedulerMachine`."""
 
     def on_role(self) -> None: ...
     def on_commit(self, effects: list[LedgerEffect]) -> None: ...
@@ -90,7 +91,7 @@ class ElectionListener(Protocol):
 
 
 class Election:
-    """One scheduler's role. `eager`: it does not wait for a durable feature to be used."""
+    """Tracks whether this scheduler leads or stands by. If `eager`, it takes part before a durable feature is used."""
 
     def __init__(
         self, context: Context, environment: LedgerEnvironment, eager: bool, listener: ElectionListener
@@ -109,7 +110,7 @@ class Election:
         self._heard = False
         """True once a storage node has said whether there is a ledger."""
         self._exists: bool | None = None
-        """What the group that would hold the ledger has said."""
+        """Whether the storage holds a ledger, or None until the responsible storage group has said."""
         self._majority = True
         self._others: list[NodeAddress] = []
         """The other schedulers that the storage has heard from lately."""
@@ -118,7 +119,7 @@ class Election:
         self._removed: Collection[str] = ()
         """The hosts of the cluster's former servers."""
         self._formats: dict[NodeAddress, tuple[int | None, float]] = {}
-        """The newest format that each possible successor understands, if it has said, and when it was last asked."""
+        """For each possible successor, its newest ledger format (None if unknown), and when it was last asked."""
         self._detours = count()
         self._sharing: set[int] = set()
         self._refusal = ""
@@ -130,7 +131,7 @@ class Election:
 
     @property
     def active(self) -> bool:
-        """False while it is dormant."""
+        """True while this scheduler takes part in the election."""
         return self._active
 
     @property
@@ -152,7 +153,7 @@ class Election:
 
     @property
     def notes(self) -> list[str]:
-        """What is wrong, and what to do."""
+        """Warnings about the ledger and the election, with advice for the user."""
         stalled = self.state.problem and f"durable runs are waiting for the storage: {self.state.problem}"
         notes = [note for note in (stalled, self.standby and not self._majority and NEEDS_MAJORITY) if note]
         if self.environment.catalog.declared.sensitive and (older := self.older_nodes):
@@ -173,12 +174,12 @@ class Election:
 
     @property
     def _least_format(self) -> int:
-        """The format that a leader must know, or 0. It never falls (`dida.scheduler.ledger.store.formats`)."""
+        """The ledger format that any leader must know, or 0. It never falls (`dida.scheduler.ledger.store.formats`)."""
         leader = self.state.leader
         return leader.format if leader is not None and leader.format >= PACKS_FORMAT else 0
 
     def status(self) -> dict[str, Any]:
-        """Return the members of `status` about the election."""
+        """Return the fields of the `status` reply that concern the election."""
         leader = self.state.leader
         members = {"leading": self.state.certain, "leader": leader.url, "term": leader.term} if leader else {}
         if self._active and not self.state.certain:
@@ -191,7 +192,10 @@ class Election:
         return members | {"format": LEDGER_FORMAT} | self._format_status()
 
     def _format_status(self) -> dict[str, Any]:
-        """Return the format in use and the nodes that hold it back, if this scheduler asks the others for theirs."""
+        """Return the status fields for the ledger format in use, and the nodes that prevent a newer one.
+
+        They are omitted unless this scheduler polls the others for their formats.
+        """
         leader = self.state.leader
         if leader is None or not self._asks_others:
             return {}
@@ -265,7 +269,8 @@ class Election:
     def unsure(self) -> bool:
         """True until the storage has said whether there is a ledger, and so whether there may be a deployment.
 
-        Unless something hints at one, that lasts only briefly: plain runs work without the storage.
+        Unless a known run uses deployed code, this ends after `STORAGE_TIMEOUT`, since plain runs work without the
+        storage.
         """
         if self._exists is not None or self.state.leader is not None or self._context.storage.unknown:
             return False
@@ -275,11 +280,12 @@ class Election:
 
     @property
     def has_no_ledger(self) -> bool:
-        """True if the storage has said that it holds none, or there is no storage."""
+        """True if the storage has said that it holds no ledger, or there is no storage."""
         return not self.active and (self._exists is False or self._context.storage.unknown)
 
     def check_code(self) -> None:
-        """Raise NotLeading unless the catalog has the current deployment. Only another leader could change that."""
+        """Raise NotLeading unless this scheduler is sure to know the current deployment. Only another leader could
+        change it."""
         if self.unsure:
             raise NotLeading("the storage has not said yet whether code is deployed: check that it is running")
         if (self._exists or self.state.leader) and (self.state.ledger is None or self._others):
@@ -290,9 +296,9 @@ class Election:
         yield from self._probe()
 
     def _probe(self) -> Work[DidaError | None]:
-        """Ask the storage whether it holds a ledger, and return the error if it does not say.
+        """Ask the storage whether it holds a ledger, and return the error if it does not answer.
 
-        Any row counts, because a recovery removes that of the leader.
+        Any row counts, because a recovery removes the leader's row.
         """
         reply = yield AskLedger(LedgerList(limit=1, deadline=PROBE_TIMEOUT))
         if isinstance(reply, DidaError) and reply.code in TRANSIENT:
@@ -310,7 +316,7 @@ class Election:
         return self.active or bool(self._exists)
 
     def on_presence(self, reply: Reply) -> None:
-        """Take note of a node's reply to this scheduler's announcement."""
+        """Process a node's reply to this scheduler's announcement, and join the election if necessary."""
         if "membership" in reply.object:
             self._heard, self._majority = True, reply.object["membership"] == "majority"
             if self._context.storage.knows_groups and len(self._context.storage.groups) == 1:
@@ -333,7 +339,10 @@ class Election:
             self._check_others()
 
     def _check_storage(self, replica: int | None) -> None:
-        """Allow users' keys in a batch once every storage node has said that it takes them. An older one says None."""
+        """Allow users' keys in ledger commits once every living storage node has said that it supports them.
+
+        `replica` is the number of the node that has replied, or None if it is too old.
+        """
         self._sharing = set() if replica is None else self._sharing | {replica}
         living = {member.replica for member in self._context.storage.living}
         self.environment.shared_commits = bool(self._sharing) and living <= self._sharing
@@ -355,7 +364,11 @@ class Election:
             raise NotLeading(f"{feature} waits until the other schedulers have said which release they are: try again")
 
     def check_format(self, feature: str, on_workers: bool) -> None:
-        """Do the same for a feature of format 4, which the workers may have to understand too."""
+        """Raise BadRequest if a scheduler is too old for a feature of ledger format 4, and NotLeading while that is
+        unknown.
+
+        With `on_workers`, the workers must be new enough too.
+        """
         catalog = self.environment.catalog
         if catalog.has_outdated_scheduler or (on_workers and catalog.offers.outdated_workers):
             raise BadRequest(f"{feature} {NEEDS_FORMAT}")
@@ -363,7 +376,11 @@ class Election:
             raise NotLeading(f"{feature} waits until the other schedulers have said which release they are: try again")
 
     def check_limit(self, limit: str) -> None:
-        """Do the same for a limit of format 6, which an older leader would silently ignore."""
+        """Raise BadRequest if a scheduler is too old for a limit of ledger format 6, and NotLeading while that is
+        unknown.
+
+        An older leader would silently ignore the limit.
+        """
         if self._lacks(SHARING_FORMAT):
             raise BadRequest(NEEDS_UPGRADE.format(limit))
         if self.environment.scheduler_format < SHARING_FORMAT:
@@ -371,14 +388,18 @@ class Election:
 
     @property
     def _asks_others(self) -> bool:
-        """A cluster's standby asks too, since an older leader cannot report what holds the format back."""
+        """True if this scheduler polls the others for their ledger formats.
+
+        The leader does. So does a cluster's standby, since an older leader cannot report which nodes prevent a newer
+        format.
+        """
         return self.state.ledger is not None or (self._joined is not None and self.state.leader is not None)
 
     def _successors(self) -> list[NodeAddress]:
         """Return the other schedulers that may take the ledger over.
 
-        A cluster's server counts however long it has been down, since it may return with its old release. It only
-        keeps a format from rising, though: a new ledger has none to keep, and must work while a server is down.
+        A cluster's server counts however long it has been down, since it may return with its old release. That only
+        prevents an existing format from rising: a new ledger has no format yet, and must work while a server is down.
         """
         running = [each for each in self._others if each.address.host not in self._removed]
         leader = self.state.leader
@@ -387,7 +408,8 @@ class Election:
         return list(dict.fromkeys([*running, *self._joined]))
 
     def _forget_old_answers(self) -> None:
-        """On a standby, drop the answers that the leader row contradicts. The leader has heard of an upgrade since."""
+        """On a standby, forget other schedulers' formats that are older than the leader's row says, as they have
+        upgraded."""
         leader = self.state.leader
         if leader is None or self.state.ledger is not None:
             return
@@ -396,7 +418,11 @@ class Election:
                 self._formats[each] = None, asked
 
     def _check_others(self) -> None:
-        """Allow newer rows only while every other scheduler could take them over. A silent one counts as before."""
+        """Work out which ledger format every possible successor supports, and poll them when that is due.
+
+        Newer rows are allowed only while every other scheduler could take them over. One that does not reply counts as
+        before.
+        """
         environment = self.environment
         leader = self.state.leader
         now = environment.now()
@@ -425,7 +451,10 @@ class Election:
             yield from self._ask_through_worker(other)
 
     def _ask_through_worker(self, other: NodeAddress) -> Work[None]:
-        """Learn a format despite a broken link. Otherwise all that needs a newer one would wait for the repair."""
+        """Ask a worker to find out the ledger format of a scheduler that this one cannot reach.
+
+        Otherwise features of a newer format would wait until the link is repaired.
+        """
         workers = list(self._context.workers.reachable)
         if not workers:
             return
@@ -436,11 +465,15 @@ class Election:
             self._check_others()
 
     def wake(self) -> None:
-        """Note that the ledger has had an input. Those that come at the same moment share a batch."""
+        """Wake the commit loop after an input to the ledger. Inputs that come at the same moment share a batch."""
         self._tasks.notify(self)
 
     def hold(self, request: Request, reply: T) -> Work[T]:
-        """Return a reply once all changes so far are committed. If the term ends first, the request is in doubt."""
+        """Return `reply` once all changes so far are committed.
+
+        If this scheduler loses the lead first, raise NotLeading, or UnknownOutcome if the request is not safe to
+        repeat.
+        """
         if self.state.ledger is not None:
             self.state.ledger.table.effects.append(batch := Acknowledge())
             self.wake()
@@ -451,14 +484,15 @@ class Election:
         raise UnknownOutcome(LEADER_CHANGED)
 
     def acknowledged(self, effect: Acknowledge) -> Work[bool]:
-        """Return True when the batch with that effect is committed, or False when the term ends first."""
+        """Wait until the batch with `effect` is committed and return True, or return False if the lead is lost
+        first."""
         self._unacknowledged[effect] = None
         committed: bool = yield Wait(effect)
         del self._unacknowledged[effect]
         return committed
 
     def stop(self) -> None:
-        """Take no further part."""
+        """Leave the election."""
         self.state, self._active, self._not_before = Leadership(self.url, "", self.environment), False, float("inf")
 
     def resign(self, why: str = "", pause: float = RESTART_DELAY) -> None:
@@ -470,7 +504,11 @@ class Election:
         self._on_role()
 
     def guarded(self, change: Callable[..., T], *arguments: Any) -> T | None:
-        """Give the ledger an input. After a bug, load the rows again instead of committing half a change."""
+        """Call a function that changes the ledger, and return its result.
+
+        If it raises anything but a DidaError, resign and return None, so that the rows are reloaded and half a change
+        is never committed.
+        """
         try:
             return change(*arguments)
         except DidaError:

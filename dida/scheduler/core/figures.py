@@ -28,9 +28,9 @@ Scan = Generator[None, None, dict[str, Any]]
 
 
 def failures(ended: Ended, request: ListRuns, steps: dict[str, list[FailedStep]] | None = None) -> Scan:
-    """Group the failed runs that match by their causes. Raises BadRequest if the request's cause is ambiguous.
+    """Group the matching failed runs by cause. Raises BadRequest if the request's cause is ambiguous.
 
-    `steps` gets for each cause where its newest runs have failed.
+    If `steps` is given, it is filled with the failed steps of each cause's newest runs.
     """
     failed_steps: dict[str, FailedStep] = {}
     found: dict[Cause, list[tuple[int, str, RunFailure]]] = {}
@@ -63,7 +63,7 @@ def failures(ended: Ended, request: ListRuns, steps: dict[str, list[FailedStep]]
 
 
 def operator_times(ended: Ended, request: OperatorTimes) -> Scan:
-    """Count the steps of the successful and failed runs, all in one page."""
+    """Return the operator timings of the successful and failed runs, all in one page."""
     page = TimesPage()
     packs = [pack for pack in ended.packs({}) if pack.time >= request.since]
     packed = (run for pack in packs for run in ended.runs_in(pack))

@@ -1,10 +1,11 @@
-"""Lets a step that is waiting for other runs lend its slot to one of them at a time.
+"""Lets a step that is waiting for other runs (a *waiter*) lend its slot to one of them at a time.
 
 The borrower starts ahead of the backlog, and beyond the default size of its queue. Its worker gives it a thread beyond
 the limit while another one is idle in such a wait. Everything else that holds a run back applies to it as usual
-(`Backlog.start_early`), so the loan goes to a step that holds its slot or its key, if that lacks a thread.
+(`Backlog.start_early`). So if a step holds the slot or key that the awaited run needs, and lacks a thread, the loan
+goes to that step.
 
-A borrower may wait and lend in its turn, so a slot has at most 1 + MAX_DEPTH threads.
+A borrower may itself wait and lend, so a slot has at most 1 + MAX_DEPTH threads.
 """
 
 from __future__ import annotations
@@ -23,11 +24,11 @@ from dida.scheduler.runs import placement
 from dida.scheduler.runs.run_record import RunRecord
 
 MAX_DEPTH = 8
-"""How often a slot may be passed on."""
+"""The most times in a row that a slot may be lent on."""
 
 
 class Loan(NamedTuple):
-    """`depth` is 1 if the lender has a slot of its own."""
+    """A slot that a waiting step has lent to another run. `depth` is 1 if the lender has a slot of its own."""
 
     lender: RunRecord
     borrower: OpenRun
@@ -35,7 +36,7 @@ class Loan(NamedTuple):
 
 
 class Loans:
-    """The loans of one scheduler. A new leader begins without any, and hears of the waits again."""
+    """The slot loans of one scheduler. A new leader begins without any, and workers report the waits again."""
 
     def __init__(self, waits: Waits, stopping: StoppingWorkers) -> None:
         self.offers: dict[RunRecord, None] = {}
@@ -82,7 +83,10 @@ class Loans:
         )
 
     def _holders(self, queued: list[Job], slot_holders: Callable[[str], list[Job]]) -> Iterator[OpenRun]:
-        """Yield the runs that hold what these need. A workflow holds its key until its calls have ended."""
+        """Yield the runs that hold the keys or slots that the queued runs need.
+
+        A workflow holds its key until its calls have finished, so those calls are included.
+        """
         for job in queued:
             yield from islice(self._waits.with_calls(self._key_holders(job)), MAX_NEEDED)
             yield from slot_holders(job.queue)
@@ -140,12 +144,12 @@ class Loans:
         return [run.id for run in queued if run is not None and self.lender_of(run.public_id)]
 
     def depth_of(self, run: RunRecord) -> int:
-        """Return how often a step's slot has been passed on."""
+        """Return how many times a step's slot has been lent on, or 0 if the slot is its own."""
         loan = self._by_borrower.get(run.public_id)
         return loan.depth if loan else 0
 
     def expire(self) -> None:
-        """Forget the loans whose slot has been returned, and the offers of steps that have ended."""
+        """Forget the loans whose slot has been returned, and the offers to lend of steps that have finished."""
         for waiter in [each for each in self.offers if not self._waits.is_open(each)]:
             del self.offers[waiter]
         for loan in list(self._by_borrower.values()):
