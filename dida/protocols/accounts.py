@@ -1,4 +1,4 @@
-"""The gate of a port without TLS, at which a connection gets the role of the local account that opened it."""
+"""Access control for a port without TLS: a connection gets the role of the local account that opened it."""
 
 from __future__ import annotations
 
@@ -19,11 +19,14 @@ from dida.protocols.socket_owners import SocketOwners
 from dida.protocols.wire.messages import Error, Ok, Reply, Request, verb_of
 
 socket_owners = cache(SocketOwners)
-"""Returns the one that all ports of this process share."""
+"""Returns the `SocketOwners` instance that all ports of this process share."""
 
 
 class AccountGate(Gate):
-    """The process's own account and root may do everything. `roles` has those of others, by uid or EVERYBODY."""
+    """Grants permissions by local account. The process's own account and root may do everything.
+
+    `roles` maps the uids of other accounts, or EVERYBODY, to their roles.
+    """
 
     def __init__(
         self, clock: IReactorTime, roles: Mapping[str, Permission], peer_uid: Callable[[socket], int | None]
@@ -44,7 +47,10 @@ class AccountGate(Gate):
         return visit
 
     def shown(self, transport: Any, authorization: str) -> Caller:
-        """Return who has opened a connection. The kernel is asked once, since it forgets that at the close."""
+        """Return the account that opened a connection, with its permissions.
+
+        The answer is cached, since the kernel forgets it when the connection closes.
+        """
         if transport not in self._callers:
             self._callers[transport] = self._identify(transport)
         return self._callers[transport]
@@ -68,7 +74,7 @@ def _name_of(uid: int) -> str:
 
 
 class AccountVisit(Visit):
-    """A connection of another account than the owner's. Its role never changes."""
+    """The permissions of a connection from another local account than DIDA's own. They never change."""
 
     def __init__(self, gate: Gate, connection: Any, caller: Caller) -> None:
         super().__init__(gate, connection, caller.account)

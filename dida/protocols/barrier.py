@@ -1,7 +1,9 @@
-"""Makes some addresses unreachable for one node's own connections, as a firewall that drops packets would.
+"""Simulates a network partition (a *cut*): blocks one node's outgoing connections to some addresses, as a firewall that
+drops packets would.
 
-Every connection between two nodes is made by one of them. So if both stop writing and reading on their own, nothing
-passes in either direction, and clients are not affected. Nothing is ever refused, since that would suggest a death.
+Every connection between two nodes is opened by one of them. So if both stop writing and reading on the connections that
+they opened, nothing passes in either direction, and clients are not affected. Nothing is ever refused, since that would
+suggest that the node has died.
 """
 
 from __future__ import annotations
@@ -14,7 +16,7 @@ from twisted.internet.defer import Deferred
 from dida.base.addresses import Address, NodeAddress
 
 MAX_HELD = 16 * 2**20
-"""The most bytes that wait on one connection. Beyond that it breaks, as one does that TCP has given up."""
+"""The most bytes that are buffered on one blocked connection. Beyond that it breaks, as if TCP had given up."""
 
 
 class Holdable(Protocol):
@@ -26,14 +28,14 @@ class Holdable(Protocol):
 
 
 class HeldBytes:
-    """Takes the place of a connection's writer during a cut."""
+    """Replaces a connection's writer during a partition, and buffers what is written."""
 
     def __init__(self, on_overflow: Callable[[], None]) -> None:
         self.data = bytearray()
         self._on_overflow = on_overflow
 
     def write(self, data: bytes) -> None:
-        """Keep bytes, after all that were written before."""
+        """Append bytes to the buffer, or call `on_overflow` if they do not fit."""
         if len(self.data) + len(data) > MAX_HELD:
             self._on_overflow()
         else:
@@ -41,7 +43,7 @@ class HeldBytes:
 
 
 def place_of(address: Address) -> Address:
-    """Return the address with one name for all names of this machine."""
+    """Return an address in canonical form, so that all names of this machine compare equal."""
     return Address(address.machine, address.port)
 
 
@@ -65,7 +67,7 @@ class Barrier:
         return attempt
 
     def add(self, connection: Holdable, address: Address) -> None:
-        """Follow a new connection, which may have been begun before the cut."""
+        """Register a new connection, and hold it if its address was blocked while it was connecting."""
         self.connections[connection] = address
         if self.blocks(address):
             connection.hold()

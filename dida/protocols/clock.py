@@ -1,4 +1,4 @@
-"""The two clocks of a process: a steady one for all deadlines, and the time of day for people.
+"""The two clocks of a process: a steady (monotonic) one for all deadlines, and the time of day for people.
 
 Twisted's reactors use the time of day: when an administrator or NTP sets it forward, every wait ends at once; when it
 is set back, every wait gets longer.
@@ -12,15 +12,18 @@ from functools import partial
 from typing import Any, TypeVar
 
 _BOOT: int | None = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", None))
-"""It goes on while the machine sleeps: a node that wakes up must not use a lease that has expired."""
+"""The id of the monotonic system clock, preferably one that also counts while the machine is suspended.
+
+A node that wakes up must not use a lease that has expired.
+"""
 _Reactor = TypeVar("_Reactor")
 
 
 def steady(reactor: _Reactor) -> _Reactor:
-    """Make a reactor of Twisted use the steady clock and return it; leave any other reactor (a `task.Clock`) as it is.
+    """Switch a Twisted reactor to the monotonic clock, and return it. A fake, such as `task.Clock`, is left unchanged.
 
-    The reactor's time goes on from its present value, so pending calls and times taken before stay right. Call it
-    before or after the reactor was started, as often as you like.
+    The reactor's time continues from its present value, so pending calls and earlier timestamps stay valid. This may be
+    called repeatedly, before or after the reactor has started.
     """
     from twisted.internet.base import ReactorBase  # clients without Twisted use the other functions
 
@@ -54,17 +57,17 @@ def until_multiple(interval: float, now: float) -> float:
 
 
 def sleep(seconds: float) -> None:
-    """Block the process, which has no reactor yet, for so many seconds."""
+    """Block for `seconds`. This is for a process that has no reactor yet."""
     time.sleep(seconds)
 
 
 def time_of_day() -> float:
-    """Return the seconds since 1970, for people: when a run or a step began. No deadline depends on it."""
+    """Return the Unix time, for timestamps that people read, such as a run's start. No deadline depends on it."""
     return time.time()  # noqa: TID251 - the one place
 
 
 def utc() -> datetime:
-    """Return the time of day in UTC, for what has a date of expiry."""
+    """Return the current date and time in UTC, for checking expiry dates."""
     return datetime.fromtimestamp(time_of_day(), UTC)
 
 
@@ -74,7 +77,7 @@ def utc_ctime(seconds: float) -> str:
 
 
 def unix_time(moment: str | date) -> float:
-    """Return the seconds since 1970 of a date, a time or their ISO text, by default in this machine's time zone.
+    """Convert a date, a datetime or an ISO string to Unix time. The default time zone is this machine's.
 
     Raises ValueError.
     """
@@ -83,5 +86,5 @@ def unix_time(moment: str | date) -> float:
 
 
 def local_time(seconds: float) -> str:
-    """Return a time of day in this machine's time zone, such as `12:00:02`."""
+    """Format a Unix time in this machine's time zone, such as `12:00:02`."""
     return datetime.fromtimestamp(seconds, UTC).astimezone().strftime("%H:%M:%S")

@@ -1,4 +1,7 @@
-"""A node's side of `cut`: who has asked for which cut, and when each ends. `dida.protocols.barrier` holds the bytes."""
+"""Handles a node's `cut` requests, which simulate network partitions, and ends each cut that is not renewed.
+
+`dida.protocols.barrier` blocks the traffic.
+"""
 
 from __future__ import annotations
 
@@ -25,11 +28,14 @@ _log = Logger("dida.cuts")
 class _Lease:
     nodes: list[NodeAddress]
     seconds_left: int = LIFETIME
-    """It is counted down by ticks, because a node that was paused has yet to read the renewals."""
+    """The seconds until the cut expires.
+
+    They are counted in timer ticks, not by the clock, because a node that was paused has yet to read the renewals.
+    """
 
 
 class Cuts:
-    """The cuts of the node `id`, each of which belongs to one connection."""
+    """The simulated partitions of the node `id`. Each belongs to the connection that requested it."""
 
     def __init__(self, clock: IReactorTime, id: str, barrier: Barrier) -> None:
         self._id = id
@@ -39,7 +45,10 @@ class Cuts:
         self._ticking.clock = clock
 
     def serve(self, request: Cut, connection: LineServer) -> Ok:
-        """Replace the cut of a connection. Raises BadRequest."""
+        """Answer `cut`: block the nodes that it lists, instead of those that the connection listed before.
+
+        Raises BadRequest.
+        """
         try:
             nodes = [NodeAddress.parse(text) for text in request.node]
         except UserError as problem:
@@ -57,13 +66,14 @@ class Cuts:
         return Ok((), asdict(Links(tuple(urls))))
 
     def problems(self) -> list[str]:
-        """Return what makes the status `degraded`."""
+        """Return a message for the node's status while it is cut off, which makes the status `degraded`."""
         if not self._barrier.ids:
             return []
         return [f"a console has cut {self._id} from {_listed(self._barrier.ids)}: type heal there, or end it"]
 
     def stop(self) -> None:
-        """Stay cut while the connections close, so that what was held ends with the process."""
+        """Stop the expiry timer at shutdown, but leave the nodes blocked, so that buffered bytes are never
+        delivered."""
         self._leases.clear()
         if self._ticking.running:
             self._ticking.stop()

@@ -1,4 +1,4 @@
-"""Many deadlines with one timer of the reactor. Most are cancelled before they pass.
+"""Serves many timeouts with a single reactor timer. It is optimized for timeouts that are usually cancelled.
 
 `dida.protocols.links.LineClient` has a separate heap, and its docstring states why.
 """
@@ -12,14 +12,14 @@ from itertools import count
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 
 SLACK = 64
-"""The most cancelled deadlines that stay in the heap, beside twice as many as those that count."""
+"""The heap is rebuilt when its cancelled deadlines exceed twice the active ones by more than this number."""
 
 Deadline = tuple[float, int]
-"""The time and the number of a deadline."""
+"""A handle for a scheduled call: its due time and a sequence number."""
 
 
 class Deadlines:
-    """Calls at their deadlines, unless they are cancelled, as most are."""
+    """A heap of scheduled calls that are cheap to cancel."""
 
     def __init__(self, clock: IReactorTime) -> None:
         self._clock = clock
@@ -28,10 +28,10 @@ class Deadlines:
         self._numbers = count()
         self._timer: IDelayedCall | None = None
         self._due = 0.0
-        """The time of the timer."""
+        """The time at which the reactor's timer fires."""
 
     def add(self, seconds: float, call: Callable[[], None]) -> Deadline:
-        """Call `call` after so many seconds."""
+        """Schedule `call` to run after `seconds`, and return a handle for `cancel`."""
         deadline = (self._clock.seconds() + max(0.0, seconds), next(self._numbers))
         self._calls[deadline] = call
         heapq.heappush(self._heap, deadline)

@@ -20,7 +20,10 @@ def dial(address: Address, timeout: float) -> socket.socket:
 
 
 def prefers_ipv4(address: Address) -> bool:
-    """A node on `localhost` listens on IPv4. Windows would try IPv6 first, and takes two seconds to refuse that."""
+    """Return True if IPv4 should be tried first, which is the case for `localhost`.
+
+    A node there listens on IPv4. Windows would try IPv6 first, and takes two seconds to refuse that.
+    """
     return address.host.lower() == "localhost"
 
 

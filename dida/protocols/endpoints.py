@@ -1,7 +1,7 @@
-"""Twisted's endpoints, for an environment that may have only a part of what Twisted needs for TLS.
+"""Imports Twisted's endpoints in a way that works even if only some of its TLS dependencies are installed.
 
-Twisted takes an installed pyOpenSSL to mean that service_identity is there too, and otherwise cannot import its
-endpoints at all. They are then imported as if pyOpenSSL were absent. The application can still import it afterwards.
+If pyOpenSSL is installed, Twisted assumes that service_identity is too, and otherwise cannot import its endpoints at
+all. They are then imported as if pyOpenSSL were absent. The application can still import pyOpenSSL afterwards.
 """
 
 from importlib import import_module

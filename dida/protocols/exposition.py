@@ -1,6 +1,6 @@
-"""Metrics as Prometheus reads them.
+"""Formats a node's metrics for Prometheus, and measures the lag of its event loop.
 
-The library that writes them is imported at the first scrape, as most nodes have none.
+`prometheus_client` is imported at the first scrape, since most nodes are never scraped.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ if TYPE_CHECKING:
 
 TEXT = "text/plain; version=0.0.4; charset=utf-8"
 LOOK = 0.1
-"""Seconds between two looks at how late the reactor is."""
+"""The seconds between two measurements of the event loop's lag while the process is busy."""
 IDLE_LOOK = 1.0
-"""The same while the process is idle."""
+"""The seconds between two measurements of the event loop's lag while the process is idle."""
 IDLE_CPU_SHARE = 0.03
 """The share of one core below which a process counts as idle."""
 
@@ -81,9 +81,9 @@ _BUILD = Metric("build_info", "Running version.", [({"version": __version__, "py
 
 
 class Exposition:
-    """The metrics of a process: what `read` returns, and how late the reactor is.
+    """Exposes the metrics of a process: those that `read` returns, and the lag of the event loop.
 
-    As long as one turn of the reactor may take, a request may wait.
+    The lag shows how long a request may have to wait before it is served.
     """
 
     def __init__(self, reactor: Any, read: Callable[[], Iterable[Metric]]) -> None:
@@ -96,13 +96,13 @@ class Exposition:
         self._timer: IDelayedCall | None = None
 
     def start(self) -> None:
-        """Begin to measure, if it has not begun."""
+        """Start measuring the event loop's lag, unless that has started already."""
         if self._timer is None:
             self._due = self._looked = self._reactor.seconds()
             self._look()
 
     def stop(self) -> None:
-        """Measure no more."""
+        """Stop measuring the event loop's lag."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None

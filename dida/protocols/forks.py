@@ -1,8 +1,8 @@
-"""Forked children of an operator keep none of the node's ports, connections, pipes and signal handlers.
+"""Keeps a process that user code forks from inheriting the node's ports, connections, pipes and signal handlers.
 
-A child that kept them would hold the port, and the connections, after the node's end, so that other nodes would not
-notice the end. The descriptors' numbers stay in use, by /dev/null: the child's objects can be closed, and their writes
-go nowhere. Programs that are executed get none of them anyway (close-on-exec).
+Such a child process would hold the port and the connections open after the node has exited, so that other nodes would
+not notice the exit. The descriptors are redirected to /dev/null, so their numbers stay in use: the child's objects can
+be closed, and their writes go nowhere. Programs that are executed inherit none of them anyway (close-on-exec).
 """
 
 from __future__ import annotations
@@ -75,7 +75,7 @@ def open_descriptors() -> dict[int, Identity]:
 
 
 def _identity(number: int) -> Identity | None:
-    """Return what identifies an open descriptor; None for a file, a device or a closed descriptor."""
+    """Return the device and inode of a socket, pipe or the like. None for a file, a device or a closed descriptor."""
     try:
         what = os.fstat(number)
     except OSError:

@@ -1,8 +1,9 @@
-"""Who may do what on a port with TLS, and how long somebody may stay there who has not shown who it is.
+"""Authentication and authorization on a TLS port, with limits on clients that have not authenticated (*strangers*).
 
-A node or person shows a certificate, or a token by `auth TOKEN`. Before that only verbs that need no permission get a
-reply, 4 KiB are read, and the connection is cut after some seconds: slow handshakes count, too. So nobody who is not
-known can fill a node's memory or its table of connections. `dida.protocols.accounts` has the gate without TLS.
+A node or person presents a certificate, or a token with `auth TOKEN`. Until then, only verbs that need no permission
+are served, at most 4 KiB are read, and the connection is closed after a few seconds, including the time for the
+handshake. So unknown clients cannot exhaust a node's memory or connections. `dida.protocols.accounts` controls ports
+without TLS.
 """
 
 from __future__ import annotations
@@ -22,15 +23,15 @@ if TYPE_CHECKING:
     from dida.protocols.security.tokens import Token, Tokens
 
 PATIENCE = 5.0
-"""Time to show a certificate or a token, in seconds."""
+"""The seconds that a client has to present a certificate or a token."""
 MAX_BYTES = 4096
-"""Bytes that are read before."""
+"""The most bytes that a client may send before it has authenticated."""
 MAX_STRANGERS = 200
-"""Connections from one address, of those that have shown nothing yet."""
+"""The most unauthenticated connections from one address."""
 ALL_STRANGERS = 256
-"""The same from all addresses: an unfinished handshake takes 70 KiB."""
+"""The most unauthenticated connections from all addresses together. An unfinished handshake takes 70 KiB."""
 LOOK_AGAIN = 2.0
-"""Time for which a token that was valid counts as valid, in seconds."""
+"""The seconds for which a connection's token is trusted before it is validated again."""
 
 
 class Caller(NamedTuple):
@@ -38,10 +39,10 @@ class Caller(NamedTuple):
 
     granted: frozenset[Permission]
     name: str = ""
-    """That of its token; empty if it has shown none."""
+    """The name of the client's token, or empty if it presented none."""
     token: str = ""
     account: str = ""
-    """The local account, if that is what limits it."""
+    """The client's local account, if that determines its permissions."""
 
 
 def is_revoked(key: str) -> bool:
@@ -50,25 +51,25 @@ def is_revoked(key: str) -> bool:
 
 
 class Gate:
-    """The rules of one port."""
+    """Authenticates the clients of one port, and limits its unauthenticated connections."""
 
     def __init__(self, clock: IReactorTime, cluster: str, tokens: Tokens | None) -> None:
-        """`cluster`: that of the certificates that count; `tokens`: None if only certificates do."""
+        """Accept the certificates of `cluster`, and also `tokens` unless that is None."""
         self.clock = clock
         self.cluster = cluster
         self.tokens = tokens
         self.strangers: dict[str, dict[Visit, None]] = {}
-        """By address, the one that has been there longest first."""
+        """The unauthenticated connections by client address, oldest first."""
 
     def enter(self, connection: Any) -> Visit | None:
-        """Let somebody in. Return None if their requests need no checks."""
+        """Register a new connection and return its `Visit`, or None if its requests need no permission checks."""
         host = str(getattr(connection.transport.getPeer(), "host", ""))
         visit = Visit(self, connection, host)
         self._add_stranger(visit, host)
         return visit
 
     def _add_stranger(self, visit: Visit, host: str) -> None:
-        """If too many have shown nothing yet, the first of the address that has most must go."""
+        """Register an unauthenticated connection. If there are too many, drop the oldest of the busiest address."""
         there = self.strangers.setdefault(host, {})
         there[visit] = None
         if len(there) > MAX_STRANGERS:
@@ -78,7 +79,7 @@ class Gate:
             next(iter(most)).turn_away()
 
     def shown(self, transport: Any, authorization: str) -> Caller:
-        """Return who the client of an HTTP request is: by `Bearer TOKEN`, or else by its certificate."""
+        """Authenticate an HTTP request by its `Bearer TOKEN` header, or else by the client's certificate."""
         scheme, _, secret = (part.strip() for part in authorization.partition(" "))
         if scheme.lower() == "bearer" and self.tokens and (token := self.tokens.find(secret, utc().date().isoformat())):
             return Caller(granted(token.permission), token.name, secret)
@@ -86,32 +87,32 @@ class Gate:
         return Caller(identity.permissions if identity is not None else NOTHING)
 
     def identity(self, transport: Any) -> Identity | None:
-        """Return who the certificate of the other side is of; None if there is none of this cluster."""
+        """Return the identity in the peer's certificate, or None if it has no unrevoked certificate of this cluster."""
         identity, key = tls.peer_of(transport)
         if tls.has_revoked_token(transport):
             return None
         return identity if identity is not None and identity.cluster == self.cluster and not is_revoked(key) else None
 
     def find(self, token: str) -> Token | None:
-        """Return the line of a token that is valid now."""
+        """Return a token's entry in the token file, or None if the token is not valid now."""
         return self.tokens.find(token, utc().date().isoformat()) if self.tokens is not None else None
 
     def permissions(self, token: str) -> frozenset[Permission] | None:
-        """Return what a token allows now; None if nothing."""
+        """Return the permissions that a token grants now, or None if it is not valid."""
         return self.tokens.permissions(token, utc().date().isoformat()) if self.tokens is not None else None
 
 
 class Visit:
-    """Somebody on a connection."""
+    """The authentication state and the permissions of one connection."""
 
     def __init__(self, gate: Gate, connection: Any, host: str) -> None:
         self.granted = NOTHING
         self.identity: Identity | None = None
-        """Of its certificate, if it has shown one."""
+        """The identity in the client's certificate, if it has presented a valid one."""
         self.key = ""
-        """The hash of that certificate's key."""
+        """The hash of the public key in the client's certificate."""
         self.farewell = ""
-        """What it is told if it is turned away. Nothing can be sent before the handshake."""
+        """The error message for the client if it is rejected. Empty before the handshake, when nothing can be sent."""
         self._gate = gate
         self._connection = connection
         self._host = host
@@ -122,17 +123,17 @@ class Visit:
         self._patience: IDelayedCall | None = gate.clock.callLater(PATIENCE, connection.turn_away)
 
     def turn_away(self) -> None:
-        """End the connection at once: others wait."""
+        """Abort the connection at once, to make room for others."""
         self.leave()
         self._connection.transport.abortConnection()
 
     def take(self, count: int) -> bool:
-        """Note that so many bytes have come; False if they are too many for somebody who has shown nothing."""
+        """Count received bytes. Return False if the client has sent more than is allowed without authentication."""
         self._read += count
         return self._patience is None or self._read <= MAX_BYTES
 
     def look(self) -> None:
-        """See whether there is a certificate, now that both sides have shaken hands."""
+        """Grant the permissions of the client's certificate, if it has one. This is called after the TLS handshake."""
         self.farewell = "authentication timed out"
         self.identity = self._gate.identity(self._connection.transport)
         self.key = tls.peer_of(self._connection.transport)[1]
@@ -140,7 +141,10 @@ class Visit:
             self._grant(EVERYTHING if self._is_own_machine(self.identity) else self.identity.permissions)
 
     def _is_own_machine(self, identity: Identity) -> bool:
-        """A worker machine administers its own nodes, which have its key, and no others."""
+        """Return True if the client has the machine certificate with this node's own key.
+
+        A worker machine may administer its own nodes, which share its key, and no others.
+        """
         from dida.protocols.security.authority import key_hash
 
         mine = tls.mine()
@@ -151,7 +155,8 @@ class Visit:
         self.leave()
 
     def leave(self) -> None:
-        """It is a stranger no more, or gone."""
+        """Stop counting the connection as unauthenticated, and cancel its timeout. It has been admitted, or is
+        closing."""
         if self._patience is not None:
             if self._patience.active():
                 self._patience.cancel()
@@ -162,7 +167,7 @@ class Visit:
                 del self._gate.strangers[self._host]
 
     def show(self, token: str) -> Reply:
-        """Take a token."""
+        """Answer `auth`: grant the permissions of a valid token, or return an error."""
         found = self._gate.find(token)
         if found is None:
             return Error(FORBIDDEN, (UNKNOWN_TOKEN,))
@@ -175,7 +180,7 @@ class Visit:
 
     @property
     def token(self) -> Token | None:
-        """The token that it has shown, while that is valid."""
+        """The token that the client has presented, or None if there is none or it is no longer valid."""
         return self._gate.find(self._token) if self._token else None
 
     @property
@@ -190,7 +195,7 @@ class Visit:
         return self.identity.kind if self.identity is not None else ""
 
     def refusal(self, request: Request) -> Error | None:
-        """Return why a request is not carried out; None if it may be."""
+        """Return the `forbidden` error for a request that this client may not make, or None if it is allowed."""
         kind = type(request)
         if self._token and self._gate.clock.seconds() - self._token_seen > LOOK_AGAIN:
             self._token_seen = self._gate.clock.seconds()

@@ -1,9 +1,9 @@
-"""The proof of who is at the other end of a connection between storage nodes.
+"""Verifies that a connection really comes from the storage node that it claims to come from.
 
 A storage node that connects to another one sends its URL and a random word (`peer URL WORD`). The other node connects
 to that URL and asks whether the word is the node's (`vouch WORD`). So a line that a client types never counts as a
-member's message, and no keys have to be distributed. It does not protect from those who can listen at a member's URL,
-or read the traffic of the network.
+member's message, and no keys have to be distributed. This does not protect against an attacker who can listen at a
+member's URL, or read the network's traffic.
 """
 
 from __future__ import annotations
@@ -23,16 +23,16 @@ class PeerIdentity:
 
     url: str
     ask: Callable[[], Deferred[Reply]]
-    """Ask the node at `url` to vouch."""
+    """Asks the node at `url` to confirm that it opened this connection."""
     refusal: str = ""
-    """Why this node takes no messages of the other side, if it takes none."""
+    """The reason why this node rejects the peer's messages, or empty if it accepts them."""
     proved: bool = False
     _waiting: list[Deferred[bool]] = Factory(list)
 
     def proof(self) -> Deferred[bool]:
-        """Return True if it is the node at that URL, False if that node denies it or does not reply.
+        """Return a Deferred that fires with True if the node at `url` confirms the claim, and otherwise with False.
 
-        Asks the node on each call until it has vouched, but never twice at a time.
+        A confirmation is cached. Until then, each call asks again, but concurrent calls share one request.
         """
         if self.proved:
             return succeed(True)

@@ -79,57 +79,57 @@ from dida.protocols.writing import Writer
 MAX_IN_FLIGHT = 1000
 """The most unanswered requests of one connection; the server reads no more until some are answered."""
 MAX_OUTPUT = 2**16
-"""Bytes of replies collected before they are written to the transport."""
+"""How many bytes of replies may be buffered before they must be written to the transport."""
 TURN = 0.005
-"""Time for the lines of one connection before others get their turn, in seconds: a flood of lines stalls nobody."""
+"""The time slice for serving one connection's lines, in seconds, so that a flood cannot stall other connections."""
 LINES_PER_LOOK = 64
-"""Lines of the fast path between two looks at the clock; after any other line the server looks, too."""
+"""How many fast-path lines are served between two checks of the clock. It is also checked after any other line."""
 LINGER = 5.0
-"""Time for a client to read the last reply before its connection is cut, in seconds."""
+"""The seconds that a client has to read the last reply and close its side, before its connection is aborted."""
 PATIENCE = 9.0
-"""Time without a reply after which a client that has closed its sending side counts as gone, in seconds."""
+"""The seconds without a reply after which a client that has closed its sending side counts as gone."""
 LOOK_INTERVAL = 0.5
-"""Interval between two polls for the end of the connections that are not read now, in seconds."""
+"""The seconds between two checks of whether a client has closed a connection whose reading is paused."""
 FAREWELL = 1.0
-"""Time for somebody who is turned away to read why, in seconds."""
+"""The seconds that a rejected client has to read the error, before its connection is aborted."""
 UNREAD = 60.0
-"""Time for a client to receive the remaining replies when its connection is closed, in seconds."""
+"""The seconds that a client has to receive the remaining replies once the server closes its connection."""
 HOLD = 0.2
-"""Time to wait for the line after a request line of HTTP, in seconds."""
+"""The seconds to wait for a header after a first line that could be either an HTTP request or a valid command."""
 GRACE = 1.0
-"""Time past a request's deadline after which the connection itself replies, in seconds."""
+"""The seconds past a request's deadline after which the server cancels the request and replies with an error."""
 
 _log = Logger()
 
 _PLAIN = Ok()
 _UNDECODED = Write("", "")
-"""Stands for a request of the fast path: it was not decoded, and the node itself replies by its deadline."""
+"""A placeholder for a fast-path request, which is not decoded. The node itself enforces its deadline."""
 
 
 class LateReply:
-    """A reply that comes later: what a Deferred is for one that waits, in less time."""
+    """A pending reply with a single callback: a faster substitute for a Deferred."""
 
     __slots__ = ("then",)
 
     def __init__(self) -> None:
         self.then: Callable[[Reply | Failure], None] | None = None
-        """Takes the reply. Whoever returns a LateReply calls it once; None: nobody waits."""
+        """The callback for the reply, or None if nobody waits. The code that returns a LateReply calls it once."""
 
     def cancel(self) -> None:
-        """Give up: nobody needs the reply any more."""
+        """Fail the waiting callback, if there is one, with CancelledError."""
         then, self.then = self.then, None
         if then is not None:
             then(Failure(CancelledError()))
 
     def as_deferred(self) -> Deferred[Reply]:
-        """Return a Deferred of the reply, for what goes on with one."""
+        """Return a Deferred that fires with the reply, for callers that need to chain callbacks."""
         answer: Deferred[Reply] = Deferred(lambda _: self.cancel())
         self.then = cast("Callable[[Reply | Failure], None]", answer.callback)
         return answer
 
 
 Answer = Reply | Deferred[Reply] | LateReply | None
-"""The result of a cmd_ method; None: it has replied already, or never will."""
+"""The result of a `cmd_` method. None means that the method has replied already, or never will."""
 
 
 class LineMonitor(typing.Protocol):
@@ -140,14 +140,14 @@ class LineMonitor(typing.Protocol):
 
 
 class RequestRecorder(typing.Protocol):
-    """What a port needs of `dida.protocols.monitor.recorder`."""
+    """The methods of `dida.protocols.monitor.recorder` that a server calls to report requests to monitors."""
 
     is_on: bool
 
     def serve(
         self, connection: LineServer, tag: str | None, request: Request, carry_out: Callable[[Request], Answer]
     ) -> Answer:
-        """Answer a request with `carry_out`, and record both."""
+        """Execute a request by calling `carry_out`, and record the request and its reply."""
 
     def on_bad_line(self, connection: LineServer, problem: DidaError) -> None:
         """Record a line that is not a request."""
@@ -165,9 +165,9 @@ class LineServer(Protocol):
 
     factory: LineServerFactory
     _scrape: Any = None
-    """The protocol that has taken over a request for metrics."""
+    """The HTTP protocol that has taken over this connection, if the client asked for `/metrics`."""
     _telnet: TelnetReader | None = None
-    """Set once the client has sent something of the telnet protocol."""
+    """The telnet decoder, which is created once the client sends a telnet control byte."""
 
     def __init__(self, node: NodeCommands, clock: IReactorTime, max_line: int) -> None:
         self.connected = 0
@@ -177,24 +177,27 @@ class LineServer(Protocol):
         self.caller = ""
         """The id of the node at the other side, once a request has named it."""
         self.link = ""
-        """That node's name for this connection, if it has been monitored."""
+        """The calling node's name for this connection, which it sends only if it has been monitored."""
         self.monitor: LineMonitor | None = None
-        """Writes events to this connection, from a `monitor` until the next line."""
+        """The writer that streams events to this connection, from a `monitor` request until the client's next line."""
         self.introduction: PeerIdentity | None = None
         """The claimed identity of the other side."""
         self.visit: Visit | None = None
-        """Who is at the other side, or None if it may do everything."""
+        """The client's identity and permissions, or None if it may do everything."""
         self.on_gone: Callable[[], None] | None = None
         """Called once when the other side has closed, or is lost."""
         self._buffer = grammar.LineBuffer(max_line)
         self._lines: list[bytes] = []
-        """Lines that wait, the next one last. (A deque would take as much memory as the rest of a connection.)"""
+        """The received lines that wait to be served, in reverse order.
+
+        A deque would take as much memory as the rest of a connection.
+        """
         self._fast_reply = node.fast_reply
         self._serving = False
         self._begun: bytes | None = b""
-        """The first bytes, while they may be another protocol's; None: they are not."""
+        """The connection's first bytes, while the client may still be speaking another protocol; then None."""
         self._waiting: dict[Deferred[Reply] | LateReply, bool] = {}
-        """Unanswered requests, each with whether it is only to be held open."""
+        """The pending replies, each with its request's `held` flag: True to cancel it when the client's input ends."""
         self._turn_taken = False
         self._output: list[bytes] = []
         self._output_size = 0
@@ -221,7 +224,7 @@ class LineServer(Protocol):
             self._fast_reply = _no_fast_reply
 
     def handshakeCompleted(self) -> None:
-        """With TLS: the certificate of the other side has come, if it has one."""
+        """Grant the permissions of the client's certificate, if it has one, now that the TLS handshake is done."""
         if self.visit is not None:
             self.visit.look()
             self.node.on_visit(self.visit)
@@ -273,7 +276,7 @@ class LineServer(Protocol):
             self._flush()
 
     def turn_away(self) -> None:
-        """End the connection of somebody who has not shown in time who it is."""
+        """Reject and disconnect a client that has taken too long, or sent too much, without authenticating."""
         self._closing = True
         if self.visit is None or not self.visit.farewell:
             cast(Any, self.transport).abortConnection()
@@ -294,7 +297,10 @@ class LineServer(Protocol):
         return self._scrape is not None
 
     def _is_ours(self, data: bytes) -> bool:
-        """Return True if the first line may be served; if False, more bytes or a short time will tell."""
+        """Return True if the client speaks the line protocol, and reject it if it speaks another.
+
+        False can also mean that the first bytes are ambiguous, and that more bytes or a short timeout will decide.
+        """
         assert self._begun is not None
         self._begun = (self._begun + data[:4])[:4]
         theirs = foreign.opening(self._begun)
@@ -315,13 +321,13 @@ class LineServer(Protocol):
         return not theirs
 
     def _begin(self) -> None:
-        """Serve the lines: nothing has come that belongs to another protocol."""
+        """Start serving the lines, since nothing has arrived that belongs to another protocol."""
         if self._begun is not None:
             self._begun = None
             self._serve()
 
     def _cut(self) -> None:
-        """Ignore whatever follows: this is another protocol."""
+        """Reject a client that speaks another protocol: log it, cancel its requests, and ignore further input."""
         self._closing = True
         self.factory.refusals.log(
             cast(Any, self.transport).getPeer(), "it speaks another protocol, such as HTTP or TLS"
@@ -329,7 +335,7 @@ class LineServer(Protocol):
         self._give_up()
 
     def _serve(self) -> None:
-        """Serve the lines that are here until something stops it, and write the replies."""
+        """Serve the received lines until none is left or flow control intervenes, and write the replies."""
         self._serving = True
         looks, began = LINES_PER_LOOK, 0.0
         while self._lines and not self._stopped_by and not self._closing:
@@ -423,7 +429,10 @@ class LineServer(Protocol):
             return reply_to(Failure())
 
     def _serve_several(self, several: Several) -> Ok:
-        """Carry out requests that share a line. The reply names those that get a separate reply."""
+        """Execute a batch of requests that share one line.
+
+        A request whose answer is not a plain `ok` gets a reply of its own, and the batch's reply lists its number.
+        """
         apart = []
         recorder = self.node.recorder
         for number, (verb, members) in enumerate(several.lines, several.first):
@@ -445,7 +454,10 @@ class LineServer(Protocol):
         return Ok((), {"apart": apart}) if apart else _PLAIN
 
     def admit(self, limit: int) -> None:
-        """Let a client stay that has shown something else than a certificate or token, with lines of up to `limit`."""
+        """Treat a client as authenticated by other means than a certificate or token, and allow lines of `limit` bytes.
+
+        This lifts the limits on unauthenticated connections, but grants no permissions.
+        """
         if self.visit is not None:
             self.visit.leave()
         self.take_lines_of(limit)
@@ -481,7 +493,7 @@ class LineServer(Protocol):
     def _await(
         self, tag: str | None, request: Request, answer: Deferred[Reply] | LateReply, ignored: Sequence[str]
     ) -> None:
-        """Reply when `answer` comes, at the latest a little after the request's deadline."""
+        """Send the reply when `answer` fires. If that is not within `GRACE` of the request's deadline, cancel it."""
         self._waiting[answer] = request.held
         if tag is None:
             self._turn_taken = True
@@ -600,7 +612,8 @@ class LineServer(Protocol):
             self._write_output()
 
     def _hang_up(self) -> None:
-        """Close; the writing side first while the client sends: a reset would destroy the last reply."""
+        """Close the connection. If the client may still send, half-close it first, since a reset could lose the last
+        reply."""
         transport = cast(Any, self.transport)
         if not self._hung_up:
             self._hung_up = True
@@ -634,7 +647,7 @@ class LineServer(Protocol):
             self.on_end()
 
     def on_end(self) -> None:
-        """Limit the time of a client that has closed its sending side: nobody knows whether it still reads."""
+        """Start the timeout for a client that has closed its sending side, since it may no longer be reading."""
         if self._patience is None:
             self._patience = self.clock.callLater(PATIENCE, self._lose_patience)
 
@@ -645,7 +658,7 @@ class LineServer(Protocol):
             self._flush()
 
     def _give_up(self) -> None:
-        """Cancel all that waits here: nobody needs it any more."""
+        """Drop the unserved lines and cancel the pending requests, whose replies nobody needs any more."""
         self._given_up = True
         self._lines.clear()
         for answer in list(self._waiting):
@@ -653,7 +666,7 @@ class LineServer(Protocol):
         self._waiting.clear()
 
     def writeConnectionLost(self) -> None:
-        """Limit the time of a client that does not close its side after the last reply."""
+        """Shorten the time that the client has to close its side, now that the last reply has been sent."""
         if self._linger is not None and self._linger.active():
             self._linger.reset(LINGER)
 
@@ -661,7 +674,7 @@ class LineServer(Protocol):
 
     @property
     def is_congested(self) -> bool:
-        """True while the client is behind with reading."""
+        """True while the transport's write buffer is full, because the client reads too slowly."""
         return "transport" in self._stopped_by
 
     def pauseProducing(self) -> None:
@@ -688,7 +701,7 @@ class LineServer(Protocol):
                     self._resumption = self.clock.callLater(0, self._resume)
 
     def _resume(self) -> None:
-        """Serve the lines that were read before, then read on."""
+        """Serve the lines that are already buffered, and then resume reading."""
         self._resumption = None
         self.factory.crowd.discard(self)
         self._serve()
@@ -697,7 +710,7 @@ class LineServer(Protocol):
 
 
 def _no_fast_reply(line: bytes) -> None:
-    """Where it matters who asks, each request is decoded."""
+    """Decline the fast path, so that each request is decoded and its permission is checked."""
 
 
 def _encoded(reply: Reply, tag: str | None) -> bytes:
@@ -717,7 +730,7 @@ def reply_to(failure: Failure) -> Reply:
 
 
 class LineServerFactory(Factory):
-    """The connections of one listening port."""
+    """Creates and tracks the connections of one listening port, and counts their replies for the metrics."""
 
     noisy = False
 
@@ -731,20 +744,20 @@ class LineServerFactory(Factory):
         """The deadlines of unanswered requests."""
         self.commands: dict[type[Request], Callable[[Any], Answer]] = {}
         self.stopped: dict[LineServer, None] = {}
-        """Connections that are not read now, so that the reactor does not notice their end."""
+        """The connections whose reading is paused. They are polled, since the reactor would not notice their close."""
         self.crowd: set[LineServer] = set()
-        """Connections that have more lines than fit in their turn; they share the time of one."""
+        """The connections that have used up their time slice (`TURN`) and have lines left. They share one slice."""
         self._replies: dict[tuple[type[Request], str], int] = {}
         self._waits: dict[type[Request], Durations] = {}
-        """Of the requests whose replies did not come at once."""
+        """A latency histogram for each type of request, counting only replies that were not immediate."""
         self._looking: IDelayedCall | None = None
         self._lack_logged = float("-inf")
         self.refusals = Refusals(clock)
         self.scrapes: Factory | None = None
-        """It takes over the connections that ask for `/metrics`, if this port serves those."""
+        """The HTTP factory that takes over connections which ask for `/metrics`, or None if this port serves none."""
 
     def count(self, kind: type[Request], reply: Reply, since: float | None = None) -> None:
-        """Count a reply; `since`: when its request came, if it did not come at once."""
+        """Count a reply for the metrics. If it was not immediate, `since` is the time when its request arrived."""
         code = "ok" if type(reply) is Ok else reply.code if type(reply) is Error else "no"
         self._replies[kind, code] = self._replies.get((kind, code), 0) + 1
         if since is not None:
@@ -775,7 +788,7 @@ class LineServerFactory(Factory):
         yield from self.node.metrics()
 
     def look_after(self, connection: LineServer) -> None:
-        """Poll for the end of a connection until it is read again."""
+        """Poll a paused connection until it resumes, to notice if the client closes it."""
         self.stopped[connection] = None
         if self._looking is None:
             self._looking = self.clock.callLater(LOOK_INTERVAL, self._look)
@@ -797,7 +810,7 @@ class LineServerFactory(Factory):
             self._looking = None
 
     def buildProtocol(self, addr: object) -> Any:
-        """Return a connection, or None, which closes it, if only the reserve of descriptors is left."""
+        """Return a protocol for a new connection, or None to refuse it if the process is low on file descriptors."""
         if lack := lack_of_descriptors():
             now = self.clock.seconds()
             if now >= self._lack_logged + LOG_INTERVAL:
@@ -817,18 +830,21 @@ def ok(*words: object, **members: Any) -> Ok:
 
 
 class NodeCommands:
-    """What a port serves: the verbs that every node has. A node's class adds its `vocabulary` and `cmd_` methods."""
+    """The base class of request handlers, with the verbs that every node has.
+
+    A node's subclass adds its `vocabulary` and `cmd_` methods.
+    """
 
     vocabulary: Mapping[str, type[Request]] = vocabulary(*NODE)
     reads = 0
-    """How often bytes have come to the node's port."""
+    """How many times data has been received on the node's port."""
     recorder: RequestRecorder | None = None
-    """Serves `monitor` and `caller`, if the node has those verbs."""
+    """The handler of `monitor` and `caller` requests, or None if the node does not have those verbs."""
     about_port: Callable[[], Mapping[str, object]] = dict
-    """Returns what `status` says of the ports: who may use them, and `metrics` with the HOST:PORT of that one."""
+    """Returns the `status` fields about the node's ports: who may use them, and the HOST:PORT for `metrics`."""
 
     def peer_request(self, request: Any, connection: LineServer) -> Answer:
-        """Answer a request that depends on who is at the other end (`Request.of_connection`), if the node has peers."""
+        """Answer a request that needs its connection (`Request.of_connection`). Nodes with such verbs override this."""
         raise AssertionError(f"{request} is not in the vocabulary of this node")
 
     def fast_reply(self, line: bytes) -> bytes | LateReply | None:
@@ -843,11 +859,11 @@ class NodeCommands:
         """Take note of a client that has completed the TLS handshake."""
 
     def metrics(self) -> Iterable[Metric]:
-        """Return what this kind of node counts beside its requests."""
+        """Return the metrics that are specific to this kind of node. The port counts the requests."""
         return ()
 
     def start(self) -> None:
-        """Start to work: the port is open."""
+        """Start the node's own work. This is called once the port is open."""
 
     def leave(self) -> Deferred[Any] | None:
         """Finish the open requests and notify the other nodes, within the node's `--drain` seconds.
@@ -857,7 +873,7 @@ class NodeCommands:
         return None
 
     def stop(self) -> Deferred[Any] | None:
-        """Cancel what is still going on; the port is closed at the same time."""
+        """Cancel the node's remaining work. The port is closed at the same time."""
         return None
 
     def cmd_help(self, request: Help) -> Answer:

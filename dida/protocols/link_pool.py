@@ -1,4 +1,4 @@
-"""Links to nodes by address: made when they are needed, dropped when they fail or are too many."""
+"""A pool of client connections (links) to nodes, opened on demand and dropped when they fail or are too many."""
 
 from __future__ import annotations
 
@@ -13,18 +13,18 @@ from dida.protocols.tls import peer_of
 from dida.protocols.wire.messages import Reply, Request
 
 MAX_LINKS = 256
-"""The most links; the least recently used one is dropped first."""
+"""The most links in a pool. Beyond that, the least recently used one is closed."""
 
 
 class ConnectionPool(LinkListener):
-    """A table of links. A node that can't be reached keeps no link: the next request makes a new one."""
+    """Caches one link for each address. A link that fails is dropped, and the next request opens a new one."""
 
     def __init__(
         self, reactor: Any, max_sent: int = 0, recorder: LinkRecorder | None = None, barrier: Barrier | None = None
     ) -> None:
-        """`max_sent`, `recorder` and `barrier` are those of each `ReconnectingClient`."""
+        """Create an empty pool. `max_sent`, `recorder` and `barrier` are passed to each `ReconnectingClient`."""
         self.on_failure: Callable[[ReconnectingClient], None] = lambda link: None
-        """Called when a link has no connection, or lets a request time out."""
+        """Called with a link when it loses its connection or cannot connect, or when one of its requests times out."""
         self._reactor = reactor
         self._recorder = recorder
         self._barrier = barrier
@@ -36,11 +36,12 @@ class ConnectionPool(LinkListener):
         return self._link((host, port)).ask(request, timeout)
 
     def send(self, host: str, port: int, request: Request, timeout: float, take: Taker) -> None:
-        """Do the same without a Deferred, as `LineClient.send`."""
+        """Send a request to the node at that address, and pass the outcome to `take`, as `LineClient.send` does."""
         self._link((host, port)).send(request, timeout, take)
 
     def kind_at(self, host: str, port: int) -> str | None:
-        """Return the kind of node that the certificate at an address names; None without a connection with TLS."""
+        """Return the kind of node at an address, according to its certificate, or None without a TLS connection to
+        it."""
         link = self._links.get((host, port))
         identity = peer_of(link.client.transport)[0] if link is not None and link.client is not None else None
         return identity.kind if identity is not None else None

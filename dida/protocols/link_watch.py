@@ -1,6 +1,6 @@
-"""Examines the addresses that fail a scheduler or a worker, and reports its broken links.
+"""Detects broken links of a scheduler or a worker: nodes that it cannot reach, although other nodes (*witnesses*) can.
 
-The rule is in `dida.base.link_outage`. Only a failure starts a round, so working links cost nothing.
+The rule is in `dida.base.link_outage`. An address is probed only after a failure, so working links cost nothing.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from dida.protocols.wire.reach import BrokenLink, Reached, TryReach
 from dida.protocols.witness import Witness, node_in
 
 MAX_SUSPECTS = 64
-"""The most addresses that are examined at a time."""
+"""The most addresses that are probed at a time."""
 
 _log = Logger("dida.links")
 
@@ -37,20 +37,20 @@ _log = Logger("dida.links")
 class _Suspect:
     outage: LinkOutage
     node: Reached | None = None
-    """Whom a witness has found there."""
+    """The node that a witness has reached at this address, if any."""
     links: WeakSet[ReconnectingClient] = Factory(WeakSet)
-    """The links that have failed. They may work again although a new connection is too slow, as with a slow DNS."""
+    """The failed links to this address. They may recover even if new connections are too slow, as with a slow DNS."""
 
 
 class LinkWatch:
-    """The links of the node `me`. `others` returns the nodes that it can ask to be witnesses."""
+    """Probes the addresses that the node `me` has failed to reach. `others` returns the possible witnesses."""
 
     def __init__(
         self, reactor: Any, me: NodeAddress, others: Callable[[], Iterable[Address]], recorder: Recorder
     ) -> None:
         self.witness = Witness(reactor, recorder.barrier)
         self.on_answer: Callable[[Address], None] = lambda address: None
-        """Called when an address that is being examined has answered."""
+        """Called with an address that was being probed, once it has answered."""
         self._reactor = reactor
         self._me = me
         self._others = others
@@ -60,14 +60,14 @@ class LinkWatch:
         self._is_stopped = False
 
     def stop(self) -> None:
-        """End all rounds."""
+        """Stop all probing."""
         self._is_stopped = True
         for examination in list(self._examinations.values()):
             examination.cancel()
         self.witness.stop()
 
     def suspect(self, address: Address) -> None:
-        """Examine an address until it answers."""
+        """Record a failure to reach an address, and start probing it until it answers or the failure is stale."""
         now = self._reactor.seconds()
         if address in self._suspects:
             self._suspects[address].outage.failed_at = now
@@ -77,13 +77,16 @@ class LinkWatch:
             self._examinations[address].addBoth(self._forget, address)
 
     def release(self, address: Address, link: ReconnectingClient) -> None:
-        """Stop examining an address after its next round, unless a node lives there that `link` does not reach."""
+        """Stop probing an address after its next round, unless a live node is there that `link` cannot reach."""
         if address in self._suspects:
             self._suspects[address].links.add(link)
             self._suspects[address].outage.failed_at = -inf
 
     def on_failure(self, link: ReconnectingClient) -> None:
-        """Examine a link that has failed. A broken one loses its connection: TCP would be late to notice a repair."""
+        """Probe the address of a link that has failed.
+
+        If the link is known to be broken, close its connection too, since TCP would be slow to notice a repair.
+        """
         address = Address(link.host, link.port)
         self.suspect(address)
         if address in self._suspects:
@@ -128,7 +131,7 @@ class LinkWatch:
                 self._say(LogLevel.warn, address, f"is broken: {address} answers other nodes, but not {self._me.id}")
 
     async def _round(self, address: Address) -> bool:
-        """Return True if nothing is wrong with the network between this node and the address."""
+        """Probe an address once, directly and through witnesses. Return True if this node can reach it."""
         suspect = self._suspects[address]
         candidates = [str(each) for each in self._others() if each not in self._suspects and each != self._me.address]
         began = self._reactor.seconds()

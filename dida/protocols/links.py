@@ -53,21 +53,21 @@ from dida.protocols.wire.messages import (
 from dida.protocols.writing import Writer
 
 MAX_WAITING = 100_000
-"""The most requests of one connection that wait for replies; further ones are refused."""
+"""The most requests that may await replies on one connection. Further requests fail at once."""
 CONNECT_TIMEOUT = 3.0
 """Time-out for one attempt to connect, in seconds."""
 ATTEMPT_DELAY = 0.005
 """Interval between attempts at the addresses of one host name, in seconds; it also delays the report of a refusal."""
 CLOSE_TIMEOUT = 1.0
-"""Time for a peer to receive the last bytes before a closed connection is cut, in seconds."""
+"""The seconds that a peer has to receive the last bytes, before a closing connection is aborted."""
 RETIRED_CHECK_INTERVAL = 1.0
-"""The seconds between two checks whether a retired connection can be closed."""
+"""The seconds between two checks of whether a replaced connection has become idle, and can be closed."""
 FEW = 2
-"""The most requests in flight with which a request or its reply does not wait for others of the same turn."""
+"""With at most this many requests in flight, a request or reply is written at once instead of being batched."""
 MAX_SHARED = 2**16
-"""The most bytes of a line that requests of one turn share."""
+"""The most bytes of requests that are batched into one line (`several`)."""
 VERB_AND_TAG = 40
-"""The most bytes of a line before its object."""
+"""The bytes allowed for the tag and the verb that precede the JSON object in a line."""
 RETRY_DELAYS = (0.001, 0.05, 0.2, 0.5, 1.0)
 """Pauses before the attempts to connect again, in seconds; the last one repeats."""
 
@@ -75,7 +75,7 @@ _log = Logger()
 
 
 Taker = Callable[[Reply | DidaError], None]
-"""Called with the reply to a request, or with the reason why there is none."""
+"""A callback that gets the reply to a request, or the DidaError that explains why there is none."""
 
 
 class LineClientListener:
@@ -101,15 +101,17 @@ class LineClient(Protocol):
         max_line: int = grammar.LONGEST_LINE,
         max_sent: int = 0,
     ) -> None:
-        """`max_sent`: the longest line that the peer takes, in bytes. If it is not known (0), no requests share a line
-        (`several`)."""
+        """Create the protocol. `max_sent` is the longest line that the peer accepts, in bytes.
+
+        If that is unknown (0), requests are not batched into shared lines (`several`).
+        """
         self.clock = clock
         self.heard_at = float("-inf")
         """When the peer last sent anything."""
         self._max_sent = max_sent
         self._max_shared = min(MAX_SHARED, max_sent // 2)
         self._sharing: list[tuple[str, bytes]] = []
-        """Verbs and objects of the newest requests, which may share a line."""
+        """The verbs and encoded objects of the unsent requests that will be batched into one line."""
         self._sharing_bytes = 0
         self._sharing_until = 0.0
         self._listener = listener
@@ -124,7 +126,7 @@ class LineClient(Protocol):
         self._cut: IDelayedCall | None = None
         self._open = False
         self._refusal: DidaError | None = None
-        """Why the peer takes no requests on this connection."""
+        """The error for pending requests if the peer has refused this connection, for example because it needs TLS."""
 
     def connectionMade(self) -> None:
         self._open = True
@@ -134,9 +136,10 @@ class LineClient(Protocol):
         self._listener.on_made(self)
 
     def ask(self, request: Request, timeout: float) -> Deferred[Reply]:
-        """Send `request` and return its reply; Unavailable if the connection breaks, timed-out after `timeout` seconds.
+        """Send a request, and return a Deferred of its reply.
 
-        Unreachable if the request was not sent, line-too-long if no line of the peer has room for it.
+        It fails with Unreachable if the request was not sent, Unavailable if the connection breaks, `timed-out` after
+        `timeout` seconds, and `line-too-long` if the request exceeds the peer's limit.
         """
         answer: Deferred[Reply] = Deferred()
         self.send(request, timeout, lambda came: _fire(answer, came))
@@ -171,14 +174,17 @@ class LineClient(Protocol):
         return number
 
     def _checked(self, text: bytes) -> bytes:
-        """Refuse what would make the peer cut the connection, with all that is in flight on it."""
+        """Return `text`, or raise `line-too-long` if it exceeds the peer's limit.
+
+        The peer would close the connection, which would fail every request in flight.
+        """
         if self._max_sent and len(text) + VERB_AND_TAG > self._max_sent:
             why = f"{len(text)} bytes, over the line length limit ({self._max_sent}): return less, or raise --max-line"
             raise DidaError(errors.LINE_TOO_LONG, why)
         return text
 
     def close(self) -> None:
-        """Send what is left and close; cut the connection if the peer does not receive it in time."""
+        """Send the buffered requests and close the connection. Abort it if the peer does not receive them in time."""
         if self._open and self._cut is None:
             if self._flush_call is not None:
                 self._flush_call.cancel()
@@ -193,7 +199,7 @@ class LineClient(Protocol):
         return not self._waiting
 
     def flush(self) -> None:
-        """Write the requests to the transport now, not at the end of the turn."""
+        """Write the buffered requests now, instead of in the next reactor iteration."""
         self._end_line()
         if self._output:
             output, self._output = self._output, []
@@ -208,18 +214,18 @@ class LineClient(Protocol):
 
     @property
     def is_held(self) -> bool:
-        """True while a cut lets nothing pass."""
+        """True while a simulated network partition blocks this connection."""
         return self._writer is not self._socket_writer
 
     def hold(self) -> None:
-        """Stop writing and reading. Deadlines pass as usual."""
+        """Simulate a network partition: buffer all writes, and stop reading. Requests still time out as usual."""
         if self._open and not self.is_held:
             self.flush()
             self._writer = HeldBytes(lambda: self._give_up("a cut has held too many bytes"))
             cast(Any, self.transport).pauseProducing()
 
     def release(self) -> None:
-        """Send what was held, and read again. A connection that is closing loses it."""
+        """End a simulated partition: send the buffered bytes, and resume reading. A closing connection drops them."""
         held = self._writer
         if isinstance(held, HeldBytes) and self._open and self._cut is None:
             self._writer = self._socket_writer
@@ -230,7 +236,7 @@ class LineClient(Protocol):
     # --- lines that requests share --------------------------------------------------------------
 
     def _share(self, verb: str, members: bytes, until: float) -> None:
-        """Add a request, with its deadline, to the line that the newest ones share."""
+        """Add a request, whose deadline is `until`, to the batch that will be sent as one line."""
         if self._sharing_bytes + len(members) > self._max_shared or len(self._sharing) == MAX_SEVERAL:
             self._end_line()
         self._sharing.append((verb, members))
@@ -238,7 +244,7 @@ class LineClient(Protocol):
         self._sharing_until = max(self._sharing_until, until)
 
     def _end_line(self) -> None:
-        """Make a line of the newest requests; a single one is a line as any other."""
+        """Encode the current batch of requests as one line of output. A single request becomes an ordinary line."""
         if not self._sharing:
             return
         sharing, until = self._sharing, self._sharing_until
@@ -254,7 +260,7 @@ class LineClient(Protocol):
         self._output.append(grammar.encode(several, str(number)))
 
     def _take_several(self, several: Several, came: Reply | DidaError) -> None:
-        """Process the reply to requests that share a line: it is that of each one, unless it has a separate one."""
+        """Pass the reply to a batch on to each of its requests, except those that get a reply of their own."""
         if isinstance(came, DidaError):
             return  # each of them has its own deadline
         numbers = range(several.first, several.first + len(several.lines))
@@ -358,9 +364,10 @@ class LineClient(Protocol):
 
 
 def _outcome_of(error: Error) -> Error | DidaError:
-    """To a node whose machine has just been removed, its peers are unavailable.
+    """Return an error reply unchanged, or Unavailable if it says that this node's machine has left the cluster.
 
-    It runs for a moment longer, and must not pass their refusal on to requests that another machine can serve.
+    The removed node runs for a moment longer, and must not pass the refusal on to requests that another machine can
+    serve.
     """
     if error.code == errors.FORBIDDEN and error.object.get("removed"):
         credentials = mine()
@@ -370,7 +377,7 @@ def _outcome_of(error: Error) -> Error | DidaError:
 
 
 def _give(take: Taker, came: Reply | DidaError) -> None:
-    """Call `take`; an error in it, which is a bug, must not cost others their replies."""
+    """Pass a request's outcome to its callback. Log any exception, so that other requests still get their replies."""
     try:
         take(came)
     except Exception:  # noqa: BLE001 - whatever a bug raises
@@ -385,7 +392,7 @@ def _fire(answer: Deferred[Reply], came: Reply | DidaError) -> None:
 
 
 class OneRequest(Protocol):
-    """For gateways, which speak HTTP: sends `request`, and collects up to `most` bytes until the connection closes."""
+    """Sends one raw request to an HTTP gateway, and collects up to `most` bytes until the connection closes."""
 
     def __init__(self, request: bytes, most: int = sys.maxsize) -> None:
         self.response: Deferred[bytes] = Deferred()
@@ -415,7 +422,7 @@ class _LineClientFactory(Factory):
 
 @implementer(IStreamClientEndpoint)
 class _Told:
-    """An endpoint that reports refused connections with the time of the attempt: nobody listened there then."""
+    """Wraps an endpoint, and calls `on_refused` with the start time of each connection attempt that is refused."""
 
     def __init__(self, endpoint: Any, clock: IReactorTime, on_refused: Callable[[float], None]) -> None:
         self._endpoint = endpoint
@@ -434,7 +441,7 @@ class _Told:
 
 @implementer(IStreamClientEndpoint)
 class _BehindBarrier:
-    """An endpoint whose attempts wait during a cut, and time out if it lasts."""
+    """Wraps an endpoint, so that connection attempts wait during a simulated partition, and time out if it lasts."""
 
     def __init__(self, endpoint: Any, clock: IReactorTime, barrier: Barrier, address: Address) -> None:
         self._endpoint = endpoint
@@ -486,13 +493,13 @@ _NO_LISTENER = LinkListener()
 
 
 class LinkRecorder(typing.Protocol):
-    """What a link needs of `dida.protocols.monitor.recorder`."""
+    """The methods of `dida.protocols.monitor.recorder` that a client connection calls to report to monitors."""
 
     is_on: bool
     barrier: Barrier
 
     def tap(self, address: str) -> LinkTap:
-        """Return the way by which a link to HOST:PORT sends requests while `is_on`."""
+        """Return the `LinkTap` through which a link to HOST:PORT sends its requests while recording is on."""
 
 
 class LinkTap(typing.Protocol):
@@ -509,7 +516,7 @@ class LinkTap(typing.Protocol):
 
 
 class ReconnectingClient(LineClientListener):
-    """A connection to one node that is kept up: it connects on first use, and again when it breaks.
+    """A persistent connection (a *link*) to one node. It connects on first use, and reconnects when it breaks.
 
     `greeting` is sent first on each connection.
     """
@@ -525,9 +532,10 @@ class ReconnectingClient(LineClientListener):
         recorder: LinkRecorder | None = None,
         barrier: Barrier | None = None,
     ) -> None:
-        """`max_sent`: as for a `LineClient`. `recorder` shows the requests to the monitors of the sending node.
+        """Create the link without connecting. `max_sent` is passed to each `LineClient`.
 
-        A node's link obeys the `barrier` of that node, which is by default its recorder's. A client's has none.
+        `recorder` reports the requests to the monitors of the sending node. A node's link obeys that node's simulated
+        partitions: the recorder's barrier, or `barrier` if there is no recorder. A client's link has neither.
         """
         self.clock: IReactorTime = steady(reactor)
         self.host, self.port = host, port
@@ -547,12 +555,12 @@ class ReconnectingClient(LineClientListener):
         self._new_service = lambda: _QuietClientService(there, factory, retryPolicy=self._retry, clock=reactor)
         self._service = self._new_service()
         self._retired: dict[LineClient, ClientService] = {}
-        """The connections that take no further request, but still wait for replies."""
+        """The replaced connections, which accept no new requests but still wait for replies."""
         self._retired_check: IDelayedCall | None = None
 
     @property
     def local_host(self) -> str:
-        """This side's address of the connection; empty without a connection."""
+        """The local IP address of the connection, or an empty string if there is no connection."""
         return "" if self.client is None else str(cast(Any, self.client.transport).getHost().host)
 
     def start(self) -> None:
@@ -599,8 +607,11 @@ class ReconnectingClient(LineClientListener):
         return service.stopService()
 
     def ask(self, request: Request, timeout: float) -> Deferred[Reply]:
-        """Send a request and return its reply; Unreachable without a connection, Unavailable if it breaks, timed-out
-        after `timeout` seconds."""
+        """Send a request, connecting first if necessary, and return a Deferred of its reply.
+
+        It fails with Unreachable if there is no connection, Unavailable if the connection breaks, and `timed-out` after
+        `timeout` seconds.
+        """
         if self.client is None:
             return self._ask_when_up(request, timeout)
         if self._tap is not None and self._tap.recorder.is_on:
@@ -615,11 +626,11 @@ class ReconnectingClient(LineClientListener):
         return answer
 
     def ask_ok(self, request: Request, timeout: float) -> Deferred[Ok]:
-        """Do the same for a request whose only answer is `ok`; raise an `error` reply as a DidaError."""
+        """Send a request and return a Deferred of its `ok` reply. An `error` reply fails it with a DidaError."""
         return self.ask(request, timeout).addCallback(expect_ok)
 
     def send(self, request: Request, timeout: float, take: Taker) -> None:
-        """Do the same without a Deferred, as `LineClient.send`."""
+        """Send a request, connecting first if necessary, and call `take` with the reply or a DidaError."""
         if self.client is None:
             answer = self._ask_when_up(request, timeout)
             answer.addErrback(_problem)
@@ -630,7 +641,7 @@ class ReconnectingClient(LineClientListener):
             self.client.send(request, timeout, take)
 
     def flush(self) -> None:
-        """Write the requests now, not at the end of the turn."""
+        """Write the buffered requests now, instead of in the next reactor iteration."""
         if self.client is not None:
             self.client.flush()
 
@@ -692,4 +703,4 @@ class ReconnectingClient(LineClientListener):
 
 
 Link = ReconnectingClient
-"""Its name in the first release."""
+"""An alias of `ReconnectingClient`, which had this name in the first release."""

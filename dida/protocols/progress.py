@@ -16,14 +16,14 @@ if TYPE_CHECKING:
     from twisted.internet.interfaces import IReactorTime
 
 STRETCH = 20
-"""The outer bound of a deadline, as a multiple of its usual length, unless another bound is given."""
+"""By default, a deadline is extended to at most this multiple of its usual length."""
 
 IDLE_SHARE = 0.01
 """The share of a core that the timers of a waiting process may use without counting as progress."""
 
 
 class Activity(NamedTuple):
-    """What a process and its descendants are doing."""
+    """The CPU time of a process and its descendants, and whether any is running or waits for a core or the disk."""
 
     cpu_seconds: float = 0.0
     runnable: bool = False
@@ -56,8 +56,8 @@ def activity(pid: int | None, *, children: bool = True) -> Activity:
 class ProgressDeadline:
     """A deadline that passes after `seconds`, unless the process is making progress, and after `limit` in any case.
 
-    `look` returns the activity, as in `lambda: activity(pid)`. It is called once in each half of `seconds`, so a wait
-    that ends early costs nothing. The deadline moves on by such a half for as long as the last one showed progress.
+    `look` returns the activity, as in `lambda: activity(pid)`. It is called every `seconds / 2`, so a wait that ends
+    early costs nothing. Each such interval that shows progress extends the deadline by another one.
     """
 
     def __init__(self, look: Callable[[], Activity], seconds: float, now: float, limit: float | None = None) -> None:
@@ -69,10 +69,11 @@ class ProgressDeadline:
         self.due = now + self._interval
         """When `passed` should be called next. Calling it earlier does no harm."""
         self.exhausted = False
-        """Whether it was the outer bound that ended the wait."""
+        """True if the deadline passed at its upper limit, although the process was still making progress."""
 
     def passed(self, now: float) -> bool:
-        """Whether the wait is over. Call it repeatedly, with the time of the clock that gave the start."""
+        """Return True if the deadline has passed. Call it repeatedly, with `now` from the same clock as at the
+        start."""
         if self._passed or now < self.due:
             return self._passed
         seen = self._look()
@@ -104,7 +105,7 @@ class ProgressTimer:
         self._set_timer()
 
     def active(self) -> bool:
-        """Whether the call is still to come."""
+        """Return True if the call is still pending."""
         return self._timer.active()
 
     def cancel(self) -> None:

@@ -13,7 +13,7 @@ from dida.protocols.gate import Gate
 
 
 def gate_of(clock: IReactorTime) -> Gate | None:
-    """Return the rules of a port of this process; None if whoever reaches it may do all."""
+    """Return a new `Gate` to control access to a port of this process, or None if every client may do everything."""
     mine = tls.mine()
     if mine is not None and mine.identity is not None:
         return Gate(clock, mine.identity.cluster, tls.tokens())

@@ -1,4 +1,4 @@
-"""Lines in the log about clients that are refused: each once in a while, so that nobody can fill the log."""
+"""Logs refused clients with a rate limit, so that nobody can fill the log."""
 
 from __future__ import annotations
 
@@ -8,23 +8,23 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.logger import Logger
 
 LOG_INTERVAL = 60.0
-"""Shortest interval between two equal lines, in seconds."""
+"""The least seconds between two identical log messages."""
 MAX_LOGGED = 1000
-"""The most lines in that time."""
+"""The most distinct messages that are logged within `LOG_INTERVAL`."""
 
 _log = Logger()
 
 
 class Refusals:
-    """Those of one port."""
+    """The rate-limited log of the clients that one port has refused."""
 
     def __init__(self, clock: IReactorTime) -> None:
         self._clock = clock
         self._logged_at: dict[str, float] = {}
-        """By line, the oldest first."""
+        """The time at which each recent message was logged, oldest first."""
 
     def log(self, peer: Any, why: str, what: str = "closed a connection") -> None:
-        """Log a refusal of the client at the address `peer`. `why` must have nothing that the client has sent."""
+        """Log that the client at `peer` was refused. `why` must not contain anything that the client has sent."""
         line, now = f"{what} from {getattr(peer, 'host', peer)}: {why}", self._clock.seconds()
         while self._logged_at and now - self._logged_at[oldest := next(iter(self._logged_at))] >= LOG_INTERVAL:
             del self._logged_at[oldest]

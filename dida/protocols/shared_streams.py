@@ -20,11 +20,11 @@ from dida.protocols.clock import sleep
 
 CHUNK_SIZE = 65_536
 FOREGROUND_INTERVAL = 0.1
-"""Seconds between a background job's checks of whether it has its terminal back."""
+"""The seconds between two checks of whether this process, as a shell's background job, is in the foreground again."""
 
 
 class StreamReader:
-    """Passes on what a descriptor delivers, one chunk at a time, and then its end."""
+    """Reads a descriptor in a thread, and calls `on_data` with each chunk and `on_end` at the end of the input."""
 
     def __init__(
         self, reactor: Any, descriptor: int, on_data: Callable[[bytes], object], on_end: Callable[[], object]
@@ -38,7 +38,7 @@ class StreamReader:
         _start_thread(self._read)
 
     def stop(self) -> None:
-        """Leave all further input to other programs."""
+        """Stop reading, and leave all further input to other programs."""
         self._is_stopped = True
 
     def _read(self) -> None:
@@ -72,7 +72,7 @@ class StreamReader:
 
 
 class StreamWriter:
-    """Writes to a descriptor in order, and calls `on_lost` once nobody can read it. Unread output waits in memory."""
+    """Writes to a descriptor from a thread, buffering in memory. It calls `on_lost` once the reader has gone."""
 
     def __init__(self, reactor: Any, descriptor: int, on_lost: Callable[[], object]) -> None:
         self._reactor = reactor
@@ -97,11 +97,11 @@ class StreamWriter:
         return len(self._unwritten)
 
     def watch(self) -> None:
-        """Notice that the reader has gone without waiting for the next write."""
+        """Start a thread that notices at once when the reader has gone, instead of at the next write."""
         _start_thread(self._watch)
 
     def flush(self, timeout: float) -> None:
-        """Block until everything is written, for at most so many seconds."""
+        """Block until everything is written, for at most `timeout` seconds."""
         with self._changed:
             self._changed.wait_for(lambda: not self._unwritten, timeout)
 

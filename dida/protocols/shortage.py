@@ -1,7 +1,7 @@
-"""What a process may lack: file descriptors, memory, threads, room for temporary files.
+"""Detects when a process runs out of a resource: file descriptors, memory, threads or disk space.
 
-Descriptors run out gradually, so some are kept in reserve: a node that has only those left accepts no more connections,
-and a worker no more operators. With the reserve it can still reach other nodes and pass its work on.
+Descriptors run out gradually, so some are kept in reserve. A node that has only those left accepts no more connections,
+and a worker no more steps. With the reserve it can still reach other nodes and pass its work on.
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ if not WINDOWS:
     import resource
 
 RESERVE = 32
-"""Descriptors in reserve; a quarter of a limit below 128."""
+"""The number of file descriptors that are kept in reserve, or a quarter of the limit if that is less."""
 WANTED = 65_536
-"""Descriptors that a node asks for."""
+"""The value to which a node raises its limit on open file descriptors, if the hard limit allows."""
 LACKS = {
     errno.EMFILE: "file descriptors (ulimit -n)",
     errno.ENFILE: "file descriptors (of the machine)",
@@ -30,7 +30,7 @@ LACKS = {
 
 
 class Lacking(Unavailable):
-    """This process lacks `what`; another process may be able to do it."""
+    """This process has run out of the resource `what`. Another process may be able to do the work."""
 
     def __init__(self, what: str) -> None:
         super().__init__(f"this process has no more {what}")
@@ -38,7 +38,7 @@ class Lacking(Unavailable):
 
 
 def lack_of(problem: BaseException) -> str:
-    """Return what this process lacks if that has caused the error, else an empty string."""
+    """Return the name of the exhausted resource that caused an exception, or an empty string."""
     if isinstance(problem, Lacking):
         return problem.what
     if isinstance(problem, MemoryError):
@@ -49,7 +49,7 @@ def lack_of(problem: BaseException) -> str:
 
 
 def raise_descriptor_limit() -> None:
-    """Raise the soft limit, which is mostly 1,024, as far as the hard one allows."""
+    """Raise the soft limit on open files, which is usually 1,024, to `WANTED` or to the hard limit if that is lower."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = WANTED if hard == resource.RLIM_INFINITY else min(WANTED, hard)
     if 0 <= soft < wanted:
@@ -58,7 +58,8 @@ def raise_descriptor_limit() -> None:
 
 
 def lack_of_descriptors() -> str:
-    """Return what is lacking if only the reserve of descriptors is left, else an empty string."""
+    """Return the resource's name for an error message if only the reserved descriptors are left, else an empty
+    string."""
     if WINDOWS:
         return ""
     limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]

@@ -9,9 +9,9 @@ from __future__ import annotations
 from pathlib import Path
 
 SCHEDULER_STATISTICS = Path("/proc/self/schedstat")
-"""On Linux, it begins with the nanoseconds that this process has run, and those that it has waited for a core."""
+"""The Linux file that begins with the nanoseconds for which this process has run, and has waited for a core."""
 MIN_SLOWDOWN = 4.0
-"""The ordinary timeouts have room for anything less."""
+"""The least slowdown factor at which timeouts are lengthened. The ordinary timeouts allow for anything less."""
 MAX_SLOWDOWN = 15.0
 
 

@@ -11,7 +11,7 @@ from itertools import count
 from typing import Any
 
 PROBE_TIMEOUT = 2.0
-"""Seconds to wait for the trial connection. Under a masquerade rule it arrives with another address."""
+"""The seconds to wait for the test connection, which is never recognized if a masquerade rule changes its address."""
 
 _NETLINK_SOCK_DIAG = 4
 _SOCK_DIAG_BY_FAMILY = 20
@@ -19,7 +19,7 @@ _NLM_F_REQUEST = 1
 _ALL_STATES = 2**32 - 1
 _NO_COOKIE = 2**64 - 1
 _CONNECTED_STATES = (1, 4, 5)
-"""ESTABLISHED, and the two FIN_WAIT states of a client that has closed only its sending side."""
+"""The TCP states of a connected client: ESTABLISHED, or either FIN_WAIT state if it has closed its sending side."""
 _MAPPED_PREFIX = bytes(10) + b"\xff\xff"
 
 _HEADER = struct.Struct("=IHHI4x")
@@ -29,11 +29,14 @@ _REQUEST = struct.Struct("=BB2xI36s4xQ")
 _REPLY = struct.Struct("=BB2x36s24xII")
 """inet_diag_msg: the family, state, endpoints, uid and inode."""
 _ENDPOINTS = struct.Struct("!HH16s16s")
-"""The ports, then the hosts, with the socket's own end first."""
+"""The layout of a connection's two ports and then its two hosts, each with the socket's own end first."""
 
 
 class SocketOwners:
-    """Keeps one netlink socket, so that a lack of descriptors cannot lock the owner out. Raises OSError."""
+    """Looks up the accounts that own local TCP connections. The constructor raises OSError if that is unsupported.
+
+    It keeps one netlink socket open, so that a lack of descriptors cannot lock DIDA's own account out.
+    """
 
     def __init__(self) -> None:
         if sys.platform != "linux" or not hasattr(socket, "AF_NETLINK"):
@@ -81,7 +84,7 @@ class SocketOwners:
 
 
 def _as_ipv6(family: int, endpoints: bytes) -> bytes:
-    """Return endpoints in one spelling, since an IPv6 socket can be connected to an IPv4 one."""
+    """Convert packed endpoints to IPv6 form for comparison, since an IPv6 socket can be connected to an IPv4 one."""
     if family == socket.AF_INET6:
         return endpoints
     own_port, other_port, *hosts = _ENDPOINTS.unpack(endpoints)
@@ -89,7 +92,7 @@ def _as_ipv6(family: int, endpoints: bytes) -> bytes:
 
 
 def can_identify_accounts() -> bool:
-    """Return True if this system names the right account for a trial connection."""
+    """Return True if the kernel reports the right account for a test connection."""
     try:
         with (
             closing(SocketOwners()) as owners,

@@ -1,7 +1,7 @@
-"""TLS on all connections of a process that was started with a folder of certificates.
+"""Applies TLS to all connections of a process that was started with a folder of certificates.
 
-A process is one node, or one person's. So what it shows to others belongs to the process, as its user does: it is set
-once, before the first connection, and no connection can be made without it. Without a folder nothing changes here.
+A process is one node, or acts for one person. So its credentials are global: they are set once, before the first
+connection, and every connection uses them. Without a folder, connections stay as they are.
 """
 
 from __future__ import annotations
@@ -45,21 +45,24 @@ if TYPE_CHECKING:
     from dida.protocols.security.tokens import Tokens
 
 INSECURE = "DIDA_INSECURE_NETWORK"
-"""The variable that stands for --insecure-network."""
+"""The environment variable that is equivalent to `--insecure-network`."""
 EXPOSED = (
     "would be open to the network, and anyone who can connect would have full access: create certificates"
     " (dida ca init) and pass --tls, listen on 127.0.0.1, or pass --insecure-network"
 )
 GREETING = 5.0
-"""Time for the first record of a connection to come, in seconds."""
+"""The seconds that a new connection has to send its first TLS record, the ClientHello.
+
+It is also a client's timeout for fetching the CA certificate that its token pins.
+"""
 MAX_SILENT = 1000
-"""Connections on which it has not come; a further one takes the place of the oldest."""
+"""The most connections that have not sent a complete ClientHello yet. Beyond that, the oldest is aborted."""
 MAX_HELLO = 4096
-"""Bytes of that record."""
+"""The most bytes that are buffered for an incomplete ClientHello."""
 AT_ONCE = 1
-"""Connections that are read before that, while others wait."""
+"""How many of the connections that still owe their ClientHello are read in one reactor iteration."""
 REVOCATION_INTERVAL = 0.5
-"""Seconds between two looks at the revoked keys."""
+"""The seconds between two checks of the open connections for revoked keys and tokens."""
 HELLO = b"\x16"
 """The first byte of a TLS connection."""
 REFUSAL = b'error tls-required "use dida shell or openssl s_client"\r\n'
@@ -71,24 +74,24 @@ _mine: list[Credentials] = []
 _tokens: list[Tokens] = []
 _ignored: set[str] = set()
 _fetched: dict[str, FetchedAuthority] = {}
-"""The authority that this process's token names, by its pin."""
+"""A cache of the CA certificates that were fetched for this process's token, by the token's pin (a hash of the CA)."""
 
 
 def use(credentials: Credentials | None, tokens: Tokens | None = None) -> None:
-    """Use these on all connections from now on; None: no TLS. `tokens` are those that count at the ports."""
+    """Set the credentials for all future connections, or None for no TLS. `tokens` are those that its ports accept."""
     _mine[:] = [credentials] if credentials is not None else []
     _tokens[:] = [tokens] if tokens is not None else []
 
 
 def tokens() -> Tokens | None:
-    """Return the tokens that count at the ports of this process, if any do."""
+    """Return the tokens that this process's ports accept, or None if they accept none."""
     return _tokens[0] if _tokens else None
 
 
 def mine() -> Credentials | None:
-    """Return the credentials of this process; None if it has none.
+    """Return the TLS credentials of this process, or None if it has none.
 
-    A client that has set none has those that DIDA_TLS names: a folder, or a certificate in it.
+    If none were set, they are loaded from DIDA_TLS, which names a folder or a certificate in it.
     """
     if not _mine and (where := os.environ.get("DIDA_TLS")):
         from dida.protocols.security.credentials import Credentials
@@ -121,14 +124,14 @@ def close(transport: Any) -> None:
 
 
 def flush(transport: Any) -> None:
-    """Pass on to TCP the small writes that Twisted collects for one turn on the client side of TLS."""
+    """Hand TCP the small writes that Twisted's client-side TLS buffers until the next reactor iteration."""
     aggregator = getattr(transport, "_aggregator", None)  # the only public way is to close the connection
     if aggregator is not None:
         aggregator.flush()
 
 
 def peer_of(transport: Any) -> tuple[Identity | None, str]:
-    """Return the identity in the other side's certificate and the hash of its key; nothing if it has shown none."""
+    """Return the identity in the peer's certificate and the hash of its key, or `(None, "")` without a certificate."""
     if (found := transport.getPeerCertificate() if is_secured(transport) else None) is None:
         return None, ""
     from dida.protocols.security.authority import identity_of, key_hash
@@ -138,7 +141,8 @@ def peer_of(transport: Any) -> tuple[Identity | None, str]:
 
 
 def peer_token_tag(transport: Any) -> str:
-    """Return the tag of the worker token on which the other side's certificate depends; empty if there is none."""
+    """Return the tag that identifies the worker token for which the peer's certificate was issued, or an empty
+    string."""
     if (found := transport.getPeerCertificate() if is_secured(transport) else None) is None:
         return ""
     from dida.protocols.security.authority import token_tag_of
@@ -147,7 +151,7 @@ def peer_token_tag(transport: Any) -> str:
 
 
 def has_revoked_token(transport: Any) -> bool:
-    """Return True if the other side's certificate depends on a token that is not valid here."""
+    """Return True if the peer's certificate was issued for a worker token that this process does not accept."""
     tag = peer_token_tag(transport)
     return bool(tag) and tag not in _valid_tags()
 
@@ -157,12 +161,12 @@ def _valid_tags() -> frozenset[str]:
 
 
 def cut_when_revoked(transport: Any, tag: str) -> None:
-    """Cut a connection within a cluster once the worker token with that tag is no longer valid."""
+    """Arrange for a connection in a cluster to be aborted once the worker token with that tag is no longer valid."""
     _revocations.tags[transport] = tag
 
 
 class _Revocations:
-    """Cuts the open connections, in both directions, of removed machines and of revoked worker tokens."""
+    """Aborts the open connections, incoming and outgoing, of removed machines and of revoked worker tokens."""
 
     def __init__(self) -> None:
         self.tags: WeakKeyDictionary[Any, str] = WeakKeyDictionary()
@@ -204,21 +208,23 @@ _revocations = _Revocations()
 
 
 def secured(reactor: Any, factory: Any) -> Any:
-    """Return the factory for the connections to a port of this process: with TLS, if it has credentials."""
+    """Wrap a server's protocol factory in TLS if this process has credentials, and otherwise return it unchanged."""
     credentials = mine()
     return factory if credentials is None else _server_side()(reactor, factory, credentials)
 
 
 @cache
 def _server_side() -> Any:
-    """Return the factory's class: it needs OpenSSL, which not everybody has installed."""
+    """Return the class of the TLS server factory. It is defined late because it needs OpenSSL, which is optional."""
     from OpenSSL import SSL
     from twisted.protocols.tls import TLSMemoryBIOFactory, TLSMemoryBIOProtocol
 
     class ServerSide(TLSMemoryBIOProtocol):
         def dataReceived(self, data: bytes) -> None:
-            """Confirm at once what ends the client's handshake: clients that follow Nagle's rule wait for that with
-            their first request, and the kernel would take 40 ms."""
+            """Process received bytes, and send a TCP ACK at once when the handshake is complete.
+
+            A client that uses Nagle's algorithm holds back its first request until then, and a delayed ACK takes 40 ms.
+            """
             super().dataReceived(data)
             if self._handshakeDone:
                 cast(Any, self).dataReceived = super().dataReceived
@@ -243,7 +249,7 @@ def _server_side() -> Any:
             super().__init__(_Contexts(credentials), False, factory, reactor)
             self.reactor = reactor
             self.silent: dict[_Greeting, None] = {}
-            """Connections on which no whole hello has come, the oldest first."""
+            """The connections that have not sent a complete ClientHello yet, oldest first."""
             self.turns = Turns(reactor)
             self.refusals = Refusals(reactor)
 
@@ -251,7 +257,7 @@ def _server_side() -> Any:
             return _Greeting(self, addr)
 
         def secured(self, addr: Any) -> Any:
-            """Return the protocol for a connection on which a hello has come."""
+            """Return the TLS protocol for a connection whose ClientHello has arrived, or None to refuse it."""
             inner = self.wrappedFactory.buildProtocol(addr)
             return None if inner is None else self.protocol(self, inner)
 
@@ -259,7 +265,7 @@ def _server_side() -> Any:
 
 
 class _Greeting(Protocol):
-    """A connection until its hello is complete: until then it costs next to nothing."""
+    """Handles a new connection until its ClientHello is complete, so that it needs no costly TLS state before then."""
 
     def __init__(self, factory: Any, addr: Any) -> None:
         self._sides = factory
@@ -275,7 +281,8 @@ class _Greeting(Protocol):
             next(iter(self._sides.silent)).transport.abortConnection()
 
     def dataReceived(self, data: bytes) -> None:
-        """Wait for the first record, whose length is in its header; tell who does not speak TLS how to."""
+        """Buffer the first TLS record, and then start TLS. A client that does not speak TLS gets an error with
+        advice."""
         self._received += data
         transport: Any = self.transport
         if self._received[:1] != HELLO:
@@ -307,10 +314,10 @@ class _Greeting(Protocol):
 
 @implementer(IReadDescriptor)
 class Turns:
-    """Reads connections by turns, `AT_ONCE` each time: when hundreds are cut at once, nobody waits for all of them.
+    """Reads only `AT_ONCE` of its connections in each reactor iteration, so that a flood does not delay other work.
 
-    The reactor sees one descriptor, that of a second epoll(7), and comes back as long as there is something to
-    read on any of them. Without epoll the reactor reads them itself.
+    That matters when hundreds are closed at once. The reactor sees one descriptor, that of a second epoll(7), which is
+    readable as long as any of the connections is. Without epoll, the reactor reads them itself.
     """
 
     def __init__(self, reactor: Any) -> None:
@@ -319,7 +326,7 @@ class Turns:
         self._there: dict[int, Any] = {}
 
     def add(self, transport: Any) -> int:
-        """Read a connection from now on; return what `remove` needs."""
+        """Take over the reading of a connection from the reactor, and return a handle for `remove`."""
         if self._ready is None:
             return -1
         transport.stopReading()
@@ -330,7 +337,7 @@ class Turns:
         return number
 
     def remove(self, number: int) -> None:
-        """Read it no more. It may be closed, and removed already."""
+        """Stop reading the connection with that handle. It may have been closed or removed already."""
         if self._there.pop(number, None) is not None:
             with suppress(OSError):  # a closed one has left by closing
                 self._ready.unregister(number)
@@ -351,12 +358,12 @@ class Turns:
         return type(self).__name__
 
     def connectionLost(self, reason: Failure) -> None:
-        """The reactor ends, and the process with it."""
+        """Do nothing, since this is called only when the reactor stops, and the process exits with it."""
 
 
 @implementer(IOpenSSLServerConnectionCreator)
 class _Contexts:
-    """Gives each new connection the context of the newest certificate."""
+    """Creates the server's TLS state for each new connection, using the newest certificate."""
 
     def __init__(self, credentials: Credentials) -> None:
         self._credentials = credentials
@@ -375,10 +382,10 @@ def _connection(context: Any) -> Any:
 
 
 def endpoint(reactor: Any, host: str, port: int, auth: bool = True, **options: Any) -> Any:
-    """Return the endpoint of a node, which connects with TLS if this process has credentials.
+    """Return a client endpoint for a node. It uses TLS if this process has credentials, or a token that pins a CA.
 
-    Unreachable, with the reason, if the node is not what it should be. `options`: those of HostnameEndpoint.
-    `auth`: send the token, if there is one, as a line.
+    Connecting fails with Unreachable, and the reason, if the node cannot be verified. With `auth`, the process's token,
+    if it has one, is sent in an `auth` line. `options` go to HostnameEndpoint.
     """
     there = HostnameEndpoint(reactor, host.encode(), port, **options)
     credentials = mine()
@@ -388,7 +395,7 @@ def endpoint(reactor: Any, host: str, port: int, auth: bool = True, **options: A
 
 
 def token() -> str:
-    """Return the token that this process shows in place of a certificate; empty if it has none."""
+    """Return the token that this process presents instead of a certificate, or an empty string if it has none."""
     credentials = mine()
     source = _token_source()
     if not source or source in _ignored or (credentials is not None and credentials.name is not None):
@@ -410,7 +417,7 @@ def ignore_token() -> None:
 
 
 def auth_for(transport: Any, secret: str) -> Auth:
-    """Return the request that shows a token to the node at the other side."""
+    """Return the `auth` request that presents the token `secret` to the node at the other end of `transport`."""
     from dida.protocols.security.proofs import token_for
 
     return Auth(token_for(peer_of(transport)[0], secret))
@@ -418,7 +425,7 @@ def auth_for(transport: Any, secret: str) -> Auth:
 
 @implementer(IStreamClientEndpoint)
 class _Pinned:
-    """Connects with TLS, after fetching the authority that the token names."""
+    """An endpoint that first fetches the CA certificate that the token pins, and then connects with TLS."""
 
     def __init__(self, reactor: Any, endpoint: HostnameEndpoint, address: Address, auth: bool) -> None:
         from dida.protocols.security.client import require_tls
@@ -455,7 +462,7 @@ class _Pinned:
 
 @implementer(IStreamClientEndpoint)
 class _Secured:
-    """Connects, and is done when both sides have shaken hands."""
+    """A TLS client endpoint, whose `connect` completes only after the handshake and any authentication by token."""
 
     def __init__(
         self,
@@ -502,12 +509,12 @@ class _Context:
 
 @implementer(IHandshakeListener)
 class _Hands(Protocol):
-    """Stands for the protocol until it is known who is at the other end, and that one knows who this is."""
+    """A temporary client protocol for the TLS handshake and the token, after which the real protocol takes over."""
 
     def __init__(
         self, reactor: Any, factory: Any, made: Deferred[Any], refusals: list[str], token: str, is_gateway: bool = False
     ) -> None:
-        """`token`: what is shown in place of a certificate; empty: nothing."""
+        """Create the protocol. `token`, unless it is empty, is presented instead of a certificate."""
         self._reactor = reactor
         self._factory = factory
         self._made = made

@@ -59,7 +59,10 @@ def _exporter(name: str) -> Any:
 
 
 def flush(provider: Any = None) -> None:
-    """Export the pending spans of a provider, by default the global one. The SDK ignores its own flush timeout."""
+    """Export the pending spans of a provider, by default the global one, waiting for at most `FLUSH_TIMEOUT`.
+
+    It uses a thread, because the SDK ignores its own flush timeout.
+    """
     if provider is None and (trace := sys.modules.get("opentelemetry.trace")):
         provider = trace.get_tracer_provider()
     if hasattr(provider, "force_flush"):
@@ -81,7 +84,7 @@ def current_traceparent() -> str:
 
 
 def context_of(traceparent: str) -> Any:
-    """Return a context in which that span is active."""
+    """Return an OpenTelemetry context whose active span is the one that `traceparent` identifies."""
     from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
     return TraceContextTextMapPropagator().extract({"traceparent": traceparent})
@@ -110,7 +113,7 @@ def activate(traceparent: str, provider: Callable[[], Any] = _default_provider) 
 
 
 def hashed_id(size: int, *names: object) -> int:
-    """Return an id of `size` bytes that every process computes alike."""
+    """Return a trace or span id of `size` bytes, hashed from `names` so that every process computes the same one."""
     from hashlib import blake2b
 
     return int.from_bytes(blake2b(repr(names).encode(), digest_size=size).digest())
@@ -119,8 +122,8 @@ def hashed_id(size: int, *names: object) -> int:
 def step_traceparent(provider: Any, client: str, root: str, step: tuple[str, float, int]) -> str:
     """Return the `traceparent` of a step's span.
 
-    `client` is the submitter's, if any; `root` the outermost run. `step` is the run, the time at which a durable one
-    left its queue (which tells retries apart), and the position.
+    `client` is the submitter's `traceparent`, if any, and `root` is the id of the outermost run. `step` has the run's
+    id, the time at which a durable run left its queue (which tells retries apart), and the step's position.
     """
     from opentelemetry.trace import get_current_span
 

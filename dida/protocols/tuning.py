@@ -1,4 +1,4 @@
-"""The options of every TCP connection, and what the kernel knows of its other end.
+"""Sets the socket options of every TCP connection, and asks the kernel whether a connection has closed.
 
 Lines are small and are sent at once. A peer that vanishes with its machine or its network is detected within `IDLE` +
 `PROBES` * `PROBE_INTERVAL` seconds, whether or not something is sent to it.
@@ -14,18 +14,21 @@ from dida.protocols.dialling import set_option
 from dida.protocols.tls import is_secured
 
 IDLE = 30
-"""Silence after which the kernel probes the other end, in seconds."""
+"""The seconds of silence after which the kernel starts to send keepalive probes."""
 PROBE_INTERVAL = 10
-"""Interval between two probes, in seconds."""
+"""The seconds between two keepalive probes."""
 PROBES = 3
-"""Unanswered probes after which the connection is broken."""
+"""The number of unanswered keepalive probes after which the kernel drops the connection."""
 _OPTIONS = {
     "TCP_KEEPIDLE": IDLE,
     "TCP_KEEPINTVL": PROBE_INTERVAL,
     "TCP_KEEPCNT": PROBES,
     "TCP_USER_TIMEOUT": 1000 * (IDLE + PROBES * PROBE_INTERVAL),
 }
-"""The options by the names that platforms may have; the last one, in milliseconds, limits unconfirmed bytes."""
+"""The TCP keepalive options, by name since some platforms lack them.
+
+`TCP_USER_TIMEOUT` limits how long sent data may stay unacknowledged, in milliseconds.
+"""
 _SETTINGS = [
     *((socket.IPPROTO_TCP, getattr(socket, name), value) for name, value in _OPTIONS.items() if hasattr(socket, name)),
     (socket.IPPROTO_TCP, socket.TCP_NODELAY, 1),
@@ -40,7 +43,7 @@ def _socket_of(transport: Any) -> Any:
 
 
 def tune(transport: Any) -> None:
-    """Set these options on a transport if it is a TCP connection."""
+    """Enable TCP_NODELAY and keepalive on a transport, if it is a TCP connection."""
     handle = _socket_of(transport)
     if handle is None:
         return

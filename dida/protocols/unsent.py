@@ -1,7 +1,7 @@
-"""Sends what a node has written, without another turn of the reactor, before the node kills or pauses itself.
+"""Flushes a node's outgoing data without returning to the reactor, just before the node kills or pauses itself.
 
-A line that a monitor shows as sent may still wait in three places: with the other lines of its turn, among the small
-writes that TLS collects, and in the buffer of the TCP transport. Nothing is read or closed here.
+A line that a monitor shows as sent may still be in one of three buffers: the connection's own, the one for small TLS
+writes, and the TCP transport's. Nothing is read or closed here.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ from dida.protocols.lines import LineServer
 from dida.protocols.links import LineClient
 
 MAX_SECONDS = 1.0
-"""The longest time for which the node goes on sending."""
+"""The time limit for flushing the buffers."""
 
 
 def send_unsent(reactor: IReactorFDSet, connections: Iterable[LineServer | LineClient]) -> None:
-    """Give the kernel as much as it has room for. A peer that does not read is not waited for."""
+    """Flush the connections' buffered output, as far as the sockets have room. Do not wait for slow peers."""
     for connection in connections:
         connection.flush()
         tls.flush(connection.transport)

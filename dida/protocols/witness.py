@@ -1,4 +1,7 @@
-"""Tries an address on a new connection, for this node or as the witness of another (`dida.base.link_outage`)."""
+"""Tests on a new connection whether an address is reachable, for this node or as a *witness* for another.
+
+See `dida.base.link_outage`.
+"""
 
 from __future__ import annotations
 
@@ -17,11 +20,14 @@ from dida.protocols.wire.messages import No, Ok, Reply, Request, Status
 from dida.protocols.wire.reach import Reached, TryReach
 
 MAX_TRIES = 16
-"""The number of open connections from which a node declines to be a witness."""
+"""While this many probe connections are open, a node refuses to probe an address for another node."""
 
 
 class Witness:
-    """A new connection has no queue of requests, and does not wait for TCP to retransmit after a repair."""
+    """Sends each probe on a connection of its own.
+
+    A new connection has no queue of requests, and does not wait for TCP to retransmit after a repair.
+    """
 
     def __init__(self, reactor: Any, barrier: Barrier | None = None) -> None:
         self._barrier = barrier
@@ -34,7 +40,7 @@ class Witness:
             link.stop()
 
     def ask(self, to: Address, request: Request, timeout: float) -> Deferred[Reply | DidaError]:
-        """Return the reply to a request, or the reason why there is none."""
+        """Send a request on a new connection. The Deferred fires with the reply, or with a DidaError as its value."""
         link = ReconnectingClient(self._reactor, to.host, to.port, barrier=self._barrier)
         outcome: Deferred[Reply | DidaError] = Deferred()
 
@@ -48,7 +54,10 @@ class Witness:
         return outcome
 
     def answer(self, request: TryReach) -> Deferred[Reply]:
-        """Say which node answers at an address. Raises BadRequest, and Unavailable if too many ask at once."""
+        """Answer `reach`: probe an address, and reply with the node that answers there, or with `no`.
+
+        Raises BadRequest for an invalid address, and Unavailable if too many probes are under way.
+        """
         try:
             address = Address.parse(request.url)
         except UserError as problem:

@@ -1,8 +1,8 @@
-"""Writing to a connection at once, if its socket has room.
+"""Writes directly to a connection's socket while that has room, bypassing Twisted's buffer.
 
-Twisted's `transport.write` sends in a later turn of the reactor, after two more system calls. A line and its reply are
-small and the socket mostly has room: then they are sent at once. Only the rest is left to the transport, with all that
-follows until the transport has sent it; meanwhile the producer is paused. With TLS all is left to the transport.
+Twisted's `transport.write` sends in a later reactor iteration, after two more system calls. Lines are small, so they
+usually fit into the socket at once. What does not fit goes to the transport, as does all later data until the transport
+has caught up. Meanwhile the producer is paused. With TLS, everything goes to the transport.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from dida.protocols.tls import is_secured
 
 @implementer(IPullProducer)
 class Writer:
-    """The writing side of one transport, and of the `producer` (an IPushProducer) of the bytes, if it can wait."""
+    """Writes to one transport, and pauses the optional `producer` (an IPushProducer) while the socket is full."""
 
     def __init__(self, transport: Any, producer: Any = None) -> None:
         self._transport = transport
@@ -48,7 +48,10 @@ class Writer:
         self._transport.registerProducer(self, False)
 
     def resumeProducing(self) -> None:
-        """Continue: the transport calls this once at its registration, and when it has sent all."""
+        """Return to direct writes, now that the transport's buffer is empty.
+
+        The transport also calls this once at registration, and that call is ignored.
+        """
         if not self._told:
             self._told = True
             return

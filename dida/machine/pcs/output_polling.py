@@ -1,4 +1,7 @@
-"""Decides how often the PCS reads its nodes' output: often while they start or print, and rarely otherwise."""
+"""Decides how often the PCS (process creation service) reads the output of its nodes.
+
+It reads often while they start or print, and rarely otherwise.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,7 @@ BUSY_FOR = 1.0
 """The seconds after the last output for which more is expected."""
 IDLE_INTERVAL = 1.0
 CONSOLE_INTERVAL = 0.25
-"""This replaces IDLE_INTERVAL if the output goes to a console, where somebody may be watching."""
+"""The seconds between two reads of idle nodes if their output goes to a console, where somebody may be watching."""
 
 
 class OutputPolling:

@@ -1,6 +1,7 @@
-"""The owners of a PCS's nodes: puppetmasters that send `own` for as long as they live.
+"""Tracks whether the owners of a PCS's nodes are alive. An owner is a puppetmaster whose nodes must stop when it exits.
 
-An owner without an open `own` is gone a little later; its nodes are then ended.
+An owner keeps an `own` request open for as long as it lives. If it has none open for a while, it counts as gone, and
+its nodes are stopped.
 """
 
 from __future__ import annotations
@@ -16,20 +17,20 @@ from dida.errors import Unavailable
 from dida.machine.pcs.messages import Elsewhere
 
 MAX_OWNERS = 100
-"""Open `own` requests, and owners with nodes at other PCSs."""
+"""The limit on open `own` requests, and also on owners that have reported nodes at other PCSs."""
 
 
 class Owners:
-    """The owners that are alive. `on_gone` is called with an owner without an open `own` for `orphaned` seconds."""
+    """Tracks the live owners, and calls `on_gone` for one that has had no open `own` for `orphaned` seconds."""
 
     def __init__(self, reactor: Any, on_gone: Callable[[str], None], orphaned: float) -> None:
         self._reactor = reactor
         self._on_gone = on_gone
         self._orphaned = orphaned
         self._held: Counter[str] = Counter()
-        """Open `own` requests by owner."""
+        """The number of open `own` requests of each owner."""
         self._orphans: dict[str, IDelayedCall] = {}
-        """The end of the nodes of each owner without an open `own`."""
+        """For each owner without an open `own` request, the timer that will declare it gone."""
         self._elsewhere: dict[str, list[Elsewhere]] = {}
         self._ended = False
 
@@ -39,7 +40,7 @@ class Owners:
         return [node for nodes in self._elsewhere.values() for node in nodes]
 
     def own(self, owner: str, deadline: float) -> Deferred[None]:
-        """Keep an owner's nodes until the result fires: at the deadline, or when it is cancelled."""
+        """Count an owner as alive until the returned Deferred fires, in `deadline` seconds or when it is cancelled."""
         if self._held.total() >= MAX_OWNERS:
             raise Unavailable(f"too many owners (limit {MAX_OWNERS})")
         self._held[owner] += 1
@@ -66,7 +67,7 @@ class Owners:
         self.watch(owner)
 
     def watch(self, owner: str) -> None:
-        """Expect an `own` of this owner soon, unless one is open."""
+        """Start the timer that declares an owner gone, unless it has an open `own` request."""
         if owner and not self._held[owner]:
             del self._held[owner]
             if owner not in self._orphans and not self._ended:
@@ -78,7 +79,7 @@ class Owners:
         self._on_gone(owner)
 
     def end(self) -> None:
-        """Watch no owner any more."""
+        """Cancel all timers, so that no owner is declared gone from now on."""
         self._ended = True
         for orphan in self._orphans.values():
             orphan.cancel()

@@ -10,7 +10,10 @@ from attrs import define
 from dida.machine.pcs.messages import NodeEntry
 
 MAX_GAP = 10.0
-"""The seconds after its end within which a node that senders wait for must be started. Its command may have died."""
+"""The most seconds from a node's exit to its new start for which it counts as restarting, unless it is a worker.
+
+The limit is short because senders wait for such a node, and the command that restarts it may have died.
+"""
 
 
 @define
@@ -21,21 +24,21 @@ class _Restart:
 
 
 class PlannedRestarts:
-    """A restart lasts until the new process is ready or has failed, or its time is up."""
+    """Tracks deliberate restarts. Each lasts until the new process is ready or has failed, or its time is up."""
 
     def __init__(self, now: Callable[[], float]) -> None:
         self._now = now
         self._restarts: dict[str, _Restart] = {}
 
     def on_stop(self, entry: NodeEntry, back_within: float | None) -> None:
-        """Note a request to stop a node. One without `back_within` calls off its restart."""
+        """Record that a node is stopped and should be back within `back_within` seconds. None cancels its restart."""
         if back_within is None:
             self._restarts.pop(entry.id, None)
         else:
             self._restarts[entry.id] = _Restart(entry.pid, back_within)
 
     def on_stopped(self, id: str) -> None:
-        """Start the time of a restart, since the old process has ended."""
+        """Record that a node's old process has exited, which starts the time limit of its restart."""
         if restart := self._restarts.get(id):
             restart.stopped = min(restart.stopped, self._now())
 

@@ -1,7 +1,7 @@
-"""The process of a node, started here or taken over from an earlier PCS; and the file with its output.
+"""The operating-system processes of a PCS's nodes, started or adopted from an earlier PCS, and their output files.
 
-A node writes into its file itself. So it never waits for a reader, and its output is complete even if the PCS ends; the
-PCS reads the file as it grows. The time of its start identifies a process, as another one may have its id later.
+A node writes to its file directly, so it never waits for a reader, and its output is complete even if the PCS exits.
+The PCS reads the file as it grows. A process is identified by its start time too, since its pid may be reused.
 """
 
 from __future__ import annotations
@@ -33,21 +33,21 @@ from dida.protocols.endpoints import HostnameEndpoint
 POLL_INTERVAL = 0.5
 """Seconds between checks of an adopted process, where the system cannot report its end."""
 KEPT_LINES = 1000
-"""Newest lines of a node's output that are kept."""
+"""How many of a node's newest output lines stay in memory."""
 MAX_OUTPUT_LINE = 4096
-"""Longest line of a node's output, in bytes; longer ones are broken."""
+"""The longest line of a node's output, in bytes. Longer lines are split or truncated."""
 READ_SIZE = 2**18
 """Size of one read of a node's output, in bytes."""
 READS = 4
-"""Reads of one node's output before the next node's turn."""
+"""The most reads of one node's output in a single poll, so that other nodes are read too."""
 MAX_UNSHOWN = 2**24
-"""Size of all lines that wait for a slow console, in bytes; further lines are left out."""
+"""The most bytes of output that may wait for a slow console. Further lines are dropped."""
 
 _log = Logger("dida.pcs.processes")
 
 
 def how_it_ended(failure: Failure) -> str:
-    """Return `exit status 1`, `signal SIGKILL` and the like."""
+    """Describe how a process has exited, such as `exit status 1` or `signal SIGKILL`."""
     problem: Any = failure.value
     if problem.signal is not None:
         return f"signal {signal.Signals(problem.signal).name}"
@@ -55,7 +55,7 @@ def how_it_ended(failure: Failure) -> str:
 
 
 def start_time(pid: int) -> str:
-    """Return the start of the machine and of a process, which identify the process; empty if it has ended."""
+    """Return a string that identifies a process by when it started, or an empty string if it has exited."""
     import psutil  # most nodes import this module without calling this function
 
     try:
@@ -81,7 +81,10 @@ def is_running(pid: int, recorded_start: str) -> bool:
 
 
 def _start_date(pid: int) -> str | None:
-    """Return the start as `ps -o lstart` prints it in UTC. Up to 0.4.0, it identified a process without /proc."""
+    """Return a process's start time as `ps -o lstart` prints it in UTC, or None if it is unknown.
+
+    Releases up to 0.4.0 identified a process by this text on systems without /proc.
+    """
     import psutil
 
     with suppress(psutil.Error, OSError):
@@ -106,7 +109,7 @@ def _open_pidfd(pid: int) -> int | None:
 
 
 class _Probes(Factory):
-    """Connections that only find out whether a port is open."""
+    """The factory of connections that only test whether a port is open."""
 
     noisy = False
     protocol = Protocol
@@ -116,7 +119,7 @@ _probes = _Probes()
 
 
 async def listens(reactor: Any, address: Address, seconds: float) -> bool:
-    """Return True if the port opens within that time; cheaper than a ReconnectingClient."""
+    """Return True if a connection to `address` succeeds within `seconds`. This is cheaper than a ReconnectingClient."""
     connecting: Deferred[Any] = HostnameEndpoint(reactor, address.host.encode(), address.port, seconds).connect(_probes)
 
     def cancelled(answer: Deferred[Any]) -> None:
@@ -145,7 +148,7 @@ class Child(ProcessProtocol):
             self.transport.signalProcess(signal.Signals[f"SIG{name}"])
 
     def release(self) -> None:
-        """Leave the process alone."""
+        """Do nothing, since a child process needs no cleanup when the PCS stops watching it."""
 
     def processEnded(self, reason: Failure) -> None:
         self._on_end(how_it_ended(reason))
@@ -153,7 +156,7 @@ class Child(ProcessProtocol):
 
 @implementer(IReadDescriptor)
 class AdoptedProcess:
-    """A process that an earlier PCS has started: its end is noticed, but only its parent learns the exit status."""
+    """Watches a process that an earlier PCS has started. It detects the exit, but cannot learn the exit status."""
 
     def __init__(self, reactor: Any, pid: int, on_end: Callable[[str], None]) -> None:
         self._reactor = reactor
@@ -184,7 +187,7 @@ class AdoptedProcess:
                 os.kill(self._pid, signal.Signals[f"SIG{name}"])
 
     def release(self) -> None:
-        """Leave the process alone."""
+        """Stop watching the process, and leave it running."""
         if self._polling.running:
             self._polling.stop()
         if self._file is not None:
@@ -196,7 +199,7 @@ class AdoptedProcess:
         return -1 if self._file is None else self._file
 
     def doRead(self) -> None:
-        """The process has ended."""
+        """Report that the process has exited, which is what a readable pidfd means."""
         self.release()
         self._on_end("exit status unknown: another PCS started it")
 
@@ -208,7 +211,7 @@ class AdoptedProcess:
 
 
 class OutputFile:
-    """The file with a node's output: read as it grows, and followed when the node rotates it."""
+    """Reads a node's output file as it grows, and follows it when the node rotates it."""
 
     def __init__(self, path: str, on_line: Callable[[bytes], None]) -> None:
         self.path = path
@@ -218,7 +221,7 @@ class OutputFile:
         self._file: BinaryIO | None = None
 
     def begin(self) -> BinaryIO:
-        """Open the file for the process to append to; skip what earlier processes have written."""
+        """Return the file opened for a new process to append to. Reading starts after any earlier output."""
         writing = open(self.path, "ab", buffering=0, opener=private_log)  # noqa: SIM115 - the caller closes it
         if is_stream(self.path):  # it has a reader of its own
             return writing
@@ -227,7 +230,7 @@ class OutputFile:
         return writing
 
     def resume(self) -> None:
-        """Go on at the end of the file; keep its newest lines."""
+        """Continue reading the file of an adopted process from its end, after loading its newest lines into `lines`."""
         if is_stream(self.path):
             return
         with suppress(OSError):
@@ -260,7 +263,8 @@ class OutputFile:
         return True
 
     def _follow(self, file: BinaryIO) -> bool:
-        """Look for output elsewhere at the end of the file: in a newer file, or at the start of an emptied one."""
+        """At the end of `file`, switch to its successor, or rewind if it was truncated. Return False if neither
+        applies."""
         if os.fstat(file.fileno()).st_size < file.tell():
             file.seek(0)
             return True
@@ -277,7 +281,8 @@ class OutputFile:
         return True
 
     def _newer(self, file: BinaryIO) -> BinaryIO | None:
-        """Open the file after that one, if there is one; the newest, if that one has been removed."""
+        """Open the log file that follows `file` in the rotation, or the newest if `file` was deleted; else return
+        None."""
         current = os.fstat(file.fileno())
         newer = newest = None
         for name in (self.path, *(f"{self.path}.{number}" for number in range(1, KEPT_LOGS + 1))):
@@ -302,7 +307,7 @@ class OutputFile:
         self._on_line(line)
 
     def end(self) -> None:
-        """Read all that is left, as the process has ended."""
+        """Read the remaining output of a process that has exited, and close the file."""
         while self.read():
             pass
         if self._part:
@@ -318,13 +323,13 @@ class OutputFile:
 
 
 class LineWriter:
-    """Writes lines to a slow stream in a thread; when too many wait, further lines are left out.
+    """Writes lines to a slow stream from a thread, and drops new lines while too many are waiting.
 
     The thread takes all waiting lines at once, so it keeps up unless the stream itself blocks.
     """
 
     def __init__(self, to: BinaryIO, most: int = MAX_UNSHOWN) -> None:
-        """`most`: size of all lines that wait, in bytes."""
+        """Start the thread. `most` limits the total size of the waiting lines, in bytes."""
         self._to = to
         self._most = most
         self._lines: list[bytes] = []
@@ -336,7 +341,7 @@ class LineWriter:
         self._thread.start()
 
     def say(self, line: bytes) -> None:
-        """Write a line after the others."""
+        """Queue a line for writing, or drop it if the queue is full."""
         with self._news:
             if self._size >= self._most:
                 self._left_out += 1
@@ -349,7 +354,7 @@ class LineWriter:
             self._news.notify()
 
     def close(self, seconds: float) -> None:
-        """Write what is left, within that many seconds."""
+        """Let the thread write the remaining lines and exit. Wait for it for at most `seconds`."""
         with self._news:
             self._closed = True
             self._news.notify()
@@ -365,7 +370,7 @@ class LineWriter:
                 pass
 
     def _taken(self) -> list[bytes]:
-        """Wait for lines and return all of them; none at the end."""
+        """Wait for lines, and take all of them from the queue. Return an empty list once it is closed and drained."""
         with self._news:
             self._news.wait_for(lambda: self._lines or self._closed)
             lines, self._lines, self._size = self._lines, [], 0

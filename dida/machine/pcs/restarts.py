@@ -1,4 +1,4 @@
-"""Restarts of the nodes of a PCS: when a node that has failed is started again."""
+"""Restarts the failed nodes of a PCS (process creation service), with exponential backoff."""
 
 from __future__ import annotations
 
@@ -19,7 +19,10 @@ _log = Logger("dida.pcs.restarts")
 
 
 class Restarts:
-    """Plans restarts. `restart` starts the process again, or raises OSError; `show` prints a line of a node."""
+    """Schedules the restarts of failed nodes.
+
+    `restart` starts a node's process again, or raises OSError. `show` prints a line under a node's id.
+    """
 
     def __init__(
         self,
@@ -34,7 +37,7 @@ class Restarts:
         self._first_delay = first_delay
 
     def ended(self, node: NodeProcess) -> None:
-        """Plan the restart of a node, unless it was shut down, a client asked for its end, or it has an owner."""
+        """Schedule the restart of a node that has exited, unless it was stopped on purpose or has an owner."""
         entry = node.entry
         if not node.words or entry.owner or not entry.last_failure:
             return

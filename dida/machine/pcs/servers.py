@@ -1,5 +1,7 @@
-"""Has the storage add a server to the cluster's list, or drop one. The rules are in
-`dida.storage.replication.views.servers`."""
+"""Asks the storage nodes to add a server to the cluster's list of servers, or to remove one.
+
+The rules are in `dida.storage.replication.views.servers`.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +19,7 @@ from dida.protocols.wire.messages import Error, Ok
 from dida.protocols.wire.servers import CHANGE_TIMEOUT, ChangeServers, ServerList
 
 ASK_TIMEOUT = 1.0
-"""Seconds for a storage node's reply. It grows to `MAX_ASK_TIMEOUT` while none serves in time."""
+"""The initial timeout for a storage node's reply, in seconds. While none answers, it doubles to `MAX_ASK_TIMEOUT`."""
 MAX_ASK_TIMEOUT = 4.0
 ASK_AGAIN = 0.1
 NO_MAJORITY = (
@@ -27,7 +29,7 @@ NO_MAJORITY = (
 
 
 async def change_servers(reactor: Any, folder: MachineFolder, request: ChangeServers) -> None:
-    """Return when the change is committed and this machine has the new list. Raises DidaError."""
+    """Add or remove a server, and wait until that is committed and this machine has the new list. Raises DidaError."""
     request = replace(request, deadline=ASK_TIMEOUT)
     ends = reactor.seconds() + CHANGE_TIMEOUT
     pool = ConnectionPool(reactor)

@@ -1,6 +1,6 @@
-"""The stop of a whole machine: the order of its nodes, and when a worker is hurried.
+"""Stops all nodes of a machine gracefully, role by role, and decides when to cut a worker's drain short.
 
-The PCS carries it out, so it takes the same course whether or not the supervisor lives to see its end.
+The PCS carries out the stop, so it takes the same course even if the supervisor exits meanwhile.
 """
 
 from __future__ import annotations
@@ -25,23 +25,23 @@ from dida.protocols.wire.messages import Status, expect_ok
 from dida.protocols.wire.stops import HURRIED, Awaited
 
 MAX_LINES = 2000
-"""The most lines that are kept for the supervisor. The log has all of them."""
+"""The most progress messages of a stop that are buffered for the supervisor. The log has all of them."""
 MAX_NAMED = 20
-"""The most steps that the status names."""
+"""The most unfinished steps that the PCS's status lists during a stop."""
 ERROR_LINES = 20
-"""The last lines of a node's output that are searched for its error."""
+"""How many of a node's last output lines are searched for an error message."""
 
 _log = Logger("dida.pcs.shutdown")
 
 
 class OrderlyStop:
-    """Stops all nodes of a table, once. `policy` is called when the stop begins."""
+    """Stops all nodes of a PCS gracefully, once. At the start it calls `policy` to learn which steps to wait for."""
 
     def __init__(self, table: Processes, policy: Callable[[], Awaited] = lambda: Awaited.ALL) -> None:
         self._table = table
         self._policy = policy
         self.closed_roles: set[str] = set()
-        """The roles whose turn has come, so that no such node may start any more."""
+        """The roles whose nodes are stopping or have stopped. No node with such a role may start any more."""
         self._has_begun = False
         self._is_done = False
         self._is_interrupted = False
@@ -51,7 +51,10 @@ class OrderlyStop:
         self._waiting: list[Deferred[None]] = []
 
     def run(self) -> Deferred[None]:
-        """Begin the stop, unless it has begun. The result fires at its end, and cancelling it leaves the stop alone."""
+        """Begin the stop, unless it has begun, and return a Deferred that fires when it is complete.
+
+        Cancelling the Deferred does not affect the stop.
+        """
         if not self._has_begun:
             self._has_begun = True
             Deferred.fromCoroutine(self._stop_all()).addBoth(self._finish)
@@ -63,20 +66,24 @@ class OrderlyStop:
         return done
 
     def interrupt(self, forced: Collection[str]) -> None:
-        """Wait only for the steps that cannot run again, and on the `forced` workers not even for those."""
+        """Speed up the stop, so that workers finish only the steps that cannot run again.
+
+        The workers whose ids are in `forced` exit at once.
+        """
         self._is_interrupted = True
         for id in self._watches.keys() & forced:
             self._table.force(id)
 
     def status(self) -> dict[str, list[str]]:
-        """Return the member `stopping` of the PCS's status, which is empty before the stop."""
+        """Return the `stopping` field of the PCS's status: the steps that the stop waits for. It is empty before a
+        stop."""
         steps = [step for watch in self._watches.values() for step in watch.waiting_for]
         if len(steps) > MAX_NAMED:
             steps[MAX_NAMED:] = ["and more"]
         return {"waiting_for": steps} if self._has_begun else {}
 
     def progress(self, seen: int = 0) -> StopProgress:
-        """Return how far the stop has got, without the lines that the caller has `seen`."""
+        """Return the progress of the stop, omitting the first `seen` messages, which the caller already has."""
         waiting = [id for id, watch in self._watches.items() if watch.is_waiting]
         return StopProgress(self._is_done, list(self._watches), waiting, self._lines[seen:], self._errors)
 
@@ -110,7 +117,10 @@ class OrderlyStop:
             watch.name_interrupted("a second signal has ended the wait")
 
     async def _follow(self, entry: NodeEntry, watch: DrainWatch) -> None:
-        """Hurry a worker when that is due. Report a node that is stuck. The node's end cancels this."""
+        """Watch a stopping node: cut a worker's drain short when that is due, and report a node that is stuck.
+
+        The caller cancels this when the node exits.
+        """
         began = self._now()
         deadline = self._new_deadline(entry)
         was_hurried = False
@@ -144,7 +154,7 @@ class OrderlyStop:
         return any(entry.id == node.id and entry.state != "ended" for entry in self._table.entries())
 
     def _check_exit(self, id: str) -> None:
-        """Report a node that keeps data and has not ended cleanly."""
+        """Report an error if the node is a storage node or a scheduler, and has not exited cleanly."""
         for entry in self._table.entries():
             if entry.id != id or entry.role not in ("storage", "scheduler"):
                 continue
@@ -173,7 +183,8 @@ class OrderlyStop:
 
 
 def _hurried_after(entry: NodeEntry, awaited: Awaited) -> float | None:
-    """Return the seconds for a worker that can have no awaited step, and None for any other node."""
+    """Return the short drain time, in seconds, for a worker that can have no step to wait for. Otherwise return
+    None."""
     if entry.role != "worker" or awaited is Awaited.ALL:
         return None
     return HURRIED if awaited is Awaited.NONE or entry.state != "ready" else None

@@ -1,4 +1,5 @@
-"""The verbs by which a server's PCS manages the cluster's tokens, and certifies the workers that show one."""
+"""Handles the PCS requests that manage a cluster's access tokens, and that exchange a worker's token for a
+certificate."""
 
 from __future__ import annotations
 
@@ -28,7 +29,7 @@ _log = Logger("dida.pcs.tokens")
 
 
 class TokenPort:
-    """The token verbs of one server. Its methods raise DidaError."""
+    """Handles the token requests of one server. Its methods raise DidaError."""
 
     def __init__(self, reactor: Any, folder: MachineFolder) -> None:
         self._reactor = reactor
@@ -36,11 +37,11 @@ class TokenPort:
         self._file = folder.path / TOKENS
 
     def certify(self, request: Certify, token: tokens.Token | None, peer: str) -> Ok:
-        """Answer `certify`."""
+        """Answer `certify`: issue a certificate to a worker that has presented a token."""
         return Ok((), msgspec.to_builtins(exchange(self._folder, token, request, peer, utc())))
 
     async def new(self, request: NewToken) -> Ok:
-        """Answer `token-new`."""
+        """Answer `token-new`: create a token, and reply with its secret."""
         if request.role == tokens.WORKER:
             await self._require_upgraded_machines()
         pin = pin_of((self._folder.path / "ca.pem").read_text())
@@ -50,11 +51,11 @@ class TokenPort:
         return ok(token=secret)
 
     def list(self) -> Ok:
-        """Answer `token-list`."""
+        """Answer `token-list` with the cluster's tokens."""
         return ok(tokens=[each.listed() for each in tokens.entries(self._file)])
 
     def revoke(self, name: str) -> Ok:
-        """Answer `token-revoke`."""
+        """Answer `token-revoke`: revoke the token with that name."""
         tokens.revoke(self._file, name)
         self._folder.update_roster(lambda roster: roster)
         _log.info("revoked the token {name}", name=name)

@@ -18,18 +18,21 @@ CANNOT_ENFORCE = (
 )
 PENDING_ACCESS = "the rules for local accounts have changed: run dida down and dida up to apply [access] to every port"
 _BY_DEFAULT = AccessTable()
-"""The table of a project that has written none, but whose `defaults` close it."""
+"""The empty `[access]` table that applies if a project has none, but its `defaults` refuse other accounts."""
 
 
 def access_table(project: Project) -> AccessTable | None:
-    """Return the table that applies, or None if the project is open to all accounts."""
+    """Return the project's effective `[access]` table, or None if the project is open to all accounts."""
     if project.access is None and defaults_of(project.app).other_accounts_are_refused:
         return _BY_DEFAULT
     return project.access
 
 
 def must_identify_accounts(project: Project) -> bool:
-    """Return True if a system must not start open. Only Linux can be closed, and only a written table demands it."""
+    """Return True if the system must refuse to start when it cannot tell which account opens a connection.
+
+    That applies only on Linux, and only if `dida.toml` has an explicit `[access]` table.
+    """
     table = project.access
     if table is None or table is _BY_DEFAULT or EVERYBODY in table.admin:
         return False
@@ -37,7 +40,7 @@ def must_identify_accounts(project: Project) -> bool:
 
 
 def overriding_setting(project: Project) -> str:
-    """Return the setting that decides who has access in place of the accounts, if there is one."""
+    """Return the name of the setting that overrides access control by account, or an empty string."""
     if project.tls or project.cluster is not None:
         return "TLS"
     tables = [getattr(project, name) for name in NODE_TABLES]
@@ -47,7 +50,10 @@ def overriding_setting(project: Project) -> str:
 
 
 def access_rules(project: Project) -> str:
-    """Return the roles as the nodes get them, or nothing if accounts do not decide. The highest role counts."""
+    """Return the JSON that maps uids to roles for the nodes, or an empty string if access is not by account.
+
+    An account that is listed under several roles gets the highest.
+    """
     table = access_table(project)
     if table is None or overriding_setting(project):
         return ""

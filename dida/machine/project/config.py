@@ -27,7 +27,7 @@ NonEmpty = Annotated[str, Meta(min_length=1)]
 
 NODE_TABLES = {"storage", "worker", "scheduler", "gateway"}
 APP_LISTS = ("modules", "path", "include")
-"""The settings of `[app]` for which one string stands for a list."""
+"""The list settings of `[app]` that also accept a single string."""
 CLUSTER_DATA = "data"
 """The data directory of a cluster's machine, unless its settings name another."""
 
@@ -36,7 +36,7 @@ class Cluster(Struct, frozen=True, rename="kebab"):
     """The `[cluster]` table."""
 
     servers: Annotated[tuple[NonEmpty, ...], Meta(min_length=1, max_length=9)] = ()
-    """The servers at the founding. Without it, the founder is the only one."""
+    """The servers with which the cluster is created. By default, the machine that creates it is the only one."""
     certificate_lifetime: str | float = "90d"
 
 
@@ -140,14 +140,15 @@ def load(path: Path, kind: type[S], defaults: Mapping[str, Any] = {}) -> S:
 
 
 def _spell_infinity(options: Any) -> Any:
-    """Return a table of node options with `inf` as the text that a flag takes, because JSON has no such number."""
+    """Return a table of node options with each infinite value replaced by the text `inf`, since JSON has no
+    infinity."""
     if not isinstance(options, dict):
         return options
     return {name: "inf" if value == inf else value for name, value in options.items()}
 
 
 def known_settings(table: Mapping[str, Any], names: Collection[str], where: str) -> dict[str, Any]:
-    """Check a table's keys against `names`, reading underscores as hyphens."""
+    """Return a table with hyphens for underscores in its keys. Raises UserError for a repeated or unknown key."""
     settings = {}
     for key, value in with_floats(table, but="input").items():
         name = key.replace("_", "-")
@@ -164,16 +165,16 @@ def known_settings(table: Mapping[str, Any], names: Collection[str], where: str)
 
 
 def looks_like_no_directory(path: str) -> bool:
-    """Return True for a URL, even a mistyped one, for `user@host:path`, and for a path with a variable."""
+    """Return True if `path` looks like a URL (even a mistyped one) or `user@host:path`, or has a variable in it."""
     if re.match(r"[^/@:]+@[^/:]+:(?!\d\d\b)|\w[\w.-]*:[/~]", path):
         return True
     return re.search(r"(?i)^[a-z][a-z0-9+]*:/|^s3(:|//)|://|\$\{|(^|/)(\$[a-z_]|%\w+%)", path) is not None
 
 
 def resolved(app: App, directory: Path, config: str = "") -> App:
-    """Return an application's settings with its import roots spelt out. Raises UserError if they are invalid.
+    """Return an application's settings with explicit, normalized import roots. Raises UserError if they are invalid.
 
-    `config` is the file that they come from; without one they are the options of a worker.
+    `config` is the file that the settings come from. It is empty if they are a worker's command-line options.
     """
     roots = [os.path.normpath(os.path.expanduser(each)) for each in app.path]
     wrong = app.problem() or next(
@@ -185,7 +186,10 @@ def resolved(app: App, directory: Path, config: str = "") -> App:
 
 
 def located(text: str, config: str) -> str:
-    """Put the file and line before each `[app] SETTING:` in an error. Without a file it names a worker's option."""
+    """Return an error message with the file name and line number before each `[app] SETTING:`.
+
+    If `config` is empty, name the worker's option `--SETTING` instead.
+    """
 
     def place(setting: re.Match[str]) -> str:
         if not config:
@@ -224,5 +228,5 @@ def config_around(folder: Path) -> Path | None:
 
 
 def project_around(folder: Path) -> Project:
-    """Return the settings in that file, or the defaults if there is none."""
+    """Return the settings of the project around `folder` or the working directory, or else the defaults."""
     return load(path, Project) if (path := config_around(folder)) else Project()

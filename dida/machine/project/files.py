@@ -6,14 +6,14 @@ from pathlib import Path
 
 CONFIG = "dida.toml"
 PROJECT_FILE = "DIDA_PROJECT_CONFIG"
-"""The variable in which `dida up` gives its nodes the path of that file."""
+"""The environment variable in which `dida up` gives its nodes the path of `dida.toml`."""
 FOLDER = ".dida"
 MEMBERSHIP = "cluster"
 """The directory, in `.dida` or beside the profile, with the keys of a machine that has joined a cluster."""
 
 
 class _Entry:
-    """An attribute whose value is the path of one file or directory."""
+    """A descriptor that returns the path of one file or directory inside a `StateFolder`."""
 
     def __init__(self, name: str) -> None:
         self._name = name
@@ -23,14 +23,14 @@ class _Entry:
 
 
 class StateFolder:
-    """A `.dida` directory, which need not exist."""
+    """The paths of the files in a `.dida` directory, which need not exist."""
 
     lock = _Entry("lock")
-    """Locked by the running supervisor, and contains its pid."""
+    """The file that the running supervisor locks. It contains the supervisor's pid."""
     system = _Entry("system.json")
     """The addresses of the running system, from when it is ready until it begins to stop."""
     addresses = _Entry("addresses.json")
-    """The same, for as long as steps may run: from before the nodes start until they have stopped."""
+    """The addresses of the system for as long as steps may run: from before the nodes start until they have stopped."""
     local_system = _Entry("local.json")
     """The addresses of `dida up --local`, from before its nodes start until they have stopped."""
     local_data = _Entry("local")
@@ -43,29 +43,29 @@ class StateFolder:
     """The settings that `dida restart` has given to the running system's workers."""
     logs = _Entry("logs")
     pcs_lock = _Entry("logs/.pcs.lock")
-    """Locked by the running PCS."""
+    """The file that the running PCS (process creation service) locks."""
     up_log = _Entry("up.log")
     """The output of a detached supervisor."""
     script = _Entry("script")
     """The copy of a script that came through a pipe."""
     environment = _Entry("environment")
-    """The variables of the systemd unit."""
+    """The environment variables for the systemd unit."""
     blobs = _Entry("blobs")
     """The blob store of a memory-only system."""
     tls = _Entry("tls")
     """The certificates of a system on one machine."""
     membership = _Entry(MEMBERSHIP)
-    """The directory that `dida.machine.cluster` maintains."""
+    """The directory with this machine's cluster state and keys, which `dida.machine.cluster` maintains."""
     declared = _Entry(f"{MEMBERSHIP}/declared")
     """The queues and schedules that this machine has last applied to its cluster."""
     formed = _Entry(f"{MEMBERSHIP}/formed")
-    """Exists once this server has seen a majority in the cluster that `dida server` has founded."""
+    """A marker file: this server has seen a majority in the cluster that `dida server` has created."""
     joining = _Entry("joining")
-    """Exists until a join has finished."""
+    """A marker file that exists while this machine has not finished joining a cluster."""
     left = _Entry("left")
-    """Exists from `dida leave` until the next join."""
+    """A marker file that exists from `dida leave` until the machine next joins a cluster."""
     recovering = _Entry("recovering")
-    """Exists while a recovery is moving directories."""
+    """A marker file that exists while a recovery is moving directories."""
     system_id = _Entry("system-id")
     """The name of a one-machine system in its backups."""
     backup_state = _Entry("backup.json")
@@ -76,5 +76,5 @@ class StateFolder:
 
     @classmethod
     def of_project(cls, root: Path) -> StateFolder:
-        """Return the one in a project's directory."""
+        """Return the `.dida` directory of the project at `root`."""
         return cls(root / FOLDER)

@@ -1,4 +1,4 @@
-"""Finds the system of a client that names none: by the environment, the project's `.dida` directory, or the profile."""
+"""Finds the system that a client should connect to, from the environment, the project's `.dida`, or the profile."""
 
 from __future__ import annotations
 
@@ -29,23 +29,26 @@ class SystemState(Struct, frozen=True, omit_defaults=True):
     http: str = ""
     tls: str = ""
     project: str = ""
-    """The directory that the system's nodes report in `status`."""
+    """The project's directory, as the system's nodes report it in `status`."""
     memory_only: bool | None = None
-    """None if an earlier release wrote the file."""
+    """True if the system stores nothing on disk. None if an earlier release wrote the file."""
     pcs: str = ""
     """The address of the PCS that `dida up` drives; empty if a puppetmaster has started the nodes."""
     flags: dict[str, Any] = {}
-    """Those of `dida up`."""
+    """The command-line flags with which `dida up` was started."""
     fixed: dict[str, Any] = {}
     """The settings that cannot change while the system runs."""
     honours_drain: bool | None = None
-    """Whether its `defaults` at the start made a stop wait for durable steps. None if an earlier release wrote it."""
+    """Whether a stop waits for durable steps, according to the project's `defaults` when the system started.
+
+    None if an earlier release wrote the file.
+    """
     latest_defaults: str = ""
-    """The newest `defaults` that its release knows. Empty for release 0.6.0 and earlier."""
+    """The newest value of the `defaults` setting that the system's release knows. Empty up to release 0.6.0."""
     reloads_by_default: bool = True
     """False if DIDA_RELOAD has turned reloading off, as in the unit of `dida service`."""
     access: str | None = ""
-    """The rules for local accounts that its nodes have. None if they could not enforce any."""
+    """The nodes' access rules for local accounts. None if the nodes could not enforce any."""
 
 
 class Profile(Struct, frozen=True):
@@ -56,12 +59,12 @@ class Profile(Struct, frozen=True):
 
 
 class Location(Struct, frozen=True):
-    """Where a system is, and the certificate to show there."""
+    """The URLs of a system, and the certificate that a client presents to it."""
 
     urls: list[str]
     tls: str = ""
     source: Literal["given", "cluster", "supervisor", "profile", "nowhere"] = "given"
-    """What has named the URLs."""
+    """Where the URLs came from."""
     root: Path | None = None
     """The project in which the search began."""
     owner: str = ""
@@ -96,7 +99,7 @@ def project_root(start: Path) -> Path | None:
 
 
 def of_cluster(root: Path | None) -> Location | None:
-    """Return the cluster that a project's directory has joined, with this machine's own nodes first."""
+    """Return the location of the cluster that a project has joined, with this machine's own nodes first, or None."""
     if root is None or not os.path.isdir(path := StateFolder.of_project(root).membership):
         return None
     from dida.machine.cluster.folder import MachineFolder
@@ -144,7 +147,10 @@ def certificate_for(urls: Sequence[str], root: Path | None, profile: Path) -> st
 
 
 def _if_readable(find: Callable[[Path | None], Location | None], root: Path | None) -> Location | None:
-    """Skip the files of another account. A client that has a URL looks there only for a certificate of its own."""
+    """Return `find(root)`, or None if it meets files that this account cannot read.
+
+    That is no error, since a client that already has a URL looks there only for a certificate of its own.
+    """
     try:
         return find(root)
     except Unreadable:
@@ -152,16 +158,19 @@ def _if_readable(find: Callable[[Path | None], Location | None], root: Path | No
 
 
 def preferred(certificate: str) -> str:
-    """Return what a client uses for TLS: DIDA_TLS, unless that is only the directory of its saved certificate."""
+    """Choose between DIDA_TLS and a client's saved `certificate`.
+
+    DIDA_TLS wins, unless it merely names the certificate's directory and the client has no token.
+    """
     given = os.environ.get(TLS, "")
     is_its_folder = given == os.path.dirname(certificate) and not has_token()
     return certificate if not given or is_its_folder else given
 
 
 def project_near(directory: str) -> Path | None:
-    """Return the project around a directory or around the working directory.
+    """Return the root of the project around `directory` or around the working directory, or None.
 
-    That in which `dida up` has run is preferred, because in a deployment the given directory is only a copy.
+    A project in which `dida up` has run is preferred, because in a deployment the given directory is only a copy.
     """
     roots = [project_root(Path(each).resolve()) for each in (directory, os.curdir) if each]
     return max(filter(None, roots), key=lambda root: os.path.isdir(root / FOLDER), default=None)

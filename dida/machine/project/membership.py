@@ -1,4 +1,4 @@
-"""The storage's `membership` on one machine, if `dida.toml` names none."""
+"""Chooses the storage's `membership` setting for a one-machine system whose `dida.toml` does not set it."""
 
 from __future__ import annotations
 
@@ -13,11 +13,14 @@ from dida.protocols.wire.defaults import defaults_of
 MIN_MEMBERS = 3
 """The smallest group that still has a majority after one failure."""
 FIXED_MEMBERSHIP = "[storage] membership"
-"""Its name among the fixed settings of a running system."""
+"""The key of `membership` in `SystemState.fixed`, the settings that cannot change while a system runs."""
 
 
 def defaults_to_majority(project: Project) -> bool:
-    """Return True if the project's `defaults` choose `majority`. A cluster or a standby requires it anyway."""
+    """Return True if the project's `defaults` select `majority` membership.
+
+    Return False for a cluster or a system with a standby scheduler, which require `majority` anyway.
+    """
     if project.cluster is not None or project.scheduler_nodes > 1:
         return False
     if not project.data or "membership" in project.storage:
@@ -26,9 +29,10 @@ def defaults_to_majority(project: Project) -> bool:
 
 
 def with_default_membership(project: Project, running: Mapping[str, Any] | None = None) -> Project:
-    """Return the settings with the membership that their `defaults` choose.
+    """Return the project's settings, with `majority` membership added if its `defaults` select that.
 
-    `running` has the fixed settings of a system that is up. It never switches, since a group must not mix both kinds.
+    `running` has the fixed settings of a system that is up. Such a system never switches, since the storage nodes of a
+    group must not mix both kinds of membership.
     """
     if running is not None and running.get(FIXED_MEMBERSHIP) != "majority":
         return project

@@ -1,4 +1,7 @@
-"""Whether workers reload saved files if `[app]` does not say. The unit of `dida service` turns that off."""
+"""Decides whether workers reload changed source files when `[app]` does not say.
+
+They do, unless DIDA_RELOAD is false, as in the systemd unit of `dida service`.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,7 @@ VARIABLE = "DIDA_RELOAD"
 
 
 def reloads_by_default() -> bool:
-    """Return what the environment says. Raises UserError."""
+    """Return the value of DIDA_RELOAD, which defaults to true. Raises UserError if it is invalid."""
     value = os.environ.get(VARIABLE) or "true"
     if value not in ("true", "false"):
         raise UserError(f"{VARIABLE} is {shown(value)}: set it to true or false")

@@ -15,7 +15,7 @@ MAX_WORKERS = 99
 
 
 def reserved_workers(project: Project, file: str) -> dict[str, dict[str, Any]]:
-    """Return each table with what it inherits from `[worker]`, by name. Raises UserError."""
+    """Return the options of each reserved worker by name, with those inherited from `[worker]`. Raises UserError."""
     if project.all_workers > MAX_WORKERS:
         raise UserError(f"{file}: a machine can have {MAX_WORKERS} workers, with the reserved ones: lower worker-nodes")
     tables = {}
@@ -32,7 +32,7 @@ def reserved_workers(project: Project, file: str) -> dict[str, dict[str, Any]]:
 
 
 def reserved_queues(project: Project, file: str) -> dict[str, str]:
-    """Return the queues that workers are reserved for, each with the first table that names it. Raises UserError."""
+    """Map each queue that has a reserved worker to the heading of the first table that names it. Raises UserError."""
     tables = {f"[workers.{name}]": table for name, table in reserved_workers(project, file).items()}
     found: dict[str, str] = {}
     for heading, table in {"[worker]": project.worker, **tables}.items():

@@ -57,7 +57,7 @@ def running_pid(folder: Path) -> int | None:
 
 
 def has_pcs(folder: Path) -> bool:
-    """Return True if a PCS runs for the project with that `.dida`."""
+    """Return True if a PCS (process creation service) is running for the project whose `.dida` is `folder`."""
     if WINDOWS:
         return False
     try:
@@ -69,7 +69,7 @@ def has_pcs(folder: Path) -> bool:
 
 
 def no_system_error() -> UserError:
-    """Return the error for a command that needs the system of the working directory, which has none."""
+    """Return the error for a command that needs a running system in the working directory, but finds none."""
     if StateFolder(Path(FOLDER)).local_system.exists():
         return UserError(f"no system is running in this directory, whose local system was killed: {RESTART_LOCAL}")
     root = project_root(Path.cwd().parent)
@@ -91,7 +91,8 @@ def stopped_cleanly(folder: Path) -> bool:
 
 
 def take_lock(folder: Path) -> IO[str]:
-    """Keep other supervisors out of the directory, until the returned file is closed."""
+    """Lock the directory against other supervisors until the returned file is closed. Raises UserError if it is
+    locked."""
     make_directory(folder)
     lock = open(StateFolder(folder).lock, "a", opener=open_file)  # noqa: SIM115 - the caller closes it
     try:
@@ -103,7 +104,7 @@ def take_lock(folder: Path) -> IO[str]:
 
 
 def claim(folder: Path) -> IO[str]:
-    """Lock the directory for a new system, until the returned file is closed, and forget the previous one."""
+    """Lock the directory for a new system until the returned file is closed, and delete the previous system's state."""
     lock = take_lock(folder)
     files = StateFolder(folder)
     for stale in (files.system, files.addresses, files.stop_errors, files.workers):
@@ -112,7 +113,8 @@ def claim(folder: Path) -> IO[str]:
 
 
 def generation_of(folder: Path) -> Generation:
-    """Return the generation of the project with that `.dida`, whether or not it is in a cluster."""
+    """Return a project's `Generation`, which identifies its last disaster recovery, whether or not it is in a
+    cluster."""
     from dida.machine.cluster.generations import Generations  # most commands do not need it
 
     own = Generations(StateFolder(folder).membership).own()

@@ -1,4 +1,4 @@
-"""Reads from a project's files which steps its stop waits for."""
+"""Determines from a project's files which running steps may finish when its system stops."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from dida.protocols.wire.stops import Awaited
 
 
 def awaited_by(folder: Path, state: SystemState) -> Awaited:
-    """Return the steps that a stop of the system with that `.dida` waits for.
+    """Return which kinds of steps a stop waits for, in the system whose `.dida` is `folder`.
 
     It follows `dida.toml` as it is now, since `dida restart` may have applied a change.
     """

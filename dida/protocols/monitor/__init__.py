@@ -1,5 +1,5 @@
-"""`monitor`: a node shows the messages that it sends and receives.
+"""Implements the `monitor` verb, with which a node shows the messages that it sends and receives.
 
-The `recorder` of a node sees its requests and replies while somebody is watching, and hands them as events to the
-`readers`. `records`, `runs` and `replication` say what each message means, in the terms of `meaning`.
+While somebody is watching, a node's `recorder` turns its requests and replies into events for the `readers`. `records`,
+`runs` and `replication` describe each kind of message, using the helpers in `meaning`.
 """

@@ -1,4 +1,4 @@
-"""All readers of one node's events: who may become one, and when they are sent what has happened."""
+"""Manages the clients that monitor a node (its *readers*): admits them, and delivers the node's events in batches."""
 
 from __future__ import annotations
 
@@ -24,7 +24,11 @@ _log = Logger("dida.monitor")
 
 
 class Audience:
-    """`on_topics` is called with the topics that anybody wants, when those may have changed, and at each check."""
+    """All the clients that monitor one node.
+
+    `on_topics` is called with the topics that any of them wants, whenever those may have changed, and at each periodic
+    check.
+    """
 
     def __init__(self, clock: IReactorTime, on_topics: Callable[[frozenset[str]], None]) -> None:
         self.readers: dict[LineServer, Reader] = {}
@@ -35,7 +39,10 @@ class Audience:
         self._checking.clock = clock
 
     def serve(self, connection: LineServer, request: Monitor, is_tagged: bool) -> Answer:
-        """Answer a `monitor` of somebody who has the permission."""
+        """Answer a `monitor` request, whose permission the caller has checked.
+
+        A tagged request polls for events, and an untagged one starts a stream of lines.
+        """
         reader = self.readers.get(connection)
         if is_tagged and isinstance(reader, PollReader):
             if reader.topics != request.topics:
@@ -56,7 +63,7 @@ class Audience:
         return Ok()
 
     def publish(self, event: Event, *also_under: str) -> None:
-        """Give an event to the readers of its topic, and to those of the topics `also_under`."""
+        """Queue an event for the readers of its topic, and for the readers of the topics in `also_under`."""
         for reader in self.readers.values():
             if event.topic in reader.topics or not reader.topics.isdisjoint(also_under):
                 if len(reader.unread) == MAX_UNREAD:
@@ -71,7 +78,8 @@ class Audience:
             self.readers[connection].end()
 
     def _make_room(self) -> bool:
-        """Return True if there is room for a reader. One that has closed its sending side may be gone, so it yields."""
+        """Return True if there is room for a new reader, if need be by dropping a half-closed one, which may be
+        gone."""
         if len(self.readers) < MAX_READERS:
             return True
         for reader in self.readers.values():

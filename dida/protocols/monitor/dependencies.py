@@ -1,4 +1,4 @@
-"""Vector timestamps as a monitor shows them: `s1:2` is the second write of s1, and `s1!:2` its second commit."""
+"""Formats vector timestamps for a monitor: `s1:2` is the second write of s1, and `s1!:2` its second commit."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ def timestamp(ts: Mapping[str, int], names: Names) -> str:
 
 
 def after(ts: Mapping[str, int], names: Names) -> str:
-    """Return the end of a line about something that depends on `ts`. It is empty if there are no dependencies."""
+    """Return a suffix such as `, after s1:2` that shows the dependencies in `ts`, or an empty string if it has none."""
     entries = timestamp(ts, names)
     return f", after {entries}" if entries else ""
 
 
 def with_dependencies(meanings: Meanings, names: Names) -> Meanings:
-    """Return meanings in which each request about users' records also says what it depends on."""
+    """Return a copy of `meanings` whose descriptions of requests for users' records also show their dependencies."""
     extended = dict(meanings)
     for kind, describe in meanings.items():
         if issubclass(kind, Dependent) and kind not in (LedgerCommit, Note):

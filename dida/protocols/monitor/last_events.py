@@ -1,6 +1,6 @@
-"""Lets a node that is about to kill itself send its last events, without another turn of the reactor.
+"""Lets a node that is about to kill itself send its last events to its monitors, without returning to the reactor.
 
-Such a turn would also serve the node's peers and clients, and write to its disk.
+Another reactor iteration would also serve the node's peers and clients, and write to its disk.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from dida.protocols.monitor.readers import LineReader, Reader
 from dida.protocols.monitor.recorder import Recorder
 
 POLL_TIME = 0.3
-"""The seconds for which the node waits for the next `monitor` of a reader that polls."""
+"""The seconds for which the dying node waits for a polling client's next `monitor` request."""
 TOTAL_TIME = 0.6
 
 

@@ -1,7 +1,7 @@
-"""What a message means to somebody who monitors a node.
+"""The helpers that describe a node's messages as short lines of text, for somebody who monitors the node.
 
-A line is built from chosen fields only. A verb that nobody has described shows its name and nothing else, so a new verb
-or field cannot reveal a token or the payload of a run.
+A line is built from chosen fields only. A verb without a description shows its name and nothing else, so a new verb or
+field cannot reveal a token or the payload of a run.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ MAX_TEXT = 300
 
 
 def outcome(reply: Ok | No) -> str:
-    """Describe a reply without any of its content."""
+    """Return `ok` or `no` for a reply, without any of its content."""
     return ACKNOWLEDGEMENT if type(reply) is Ok else "no"
 
 
@@ -34,12 +34,12 @@ class Meaning(NamedTuple):
 
     topic: str
     lines: Sequence[str]
-    """One line for each thing that the request asks. There is at least one."""
+    """The text for the request: one line for each operation in it, and at least one."""
     answer: Callable[[Ok | No], str] = outcome
     shows_reason: bool = False
     """True if the words of an `error` reply may be shown."""
     sender: str = ""
-    """The id of the node that has sent it, if the request tells."""
+    """The id of the sending node, if the request names it."""
     receiver: str = ""
 
     def of_reply(self, reply: Reply) -> str:
@@ -61,7 +61,7 @@ def routine(request: Request) -> Meaning:
 
 
 def word(text: str) -> str:
-    """Return a key or a value as it is typed on a line, cut short."""
+    """Format a key or a value for display: quote it as the line protocol does, and truncate it if it is long."""
     if len(text) > MAX_WORD:
         return quote(text[:MAX_WORD]) + "…"
     return text if text.isalnum() else quote(text)
@@ -86,7 +86,7 @@ def counted(count: int, noun: str) -> str:
 
 
 def printable(text: str) -> str:
-    """Return the text as one short line, with escapes for whatever a terminal or a page would act on."""
+    """Return the text as one line of limited length, with control characters escaped so that it is safe to display."""
     if not text.isprintable():
         text = "".join(char if char.isprintable() else repr(char)[1:-1] for char in text[: MAX_TEXT + 1])
     return text if len(text) <= MAX_TEXT else text[:MAX_TEXT] + "…"

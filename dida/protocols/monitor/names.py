@@ -1,4 +1,4 @@
-"""The ids under which a monitor shows other nodes, which messages name by address or by incarnation."""
+"""Translates the addresses and incarnations by which messages refer to nodes into the node ids that a monitor shows."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ MAX_NAMES = 10_000
 
 
 class Names:
-    """The nodes that one node knows, or has known. `system` returns its reply to that verb."""
+    """A cache of the ids of other nodes. The callable `system` returns this node's reply to the `system` verb."""
 
     def __init__(self, system: Callable[[], Ok]) -> None:
         self._system = system
@@ -20,7 +20,7 @@ class Names:
         self._by_replica: dict[str, str] = {}
 
     def refresh(self) -> None:
-        """Add the nodes that the node knows now. Those that have ended stay, since messages still mention them."""
+        """Add all currently known nodes to the cache. Stopped nodes stay in it, since messages still mention them."""
         known = grammar.structure(self._system().object, KnownNodes)
         for member in known.storage:
             self.add(member.url, member.id)
@@ -47,7 +47,8 @@ class Names:
         return self._by_replica.get(replica, f"replica {replica}")
 
     def of_stream(self, stream: str) -> str:
-        """Return the id of the storage node that owns a stream. A stream of commits keeps its `!`."""
+        """Return the id of the storage node that owns a stream of updates, followed by `!` if it is a stream of
+        commits."""
         if stream.partition(":")[0] not in self._by_replica:
             self.refresh()  # a worker learns of the storage nodes with its first step
         owner = self.of_incarnation(stream)

@@ -20,12 +20,12 @@ from dida.protocols.wire.monitor import Event, Monitor
 MAX_UNREAD = 10_000
 """The most events that wait for one reader. Beyond that, it misses the oldest."""
 PATIENCE = 60.0
-"""The seconds after which a reader that takes nothing is disconnected."""
+"""The seconds after which a reader that accepts no events is disconnected."""
 LINES_PER_WRITE = 500
 
 
 class Reader(ABC):
-    """One connection, and the events that it has not been sent yet. `on_end` is called when it stops monitoring."""
+    """A client that monitors the node, with its undelivered events. `on_end` is called when it stops monitoring."""
 
     def __init__(
         self, connection: LineServer, request: Monitor, clock: IReactorTime, on_end: Callable[[Reader], None]
@@ -37,12 +37,12 @@ class Reader(ABC):
         self._clock = clock
         self._on_end = on_end
         self._ready_at = clock.seconds()
-        """When it was last able to take events."""
+        """The last time at which the client was able to accept events."""
 
     @property
     @abstractmethod
     def is_ready(self) -> bool:
-        """True if it can be sent events now."""
+        """True if the client can accept events now."""
 
     @abstractmethod
     def deliver(self) -> None:
@@ -63,7 +63,7 @@ class Reader(ABC):
         cast(Any, self.connection.transport).abortConnection()
 
     def check(self) -> None:
-        """Stop if the reader is gone, has lost its permission, or has taken nothing for too long."""
+        """Stop monitoring if the client is gone, has lost its permission, or has accepted no events for too long."""
         visit, now = self.connection.visit, self._clock.seconds()
         if self.connection.is_half_closed and is_broken(self.connection.transport):
             self.disconnect()
@@ -76,7 +76,7 @@ class Reader(ABC):
 
 
 class LineReader(Reader):
-    """Somebody who has sent `monitor` without a tag, and gets a line for each event."""
+    """A client that has sent an untagged `monitor`, and gets a stream with one line for each event."""
 
     @property
     def is_ready(self) -> bool:
@@ -109,10 +109,10 @@ class LineReader(Reader):
 
 
 class PollReader(Reader):
-    """A program that sends `monitor` with a tag again and again. Events are kept for it between two requests."""
+    """A client that long-polls for events with tagged `monitor` requests. Events are buffered between requests."""
 
     _poll: Deferred[Reply] | None = None
-    """The request that waits for events."""
+    """The pending reply to the `monitor` request that is waiting for events, if there is one."""
     _timeout: IDelayedCall | None = None
 
     @property

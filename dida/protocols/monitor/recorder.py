@@ -46,7 +46,7 @@ from dida.protocols.wire.monitor import (
 )
 
 REFUSALS = (errors.FORBIDDEN, "other-view")
-"""The errors that are worth showing even if their request is routine."""
+"""The error codes that a monitor shows even for routine requests, such as heartbeats."""
 
 _log = Logger("dida.monitor")
 
@@ -58,11 +58,11 @@ class Exchange(NamedTuple):
     sender: str
     receiver: str
     message: str
-    """The name that both ends have for the request. It is empty if they have none."""
+    """The id under which both nodes report the request (`Event.message`), or empty if it has none."""
 
 
 class Recorder:
-    """The recorder of the node `id`. Lines that are not requests are shown under `main_topic`."""
+    """Records the messages of the node `id` for its monitors. Invalid lines are shown under `main_topic`."""
 
     def __init__(self, clock: IReactorTime, id: str, names: Names, meanings: Meanings, main_topic: str) -> None:
         self.id = id
@@ -73,12 +73,12 @@ class Recorder:
         """True if the node is about to die, and serves nobody but its monitors."""
         self.audience = Audience(clock, self._on_topics)
         self.barrier = Barrier()
-        """What cuts have blocked. The node's links get it from here."""
+        """The addresses that simulated partitions block. The node's links get their `Barrier` from here."""
         self._names = names
         self._meanings = meanings
         self._main_topic = main_topic
         self._troubled: set[tuple[str, str]] = set()
-        """The senders and receivers whose last routine request was refused, or got no reply."""
+        """The (sender, receiver) pairs whose last routine request was refused, or got no reply."""
         self._has_logged_bug = False
 
     def _on_topics(self, topics: frozenset[str]) -> None:
@@ -91,7 +91,7 @@ class Recorder:
             self._troubled.clear()
 
     def note(self, kind: str, text: str) -> None:
-        """Record something that has happened at this node. It concerns the views."""
+        """Record an event that is not a message, but has happened at this node, under the topic `views`."""
         self.audience.publish(Event(time_of_day(), VIEWS, kind, self.id, "", printable(text)))
 
     def note_crash(self, text: str) -> None:
@@ -104,7 +104,7 @@ class Recorder:
     def serve(
         self, connection: LineServer, tag: str | None, request: Request, carry_out: Callable[[Request], Answer]
     ) -> Answer:
-        """Answer a request with `carry_out`, and record both."""
+        """Execute a request by calling `carry_out`, and record the request and its reply."""
         if isinstance(request, Monitor | Caller):
             return self._serve_own_verb(connection, tag, request)
         if self._is_dying:
@@ -179,11 +179,11 @@ class Recorder:
     # --- requests that the node sends -----------------------------------------------------------
 
     def tap(self, address: str) -> Tap:
-        """Return the way by which a connection to HOST:PORT sends requests while the node is monitored."""
+        """Return a `Tap`, through which a link to HOST:PORT sends its requests while the node is monitored."""
         return Tap(self, address)
 
     def on_sent(self, address: str, request: Request, message: str | None, is_held: bool = False) -> Exchange | None:
-        """Record a request to the node at HOST:PORT. Without a `message`, it could not be sent."""
+        """Record a request to the node at HOST:PORT. `message` is the request's id, or None if it could not be sent."""
         try:
             meaning = self._meanings.get(type(request), routine)(request)
             if meaning.receiver:

@@ -1,4 +1,7 @@
-"""What clients' requests to a storage node mean. Users' records are shown; the ledger's rows are only counted."""
+"""Describes clients' requests to a storage node for a monitor.
+
+Users' records are shown, but the rows of the scheduler's ledger are only counted.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +32,7 @@ from dida.protocols.wire.monitor import PINGS, RECORDS
 
 
 def with_words(reply: Ok | No) -> str:
-    """Describe a reply whose words are a user's value and its version."""
+    """Describe a reply including its words, which are a user's value and its version."""
     return " ".join([outcome(reply), *map(word, reply.words)])
 
 

@@ -1,4 +1,4 @@
-"""What the messages between storage nodes mean.
+"""Describes the messages between storage nodes for a monitor.
 
 The second phase of a commit names a transaction only by its number. So this module remembers the transactions whose
 first phase it has shown, and counts all others, which are the ledger's heartbeats, as routine traffic.
@@ -28,7 +28,7 @@ from dida.protocols.wire.messages import No, Ok
 from dida.protocols.wire.monitor import COMMIT, GOSSIP, PINGS, VIEWS
 
 MAX_REMEMBERED = 5000
-"""The most transactions that are remembered."""
+"""The most transactions that are remembered, so that their later messages can be described."""
 
 
 def _is_users(key: str) -> bool:
@@ -36,7 +36,7 @@ def _is_users(key: str) -> bool:
 
 
 def _keys(keys: Sequence[str]) -> str:
-    """Name the users' keys, and count the ledger's."""
+    """Describe a list of keys: name those of users, and only count the internal ones."""
     parts = [word(client_key(key)) for key in keys if _is_users(key)]
     if len(parts) < len(keys):
         parts.append(counted(len(keys) - len(parts), "internal row"))
@@ -44,7 +44,7 @@ def _keys(keys: Sequence[str]) -> str:
 
 
 def _update(record: Record) -> str:
-    """Describe the new versions that a record makes."""
+    """Describe the new versions of keys that a log record creates."""
     writes = record.writes
     parts = [
         f"{assignment(client_key(each.key), each.value)}, version {each.number}.{record.replica}"
@@ -69,7 +69,10 @@ def changes(records: Iterable[Record]) -> str:
 
 
 def decisions(committed: Iterable[Record], dropped: Iterable[Record]) -> str:
-    """Return the end of a view's note, which says what becomes of the prepared records, except for heartbeats."""
+    """Return a suffix for the note about a new view, which says which prepared records it commits and drops.
+
+    Heartbeats are left out.
+    """
     text = ""
     for verb, records in (("commits", committed), ("drops", dropped)):
         if shown := [record for record in records if not record.is_heartbeat]:
@@ -78,7 +81,7 @@ def decisions(committed: Iterable[Record], dropped: Iterable[Record]) -> str:
 
 
 def _member(reply: Ok | No, name: str) -> Any:
-    """Return a list in a reply as its receiver decodes it. The node that sends it still has structs."""
+    """Return a reply's list field `name` as plain JSON data. On the sending node it still contains structs."""
     return msgspec.to_builtins(reply.object.get(name, []), enc_hook=str)
 
 
@@ -106,7 +109,7 @@ class Replication:
     def __init__(self, names: Names) -> None:
         self._names = names
         self._shown: OrderedDict[tuple[str, int], str] = OrderedDict()
-        """The updates of the transactions that were shown, by the incarnation of their home and their number."""
+        """The description of each transaction that was shown, by its coordinator's incarnation and its number."""
 
     @property
     def meanings(self) -> Meanings:
@@ -224,7 +227,7 @@ class Replication:
 
 
 def _vote(wanted: Wanted, grant: dict[str, Any]) -> str:
-    """Describe a `Grant`, with a place for the numbers of the transactions that got the same one."""
+    """Describe a member's vote (`Grant`), with `{}` in place of the numbers of the transactions that got it."""
     if grant.get("prepared"):
         return "prepared {}"
     if grant.get("ended"):

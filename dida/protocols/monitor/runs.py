@@ -1,4 +1,7 @@
-"""What the messages on a run's way mean. They name runs, operators and workers, but no input, output or error."""
+"""Describes the messages that start and execute runs, for a monitor.
+
+The descriptions name runs, operators and workers, but show no input, output or error.
+"""
 
 from __future__ import annotations
 
@@ -120,4 +123,4 @@ MEANINGS: Meanings = {
     Drain: lambda request: Meaning(RUNS, ["drain"]),
     Leaving: lambda request: Meaning(RUNS, ["leaving: send me no more steps"]),
 }
-"""All that workers and schedulers describe, which includes their requests to the storage."""
+"""The function that describes each type of request for workers and schedulers, including requests to the storage."""

@@ -1,4 +1,4 @@
-"""Events as lines of text."""
+"""Formats a monitor's events as lines of text."""
 
 from __future__ import annotations
 

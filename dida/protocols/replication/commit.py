@@ -33,10 +33,10 @@ from dida.protocols.wire.messages import FIRST, Concern, Counter, Epoch, Journal
 
 
 class Wanted(Struct, frozen=True, array_like=True):
-    """A key that a transaction wants to lock; `id` is that of its update, if it comes without a record.
+    """One transaction's entry in a `prepare` message: a key to lock, and perhaps a record to prepare.
 
-    With a record, which has no place in its stream yet, the member is asked to prepare it: unless it knows a version of
-    the key that is newer than `base`.
+    A member prepares the record unless it knows a version of the key that is newer than `base`. The record has no
+    sequence number yet. Without a record, `id` identifies the update.
     """
 
     txn: Counter
@@ -45,10 +45,10 @@ class Wanted(Struct, frozen=True, array_like=True):
     id: UpdateId | None = None
     epoch: Epoch = FIRST
     base: Version | None = None
-    """None if the record is the key's first version."""
+    """The version of the key that the record replaces, or None if the record is the key's first version."""
     record: Record | None = None
     more: tuple[str, ...] = ()
-    """Without a record: the other keys to lock."""
+    """The transaction's other keys to lock, if there is no record."""
 
     @property
     def keys(self) -> Sequence[str]:
@@ -67,15 +67,15 @@ class Prepare(PeerMessage, frozen=True):
     usage: ClassVar[str] = "prepare"
     about: ClassVar[str] = "storage nodes: announce commits, lock keys and prepare records"
     base: Counter = 0
-    """The sender's commits after this one are `commits`."""
+    """The position in the sender's stream of commits after which `commits` continue."""
     commits: tuple[Counter, ...] = ()
-    """Transactions whose records are committed as prepared, in the order of the stream."""
+    """The numbers of the prepared transactions that are now committed, in commit order."""
     keys: tuple[Wanted, ...] = ()
     ranges: tuple[Range, ...] = ()
-    """What the records depend on, and the receiver may lack."""
+    """Earlier updates on which the records depend, and which the receiver may lack."""
     have: Timestamp = {}
     oldest: Counter = 0
-    """The sender's transactions with lower numbers have ended."""
+    """A watermark: all of the sender's transactions with lower numbers have finished."""
 
     @property
     def soon(self) -> bool:
@@ -83,26 +83,34 @@ class Prepare(PeerMessage, frozen=True):
 
 
 class Grant(Struct, frozen=True):
-    """The key is locked, and the record prepared; else its newest version here. Or the update was executed before."""
+    """A member's vote on one transaction in a `prepare` message.
+
+    It says that the key is locked and the record prepared, or gives the member's newest version of the key, or says
+    that the update was executed before.
+    """
 
     prepared: bool = False
     newest: Version | None = None
     more: dict[str, Version] = {}
     """The newest versions of the transaction's other keys."""
     known: tuple[str, ...] | None = None
-    """The words of the reply to the update, which was executed before."""
+    """The words of the original reply, if the update was executed before."""
     ok: bool = True
     after: Timestamp = {}
     expired: bool = False
     """True if the update was executed before, and its reply is forgotten."""
     superseded: Epoch | None = None
-    """The epoch to which the run is fenced here, if that is higher."""
+    """The epoch to which this member has fenced the run, if that is higher than the update's epoch."""
     ended: bool = False
-    """True if the transaction has gone on since, or its key waits for the commit of another one: nothing was done."""
+    """True if the member did nothing, because the request is outdated or its key awaits another transaction's
+    commit."""
 
 
 class Granted(Struct, frozen=True):
-    """Reply: a grant for each key of a PREPARE, in its order, and what is logged here, those versions included."""
+    """The reply to `prepare`: a `Grant` for each of its keys in order, and the vector timestamp of the member's log.
+
+    The timestamp covers the versions that the grants name.
+    """
 
     grants: tuple[Grant, ...] = ()
     have: Timestamp = {}
@@ -115,10 +123,12 @@ class Ended(Struct, frozen=True, array_like=True):
     key: str
     id: UpdateId | None = None
     answer: tuple[str, ...] | None = None
-    """The words of the `no` that the client receives, without a long value, which all members hold. None if nothing was
-    decided."""
+    """The words of the client's `no` reply, or None if nothing was decided.
+
+    A long value is left out, since all members have it.
+    """
     after: Timestamp = {}
-    """The state to which the `no` belongs."""
+    """The vector timestamp of the state on which the `no` reply is based."""
 
 
 class Release(PeerMessage, frozen=True):
@@ -156,9 +166,13 @@ class FenceRun(PeerMessage, frozen=True):
 
 
 class RunFenced(Struct, frozen=True):
-    """Reply: the promise is made. The timestamp of the run's updates that are known here, and their highest number."""
+    """The reply to `fencing`, which confirms that the member now rejects the run's lower epochs.
+
+    It has the timestamp of the run's updates that the member knows, and their highest number.
+    """
 
     after: Timestamp = {}
     highest: Counter = 0
     open: bool = False
-    """True if a record of the run in a lower epoch is prepared here: whether it is committed is not known yet."""
+    """True if the member has prepared a record of the run in a lower epoch, and does not know yet whether it
+    commits."""

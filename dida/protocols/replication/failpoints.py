@@ -1,9 +1,9 @@
-"""The named places at which a test can inject a fault: every step of every verb between storage nodes.
+"""Failpoints: the named points at which a test can inject a fault, at every step of every verb between storage nodes.
 
 `VERB.send`: about to be sent · `VERB.receive`: about to be processed · `VERB.reply`: processed, about to be answered ·
-`VERB.answered`: the reply is about to be processed. A turn of a replica is one step, so nothing between them could be
-interrupted. At each place a node can be killed or paused, the message dropped (its connection breaks, or its reply
-never comes) or duplicated.
+`VERB.answered`: the reply is about to be processed. A replica handles each event in one step, so nothing between these
+points could be interrupted. At each point a node can be killed or paused, or the message can be dropped (its connection
+breaks, or its reply never comes) or duplicated.
 
 A reply may have to wait, as for the disk. `crash-at` reaches `VERB.reply` after that wait, and `--failpoint` before it.
 """
@@ -34,7 +34,7 @@ MAX_COUNT = 10**9
 
 
 def check_name(name: str) -> str:
-    """Return the name of a failpoint. Raises UserError if there is no such place."""
+    """Return `name` if it is a valid failpoint, and otherwise raise UserError."""
     if name not in FAILPOINTS:
         raise UserError(
             f"unknown failpoint {shown(name)}: expected VERB.STEP, such as prepare.send; "
@@ -62,7 +62,7 @@ class CrashAt(Request, frozen=True, kw_only=True):
 
 
 def parse(text: str) -> tuple[str, str, int]:
-    """Parse `NAME=ACTION`, or `NAME=ACTION@N` for the N-th time that a place is reached. UserError if it is neither."""
+    """Parse `NAME=ACTION`, or `NAME=ACTION@N` to act on the N-th hit, into (name, action, N). Raises UserError."""
     name, _, rest = text.partition("=")
     action, _, times = rest.partition("@")
     check_name(name)
@@ -72,17 +72,17 @@ def parse(text: str) -> tuple[str, str, int]:
 
 
 class Failpoints:
-    """The armed places of one process; each takes effect once, at its N-th time."""
+    """The armed failpoints of one process. Each fires once, on its N-th hit."""
 
     def __init__(self, armed: Iterable[tuple[str, str, int]] = ()) -> None:
         self._armed = {name: (action, times) for name, action, times in armed}
 
     def __bool__(self) -> bool:
-        """Return True if any is still armed."""
+        """Return True if any failpoint is still armed."""
         return bool(self._armed)
 
     def hit(self, name: str) -> str | None:
-        """Return the action that a place has when it is reached; None if it has none."""
+        """Count a hit of a failpoint, and return its action if it fires now, or else None."""
         if name not in self._armed:
             return None
         action, times = self._armed[name]

@@ -35,7 +35,7 @@ class Gossip(PeerMessage, frozen=True):
     ranges: tuple[Range, ...] = ()
     have: Timestamp = {}
     hurry: bool = False
-    """True if a client waits until the receiver has them."""
+    """True if a client is waiting for these updates to reach the receiver."""
 
     @property
     def soon(self) -> bool:
@@ -49,7 +49,7 @@ class Fetch(PeerMessage, frozen=True):
 
 
 class Fetched(Struct, frozen=True):
-    """Reply: ranges that the asking node lacks, and all that the answering one has."""
+    """The reply to `fetch`: updates that the requester lacks, and the vector timestamp of all that the replier has."""
 
     have: Timestamp
     ranges: tuple[Range, ...] = ()

@@ -9,7 +9,7 @@ from __future__ import annotations
 RESERVED = "\x7fdida.7c1e9b4f."
 LEDGER = RESERVED + "l"
 AFTER_LEDGER = RESERVED + "m"
-"""Sorts after every ledger key."""
+"""An upper bound that sorts after every key of the scheduler's ledger."""
 LOCK_ONLY = RESERVED + "t"
 ESCAPED = RESERVED + "u"
 HEARTBEAT_ROWS = frozenset({LEDGER + "leader", LEDGER + "Format/ledger"})
@@ -24,7 +24,7 @@ def stored_key(key: str, ledger: bool = False) -> str:
 
 
 def client_key(stored: str) -> str:
-    """Return a stored key as its client knows it."""
+    """Convert a stored key back to the key that the client uses. This reverses `stored_key`."""
     if not stored.startswith(RESERVED):
         return stored
     return RESERVED + stored[len(ESCAPED) :] if stored.startswith(ESCAPED) else stored.removeprefix(LEDGER)

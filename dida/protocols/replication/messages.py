@@ -9,4 +9,4 @@ PEER = (
     *(Gossip, Fetch, Prepare, Release, Forward, FenceRun),
     *(Heartbeat, Suspect, Stop, Join, Load, Flush, Level, Install),
 )
-"""The simulator's seeds draw failpoints by their place in this list, so add a new verb at its end."""
+"""The request types between storage nodes. Add a new one at the end: the simulator picks failpoints by index."""

@@ -15,7 +15,7 @@ from dida.protocols.replication.records import PreparedId
 from dida.protocols.wire.messages import Counter, Name, Request, Timestamp
 
 PROTOCOL = 4
-"""The version of these protocols. A node works with those of this number and of the one before it."""
+"""The version of the protocols between storage nodes. A node works with peers of this version and the previous one."""
 
 
 class Peer(Request, frozen=True):
@@ -48,27 +48,27 @@ class PeerMessage(Request, frozen=True, kw_only=True):
     """Name of the sender's view; empty when it has none."""
     sender: Name
     lineage: str = ""
-    """That of the sender's view."""
+    """The name of the group of storage nodes to which the sender's view belongs (`View.lineage`)."""
     disks: bool = False
-    """True if a member of that view has a disk."""
+    """True if any member of the sender's view has a disk."""
 
     @property
     def soon(self) -> bool:
-        """True if somebody waits for the reply."""
+        """True if somebody is waiting for the reply, so that the receiver should sync its disk without delay."""
         return True
 
 
 class Has(Struct, frozen=True):
-    """Reply: what the answering node has in its log; and, when it has stopped the old view, what it has prepared."""
+    """A reply with the vector timestamp of a node's log, and its prepared records once it has stopped the old view."""
 
     have: Timestamp
     component: str = ""
-    """The incarnation that answers, where another one may have been at its URL when it was asked."""
+    """The incarnation of the replying node, in cases where another one may have been at its URL when it was asked."""
     prepared: tuple[PreparedId, ...] = ()
     complete: bool = False
-    """True if it knows that all members have entered the view."""
+    """True if the replying node knows that all members have entered the view."""
 
     transactions: bool = False
-    """True if its release supports `commit`."""
+    """True if the replying node's release supports the `commit` verb."""
     follows_list: bool = False
-    """True if it belongs to a cluster, and its release keeps the list of servers in views."""
+    """True if the replying node belongs to a cluster, and its release records the list of servers in views."""

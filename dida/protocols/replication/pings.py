@@ -29,56 +29,65 @@ class Heartbeat(PeerMessage, frozen=True):
     about: ClassVar[str] = "storage nodes: check liveness and replication progress"
     have: Timestamp = {}
     all: bool = False
-    """True if `have` is what every member has, at least, not what the sender has."""
+    """True if `have` is a lower bound on the updates that every member has, instead of those of the sender."""
     oldest: Counter = 0
-    """The sender's transactions with lower numbers have ended."""
+    """A watermark: all of the sender's transactions with lower numbers have finished."""
     at: float = 0.0
-    """The sender's clock when it was sent, in seconds; only the sender can interpret it."""
+    """The time of sending, in seconds on the sender's clock. Only the sender can interpret it."""
     lasting: Timestamp = {}
-    """Of a lazy member: what is synced."""
+    """The vector timestamp of the updates that are synced to the sender's disk, if it syncs lazily (`Member.lazy`)."""
     full: bool = False
     """True if the sender's disk is full."""
     sync: float | None = None
-    """The seconds that the slowest of its latest syncs has taken."""
+    """The duration of the sender's slowest recent disk sync, in seconds."""
     slow: bool = False
-    """True if its disk is so slow that it should be left out."""
+    """True if the sender's disk is so slow that the sender should be left out of the view."""
     url: str = ""
-    """In a probe under `available`, the sender's address. The receiver probes it in turn."""
+    """The sender's address, in a probe with `available` membership, so that the receiver can probe it in return."""
     serving: Heard | None = None
-    """In such a probe, the sender's view if it serves. The receiver's own requests may not reach any member."""
+    """The sender's view if it is serving, in a probe with `available` membership.
+
+    It is sent because the receiver's own requests may not reach any member.
+    """
     unreached: tuple[str, ...] | None = None
-    """The addresses that have long left the sender's requests unanswered (`dida.storage.replication.links`)."""
+    """The addresses that have not answered the sender's requests for a long time (`dida.storage.replication.links`)."""
 
 
 class Alive(Struct, frozen=True):
-    """Reply to a heartbeat: what the answering node has, and reports with every message."""
+    """The reply to a heartbeat: which updates the replying node has, and the state of its view and its disk."""
 
     have: Timestamp
     oldest: Counter = 0
     lasting: Timestamp = {}
-    """Of a lazy member: what is synced."""
+    """The vector timestamp of the updates that are synced to the replier's disk, if it syncs lazily (`Member.lazy`)."""
     lease: float = 0.0
-    """Seconds that remain of its lease, if this is the hub of a large view: they are the asking node's lease."""
+    """The remaining seconds of the replier's lease, which it grants to the requester if it is the hub.
+
+    The hub is the one member of a large view with which all others exchange heartbeats.
+    """
     complete: bool = False
-    """True if it knows that all members have entered the view."""
+    """True if the replying node knows that all members have entered the view."""
     full: bool = False
-    """True if its disk is full."""
+    """True if the replying node's disk is full."""
     sync: float | None = None
-    """The seconds that the slowest of its latest syncs has taken."""
+    """The duration of the replying node's slowest recent disk sync, in seconds."""
     slow: bool = False
-    """True if its disk is so slow that it should be left out."""
+    """True if the replying node's disk is so slow that the node should be left out of the view."""
 
     transactions: bool = False
-    """True if its release supports `commit`."""
+    """True if the replying node's release supports the `commit` verb."""
 
 
 class LinkNews(Struct, frozen=True):
-    """Part of the reply to a heartbeat or a `join`, also if that is `changing`. It is left out while all is well."""
+    """The fields of a reply to `heartbeat` or `join` that report unreachable addresses or a shutdown.
+
+    A `changing` error has them too. They are omitted while all is well.
+    """
 
     unreached: tuple[str, ...] | None = None
-    """The addresses that have long left the answering node's requests unanswered."""
+    """The addresses that have not answered the replying node's requests for a long time."""
     reached: dict[str, float] = {}
-    """Those of the request's `unreached` that do answer this node, each with the seconds since it last has."""
+    """For each address in the request's `unreached` that does answer this node, the seconds since its last answer."""
     stopping: bool = False
     """True if the answering node is shutting down. Its `stop` may be unable to get through."""
 
@@ -90,6 +99,6 @@ class Suspect(PeerMessage, frozen=True):
 
 
 class Silence(Struct, frozen=True):
-    """Reply: seconds since the answering node heard from a suspect."""
+    """The reply to `suspect`: the seconds since the replying node last heard from the suspected member."""
 
     silent: float

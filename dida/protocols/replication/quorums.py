@@ -1,4 +1,4 @@
-"""Who may change a view with `majority`.
+"""Decides which sets of storage nodes form a quorum that may change the view, with `majority` membership.
 
 Any two groups that may change one view have a voter in common. That voter follows only the higher of their ballots, so
 at most one of the two new views ever serves.
@@ -16,12 +16,12 @@ from typing import NamedTuple
 
 
 class Voters(NamedTuple):
-    """Those who vote on a change of one view."""
+    """The nodes that vote on a change of one view: its members, and the servers that break a tie."""
 
     members: tuple[str, ...]
-    """The votes of its members."""
+    """The id under which each member of the view votes (`Member.vote`)."""
     servers: tuple[str, ...] = ()
-    """The folder of each listed server, or "" where none is known. Without them there is no tie-break."""
+    """The id of each listed server's data folder, or "" if it is unknown. If there are none, a tie cannot be broken."""
 
     def has_quorum(self, votes: Set[str]) -> bool:
         """Return True if these votes are enough to change the view."""

@@ -37,7 +37,7 @@ from dida.protocols.wire.servers import ServerList
 
 
 class Rank(NamedTuple):
-    """The place of a view in the order of all views."""
+    """The sort key by which views are ordered."""
 
     era: int
     number: int
@@ -52,7 +52,7 @@ class Ballot(NamedTuple):
 
     number: int
     leader: str
-    """The incarnation that leads it. It is empty if only the number is known."""
+    """The incarnation of the node that leads the attempt, or empty if only the number is known."""
 
 
 NO_BALLOT = Ballot(0, "")
@@ -66,46 +66,52 @@ class Member(Struct, frozen=True, omit_defaults=True):
     id: Name
     url: Name
     folder: str = ""
-    """Names its data folder, which outlives the incarnation; empty if it has none."""
+    """The id of the node's data folder, which stays the same across restarts. Empty if it has none."""
     lazy: bool = False
-    """True if it reports what it has before that is synced, and says in heartbeats how much is."""
+    """True if the node acknowledges updates before they are synced to disk. Its heartbeats say how many are synced."""
 
     @property
     def vote(self) -> str:
-        """What counts where more than half must agree."""
+        """The id under which the node counts towards a majority: that of its data folder, or else its incarnation."""
         return self.folder or self.component
 
 
 def votes_of(nodes: Iterable[Member]) -> set[str]:
-    """Return what the nodes count as: their votes, and for the first view their replica numbers."""
+    """Return all ids under which the nodes can vote: each one's `vote`, and its replica number for the first view."""
     return {word for node in nodes for word in (node.vote, str(node.replica))}
 
 
 class View(Struct, frozen=True):
-    """An agreed membership. Its name distinguishes views of one number that different leaders made."""
+    """An agreed list of members. Its `name` includes its leader, since two leaders may make views of one number."""
 
     number: Counter
     leader: str
     members: tuple[Member, ...]
     previous: str = ""
-    """Name of the view that it changes: its state goes on from there. Empty in the first one."""
+    """The name of the preceding view, whose state this one continues. Empty for the first view."""
     before: tuple[tuple[str, ...], ...] = ()
-    """With `majority`, the votes of the members of the views before it, the newest first, back to the last one that is
-    known to be complete. Before the first view they are the replica numbers of the named nodes: any incarnation of each
-    counts.
+    """The voters of each earlier view, with `majority` membership, newest first.
+
+    It goes back to the last view that all its members are known to have entered. The voters before the first view are
+    the replica numbers of the configured nodes, so any incarnation of each counts.
     """
     found: tuple[PreparedId, ...] = ()
-    """The prepared records that are committed as it begins, in their order."""
+    """The prepared records that are committed when the view begins, in commit order."""
     era: Counter = 0
-    """Higher than in all views before a start without all members of the last one: what is given up there stays so."""
+    """A counter that outranks `number` when views are compared.
+
+    It is raised when a group starts without all members of its last view, so that state which is given up then cannot
+    come back.
+    """
     lineage: str = ""
-    """Names the group, from its first view on; a group restored from a backup has another."""
+    """The name of the group, which stays the same from its first view on. A restore from a backup starts a new one."""
     transactions: bool = False
-    """True if it accepts `commit`: its first member then coordinates all keys."""
+    """True if the view accepts the `commit` verb. Its first member then coordinates the transactions on all keys."""
     servers: ServerList | None = None
-    """A cluster's list of servers, once that has changed."""
+    """The cluster's list of servers, or None if that has never changed."""
     folders: tuple[tuple[int, str], ...] = ()
-    """In a cluster, the number of each listed server and the folder that it last had as a member, if any."""
+    """In a cluster, each listed server's number, with the id of the data folder that it last had as a member, if
+    any."""
     tie_breakers_before: tuple[tuple[str, ...], ...] = ()
     """The `tie_breakers` of each view in `before`."""
 
@@ -123,13 +129,12 @@ class View(Struct, frozen=True):
 
     @property
     def rank(self) -> Rank:
-        """The order of two views that exclude each other: the lower one gives way, as of two ballots, whatever their
-        sizes."""
+        """The key that orders two conflicting views. The lower one gives way, even if it has more members."""
         return Rank(self.era, self.number, self.leader)
 
     @property
     def ballot(self) -> Ballot:
-        """The ballot that has made it."""
+        """The ballot (the attempt to change the view) that created this view."""
         return Ballot(self.number, self.leader)
 
     @property
@@ -139,16 +144,17 @@ class View(Struct, frozen=True):
 
     @property
     def tie_breakers(self) -> tuple[str, ...]:
-        """The folders of the listed servers, among which a tie is broken. There are none while the list is changing."""
+        """The folder ids of the cluster's servers, whose majority breaks a tied vote. Empty while their list is
+        changing."""
         if self.servers is not None and (self.servers.joining or self.servers.leaving):
             return ()
         return tuple(folder for _, folder in self.folders)
 
     def voters(self, complete: bool) -> tuple[Voters, ...]:
-        """Return whose quorums a change of this view needs.
+        """Return the sets of voters from each of which a change of this view needs a quorum.
 
         They are its own voters and, until all its members are known to have entered it (`complete`), those of the views
-        before.
+        before it.
         """
         leaver = self.leaver
         own = Voters(tuple(m.vote for m in self.members if m is not leaver), self.tie_breakers)
@@ -161,21 +167,24 @@ class View(Struct, frozen=True):
         return next((m for m in self.members if m.component == incarnation), None)
 
     def life_of(self, folder: str) -> Member | None:
-        """Return the member whose data folder that is, in whichever life; None if there is none."""
+        """Return the member that has that data folder, whatever its incarnation, or None."""
         return next((m for m in self.members if m.folder == folder != ""), None)
 
 
 class Counts(Struct, frozen=True, omit_defaults=True):
-    """The updates that one side has, by stream. `dida.storage.replication.views.sides` compares them."""
+    """How many updates one side of a network partition has in each stream.
+
+    `dida.storage.replication.views.sides` compares them to decide which side keeps its state.
+    """
 
     total: Timestamp
-    """The length of each stream, including those that have ended."""
+    """The number of updates in each stream, including the streams that have ended."""
     before_heartbeats: Timestamp = {}
     """For a stream that ends with a scheduler's heartbeats, its length without them."""
     certain: Timestamp = {}
     """For a stream that ends with commits that its coordinator has not announced, its length without them."""
     last_ids: dict[str, str] = {}
-    """The id of each stream's last commit that is no heartbeat. It shows whether two sides have the same one."""
+    """The id of each stream's last commit other than a heartbeat, to check whether both sides have the same one."""
 
 
 class Flush(PeerMessage, frozen=True):
@@ -184,9 +193,9 @@ class Flush(PeerMessage, frozen=True):
     number: Counter
     members: tuple[Member, ...]
     leaving: tuple[Member, ...] = ()
-    """Members of the old view that leave in order: they report what they have, and go."""
+    """The members of the old view that are leaving gracefully. They still report their state."""
     promises: dict[UpdateId, Epoch] = {}
-    """To a node that joins: the epochs to which runs were fenced since its snapshot."""
+    """The epoch of each run that was fenced since the receiver's snapshot, if the receiver is joining."""
 
 
 class Level(PeerMessage, frozen=True):
@@ -195,7 +204,7 @@ class Level(PeerMessage, frozen=True):
     number: Counter
     ranges: tuple[Range, ...] = ()
     prepared: tuple[Prepared, ...] = ()
-    """To a node that joins: what all members of the old view have prepared."""
+    """The records that all members of the old view have prepared, if the receiver is joining."""
 
 
 class Install(PeerMessage, frozen=True):
@@ -206,22 +215,22 @@ class Install(PeerMessage, frozen=True):
 
 
 class Promised(Struct, frozen=True):
-    """Refusal during a change of the view: the highest ballot that the answering node has promised to follow."""
+    """The details of a refusal during a view change: the highest ballot that the replier has promised to follow."""
 
     promised: Counter = 0
     complete: bool = False
-    """True if it knows that all members have entered the view that is being changed."""
+    """True if the replying node knows that all members have entered the view that is being changed."""
 
 
 class OtherView(Struct, frozen=True):
-    """Refusal of a message of another view: the answering node's view, and the state that it began with."""
+    """The details of an `other-view` error: the replying node's view, and the state with which that view began."""
 
     view: View | None = None
     base: Timestamp = {}
     complete: bool = False
-    """True if it knows that all members have entered that view."""
+    """True if the replying node knows that all members have entered its view."""
     counts: Counts | None = None
-    """Under `available`, the updates that the view has, if the sender is not a member."""
+    """How many updates the replier's view has. It is sent only to a non-member, with `available` membership."""
 
 
 class Join(PeerMessage, frozen=True):
@@ -232,60 +241,66 @@ class Join(PeerMessage, frozen=True):
     loaded: str = ""
     """Name of the view whose snapshot the sender has; empty if it has none."""
     giver: str = ""
-    """The node that gave the snapshot."""
+    """The node from which the sender has received its snapshot."""
     copy: Counter = 0
-    """Which of that node's snapshots it was."""
+    """The number of the sender's snapshot among those that `giver` has made."""
     told: str = ""
-    """Name of the view of which it heard last: it existed, outside of that view, when the view was in force."""
+    """The name of the last view that the sender has heard of.
+
+    It proves that the sender was alive, outside that view, while the view was in force.
+    """
     recovered: View | None = field(default=None, name="ghost")
-    """The view whose state the sender has recovered from its disk, unless a snapshot has set that aside."""
+    """The view whose state the sender has recovered from its disk, unless a snapshot has superseded that state."""
     complete: bool = False
-    """True if all members are known to have entered that view."""
+    """True if all members are known to have entered the `recovered` view."""
     noted: View | None = None
-    """The view that went on without it when it shut down gracefully, or while a broken link kept it out."""
+    """The view that continued without the sender when it shut down gracefully, or while a broken link kept it out."""
     copied: str = ""
-    """The view of whose state it has a copy on its disk, with which another view may have begun."""
+    """The name of the view whose snapshot the sender has on its disk. A later view may have begun from that state."""
     damaged: bool = False
-    """True if it has nothing because its folder was damaged: it counts for no first view."""
+    """True if the sender has no state because its data folder was damaged. It then cannot vote for a first view."""
     has_unloaded_state: bool = field(default=False, name="hides")
-    """True if a snapshot has set aside the state of a view that its disk has."""
+    """True if the sender's disk has the state of a view, which a snapshot has superseded."""
     unsure: tuple[str, ...] | None = None
-    """The keys of updates that it may have alone; None: there are many, or it has nothing."""
+    """The keys with updates that perhaps only the sender has. None if there are too many, or it has no state."""
     full: bool = False
-    """True if its disk is full: it wants no copy of the state yet."""
+    """True if the sender's disk is full, so that it wants no snapshot yet."""
     slow: float | None = None
-    """The seconds that its syncs take, if it has stepped out because of them."""
+    """The duration of the sender's disk syncs in seconds, if it has left the view because they are slow."""
     transactions: bool = False
-    """True if its release supports `commit`."""
+    """True if the sender's release supports the `commit` verb."""
     follows_list: bool = False
-    """True if it belongs to a cluster, and its release keeps the list of servers in views."""
+    """True if the sender belongs to a cluster, and its release records the list of servers in views."""
     last_view: Rank | None = None
-    """The last view that its disk has, whatever state it uses. None without a disk, or from an older release."""
+    """The last view on the sender's disk, even if it uses another state. None without a disk, or from an older
+    release."""
     kept_running: bool = False
-    """True if its process has been in a view, so that the group has not stopped as a whole."""
+    """True if the sender's current process has been in a view, which shows that the group has not stopped as a
+    whole."""
     sync: float = 0.0
-    """The seconds that the slowest of its latest syncs has taken."""
+    """The duration of the sender's slowest recent disk sync, in seconds."""
     witnesses: tuple[str, ...] = ()
-    """The incarnations that it needs as witnesses."""
+    """The incarnations of the nodes that the sender needs as witnesses, which are non-members that break a tied
+    vote."""
     counts: Counts | None = None
-    """Under `available`, the updates of the recovered state."""
+    """How many updates the sender's recovered state has, with `available` membership."""
     unreached: tuple[str, ...] = ()
-    """The addresses that have long left its requests unanswered."""
+    """The addresses that have not answered the sender's requests for a long time."""
     view_age: float | None = None
-    """The seconds since it last heard of a view, if it has."""
+    """The seconds since the sender last heard of a view, or None if it never has."""
 
 
 class Heard(Struct, frozen=True):
-    """Reply: storage nodes that the answering node knows of, and the view that it is in."""
+    """A reply that lists the storage nodes that the replying node knows of, and names its view."""
 
     heard: tuple[Member, ...] = ()
     view: str = ""
     stalled: bool = False
-    """True if too few members of that view answer for it to be changed."""
+    """True if the replier's view cannot be changed, because too few of its members answer."""
     view_age: float | None = None
-    """From a node without a view, the seconds since it last heard of one, if it has."""
+    """The seconds since the replying node last heard of a view, if it is in none but has heard of one."""
     era: int | None = None
-    """The era of that view. An older release does not report it."""
+    """The `View.era` of the replying node's view. An older release does not report it."""
 
 
 class Load(PeerMessage, frozen=True):
@@ -296,10 +311,11 @@ class Load(PeerMessage, frozen=True):
     last: bool
     state: dict[str, Any]
     last_view: Rank | None = None
-    """What the receiver has reported as its last view."""
+    """The rank that the receiver has reported for the last view on its disk (`Join.last_view`)."""
     for_witness: bool = False
     unrelated: bool = False
-    """True if the giver's view may know nothing of the commits that were open in the receiver's recovered view."""
+    """True if the sender's view may know nothing of the commits that were undecided in the receiver's recovered
+    view."""
 
 
 class Stop(PeerMessage, frozen=True):

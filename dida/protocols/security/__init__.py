@@ -1,4 +1,4 @@
-"""Who is who, and who may do what: certificates, tokens, permissions. It knows no connection and no node.
+"""Authentication and authorization: certificates, tokens and permissions, independent of connections and nodes.
 
 Read `authority` first.
 """

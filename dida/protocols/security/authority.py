@@ -1,7 +1,7 @@
-"""The authority of a cluster: a folder with `ca.pem` and `ca.key`, and the certificates that it has issued.
+"""A cluster's certificate authority (CA): a folder with `ca.pem`, `ca.key` and the certificates that it has issued.
 
-`ID.pem` and `ID.key` are what node ID, or a person, presents. The files are PEM, as other tools read them. The key of
-the authority is needed by `dida ca`, and by the servers of a cluster (`dida.machine.cluster.registrar`).
+`ID.pem` and `ID.key` are the certificate and key of the node or person ID. The files are PEM, so other tools can read
+them. The CA's key is needed by `dida ca`, and by the servers of a cluster (`dida.machine.cluster.registrar`).
 """
 
 from __future__ import annotations
@@ -39,19 +39,19 @@ from dida.protocols.security.files import write
 from dida.protocols.security.identity import Identity, cluster_in
 
 CA = "ca"
-"""The name of the authority's own files."""
+"""The base name of the CA's own certificate and key files."""
 AUTHORITY_DAYS = 3650
 LONG_AGO = datetime(2015, 1, 1, tzinfo=UTC)
-"""An authority is valid from then on. It is never renewed, so it must outlast a wrong clock at its creation."""
+"""The start of every new CA's validity. A CA is never renewed, so it must survive a wrong clock at its creation."""
 DAYS = 365
-"""For how long a certificate is valid, in days."""
+"""The default lifetime of a certificate, in days."""
 CLOCKS_DIFFER = timedelta(hours=1)
-"""A certificate is valid from so long ago on."""
+"""How far a new certificate's validity is backdated, to allow for clock skew."""
 LOCAL = ("localhost", "127.0.0.1", "::1")
-"""The hosts of a node that only this machine reaches."""
+"""The default hosts in a node's certificate, by which only this machine can reach the node."""
 _TOKEN_URI = "dida-token:"  # noqa: S105 - a URI scheme
 _EDWARDS = (ed25519.Ed25519PrivateKey, ed448.Ed448PrivateKey)
-"""Keys that sign without a separate hash."""
+"""The types of keys that sign without a separate hash algorithm."""
 RULES = x509.KeyUsage(
     digital_signature=True,
     content_commitment=False,
@@ -67,19 +67,20 @@ RULES = x509.KeyUsage(
 
 @frozen
 class Issued:
-    """A certificate, as people see it."""
+    """A summary of a certificate: its file, identity, hosts and expiry."""
 
     file: Path
     identity: Identity | None
-    """None: it is the authority's own."""
+    """The identity in the certificate, or None for the CA's own certificate."""
     hosts: tuple[str, ...]
     ends: datetime
 
 
 def create(folder: Path, cluster: str, now: datetime, key: ec.EllipticCurvePrivateKey | None = None) -> Path:
-    """Make an authority in a folder, with that key or a new one; UserError if there is one.
+    """Create a CA in a folder, with `key` or a new key, and return its certificate's path.
 
-    A power cut may have left a key without its certificate. That key is used, and never replaced.
+    Raises UserError if the folder has a CA already. If a power cut has left a key without its certificate, that key is
+    used, and never replaced.
     """
     has_key = (folder / f"{CA}.key").exists()
     if (folder / f"{CA}.pem").exists() or (has_key and key is not None):
@@ -106,9 +107,10 @@ def create(folder: Path, cluster: str, now: datetime, key: ec.EllipticCurvePriva
 
 
 def issue(folder: Path, identity: Identity, now: datetime, hosts: Iterable[str] = (), days: int = DAYS) -> Path:
-    """Issue a certificate with a new key, in place of an older one; UserError if the authority is not there.
+    """Issue a certificate with a new key, replacing any older one, and return its path.
 
-    `hosts`: names and addresses at which others reach a node; none: this machine alone reaches it.
+    `hosts` are the names and addresses at which others reach a node, by default only those of localhost. Raises
+    UserError if the folder has no CA.
     """
     _authority(folder)
     if identity.id == CA or not re.fullmatch(r"[^/.][^/]{0,99}", identity.id):
@@ -157,7 +159,7 @@ def certify(
 
 
 def parse_public_key(text: str) -> Any:
-    """Return the key that a peer wants certified. Raises BadRequest."""
+    """Parse the PEM public key for which a peer requests a certificate. Raises BadRequest unless it is a P-256 key."""
     with suppress(ValueError, UnsupportedAlgorithm):
         key = load_pem_public_key(text.encode())
         if isinstance(key, ec.EllipticCurvePublicKey) and isinstance(key.curve, ec.SECP256R1):
@@ -166,7 +168,7 @@ def parse_public_key(text: str) -> Any:
 
 
 def key_hash(key: Any) -> str:
-    """Return what identifies a public key."""
+    """Return the fingerprint of a public key: 32 hex digits of its SHA-256."""
     return sha256(key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)).hexdigest()[:32]
 
 
@@ -180,7 +182,7 @@ def renew(folder: Path, id: str, now: datetime, days: int = DAYS) -> Path:
 
 
 def look(path: Path) -> Issued:
-    """Return what a certificate says; UserError if the file has none."""
+    """Read a certificate file and return its summary. Raises UserError if it has no certificate."""
     return _issued(path, load(path))
 
 
@@ -221,7 +223,10 @@ def _is_other_pem(path: Path) -> bool:
 
 
 def issuers_of(certificate: x509.Certificate, candidates: Iterable[x509.Certificate]) -> list[x509.Certificate]:
-    """Return the path from a certificate's issuer towards the root. Of a renewed CA, the later expiry counts."""
+    """Return the chain of a certificate's issuers among `candidates`, from the direct issuer towards the root.
+
+    If a CA has been renewed, the certificate that expires later is chosen.
+    """
     rest = sorted(candidates, key=lambda each: each.not_valid_after_utc, reverse=True)
     for issuer in rest if certificate.issuer != certificate.subject else ():
         try:
@@ -258,7 +263,7 @@ def load_all(path: Path) -> list[x509.Certificate]:
 
 
 def identity_of(certificate: x509.Certificate) -> Identity | None:
-    """Return who a certificate says it is of; None if it does not say."""
+    """Return the DIDA identity that a certificate states, or None if it states none."""
     for uri in _names(certificate):
         try:
             return Identity.parse(uri)
@@ -268,7 +273,7 @@ def identity_of(certificate: x509.Certificate) -> Identity | None:
 
 
 def token_tag_of(certificate: x509.Certificate) -> str:
-    """Return the tag of the token on which a certificate depends; empty if there is none."""
+    """Return the tag that identifies the token for which a certificate was issued, or an empty string."""
     return next((uri.removeprefix(_TOKEN_URI) for uri in _names(certificate) if uri.startswith(_TOKEN_URI)), "")
 
 

@@ -1,7 +1,7 @@
-"""What a client without Twisted shows to nodes: a certificate, or a token; and how it knows the nodes.
+"""TLS for clients that do not use Twisted: how they authenticate, by certificate or token, and verify the nodes.
 
-The files are those of a node's `--tls` folder. It may name the folder, where `ca.pem` is, with a token beside; or a
-certificate in it, as `tls/alice.pem`. A token that names its authority needs no files
+The files are those of a node's `--tls` folder. A client names either the folder with `ca.pem`, and then uses a token,
+or a certificate in it, such as `tls/alice.pem`. A token that pins its CA needs no files
 (`dida.protocols.security.pinning`).
 """
 
@@ -32,25 +32,26 @@ TLS_PACKAGES = {"cryptography": "cryptography", "OpenSSL": "pyOpenSSL", "service
 
 
 class Access(Struct):
-    """How to connect: without TLS, or with a context and perhaps a token."""
+    """A client's security settings: either no TLS, or an SSL context and perhaps a token."""
 
     context: ssl.SSLContext | None = None
     token: str | None = None
     cluster: str | None = None
-    """The name of the cluster whose authority counts."""
+    """The name of the cluster to which the nodes must belong, or None for any."""
     files: Path | None = None
-    """Where the context was loaded from."""
+    """The folder or certificate from which the SSL context was loaded."""
     stamp: tuple[object, ...] = ()
-    """The state of those files when they were loaded."""
+    """The inode, modification time and size of each TLS file when it was loaded, to detect changes."""
     kinds: tuple[str, ...] = ()
-    """The kinds of nodes that may answer; empty: all."""
+    """The kinds of nodes that the client accepts as its server. If it is empty, all kinds are accepted."""
     before_connecting: Callable[[], None] | None = None
-    """Renews the certificate if that is due."""
+    """A hook that is called before each new connection, to renew the certificate if that is due."""
     pin: str = ""
-    """That of the authority, until it has been fetched. Until then the context trusts nobody."""
+    """The hash of the CA's key, from the token, until the CA's certificate is fetched. Until then nobody is trusted."""
 
     def learn_authority(self, address: Address, timeout: float, handshake: float | None = None) -> None:
-        """Fetch the token's authority from a node, unless it is known. Raises OSError and Forbidden."""
+        """Fetch the CA certificate that the token pins from a node, unless it is known. Raises OSError and
+        Forbidden."""
         if pin := self.pin:
             context = _insistent()
             context.load_verify_locations(cadata=fetch_authority(address, pin, timeout, handshake))
@@ -60,7 +61,7 @@ class Access(Struct):
 
     @classmethod
     def pinned(cls, token: str) -> Access:
-        """Return how to connect with only a token. One that does not name its authority is never sent."""
+        """Return the settings for connecting with only a token. A token that pins no CA is dropped, and TLS is off."""
         pin = pin_in(token)
         return cls(_insistent(), token, pin=pin) if pin else cls()
 
@@ -75,7 +76,10 @@ class Access(Struct):
 
     @classmethod
     def given(cls, tls: str | os.PathLike[str] | None = None, token: str | None = None) -> Access:
-        """Return what is given here, or by DIDA_TLS and DIDA_TOKEN; UserError if a file is missing or wrong."""
+        """Return the settings for the arguments, which default to DIDA_TLS and DIDA_TOKEN.
+
+        Raises UserError if a file is missing or invalid.
+        """
         where, token = tls or os.environ.get(TLS), (token or secret_from(TOKEN)).strip()
         if not where:
             return cls.pinned(token)
@@ -85,7 +89,8 @@ class Access(Struct):
 
     @classmethod
     def by(cls, authority: str, cluster: str) -> Access:
-        """Return how to connect with nothing to show: `authority` is the certificate that counts, empty without TLS."""
+        """Return the settings for an anonymous client that trusts the CA certificate `authority`, or no TLS if it is
+        empty."""
         if not authority:
             return cls()
         context = _insistent()
@@ -94,7 +99,7 @@ class Access(Struct):
 
     @classmethod
     def trusting_anybody(cls) -> Access:
-        """Return how to ask a server that cannot be verified yet for something that is no secret."""
+        """Return settings for TLS without verification, to ask a server that is not trusted yet for public data."""
         import ssl
 
         context = _insistent()
@@ -102,7 +107,10 @@ class Access(Struct):
         return cls(context)
 
     def check(self, host: str, certificate: Any, is_gateway: bool = False) -> Identity | None:
-        """Return who a server is, by its certificate as `ssl` shows it. UserError if it is no node of the cluster."""
+        """Return the identity in a server's certificate, as `getpeercert` returns it, or None if verification is off.
+
+        Raises UserError if the server is not a node of the cluster.
+        """
         if self.context is not None and not self.context.verify_mode:
             return None
         names = dict.fromkeys(value for kind, value in certificate.get("subjectAltName", ()) if kind == "URI")
@@ -121,7 +129,8 @@ class Access(Struct):
 
 
 def entry_urls(texts: Iterable[str], token: str | None = None) -> list[str]:
-    """Return the URLs in what a client was given. With a token, even a single bare name is a server."""
+    """Split the addresses that a client was given into URLs. With a token, even a single bare name counts as a
+    server."""
     return split_urls(texts, bare_names=bool(token) or has_token())
 
 

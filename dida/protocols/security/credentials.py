@@ -1,7 +1,7 @@
-"""What a process shows to others: its certificate and key, and the authority by which it judges theirs.
+"""The TLS credentials of a process: its certificate and key, and the CA with which it verifies its peers.
 
-TLS 1.3 only. A server asks for a certificate and takes none, too: then a token must do. A client insists on a node of
-its cluster, at the host that it has called.
+Only TLS 1.3 is used. A server asks for a client certificate but does not require one, since the client may use a token
+instead. A client requires the certificate of a node of its cluster, issued for the host that it has called.
 """
 
 from __future__ import annotations
@@ -35,17 +35,17 @@ from dida.protocols.security.public_certificate import PublicCertificate
 
 
 class Credentials:
-    """The files of one process in its `--tls` folder; renewed ones are used from the next connection on."""
+    """The TLS files of one process, in its `--tls` folder. Renewed files are used from the next connection on."""
 
     def __init__(self, folder: Path, name: str | None) -> None:
-        """`name`: that of the certificate and its key; None: this process has only the authority's certificate.
+        """Load the files. Raises UserError if one is missing or invalid.
 
-        UserError if a file is missing or wrong.
+        `name` is the base name of the certificate and its key, or None if this process has only the CA's certificate.
         """
         self.folder = folder
         self.name = name
         self.public: PublicCertificate | None = None
-        """It is presented to the clients that ask for its name."""
+        """An optional certificate for a public host name, presented to clients that ask for that name by SNI."""
         self._server: SSL.Context | None = None
         self._trusted = Watched(folder / f"{CA}.pem", self._take_authorities)
         self._chain = self._trusted if name is None else Watched(folder / f"{name}.pem", self._take)
@@ -58,7 +58,8 @@ class Credentials:
         return authorities
 
     def _take(self, text: bytes) -> list[x509.Certificate]:
-        """Check a certificate and its key, and build the contexts again with the next connection."""
+        """Load and validate this process's certificate chain and key. The next connection then builds a new SSL
+        context."""
         stem = f"{self.folder / str(self.name)}"
         chain = load_all(Path(f"{stem}.pem"))
         if identity_of(chain[0]) is None:
@@ -84,7 +85,7 @@ class Credentials:
 
     @property
     def revoked(self) -> frozenset[str] | None:
-        """The hashes of the keys that are refused; None if keys cannot be revoked here."""
+        """The hashes of the revoked keys, or None if the folder has no revocation list."""
         return self._revoked.value() if self._revoked is not None else None
 
     @property
@@ -107,7 +108,7 @@ class Credentials:
 
     @property
     def ends(self) -> datetime:
-        """When the certificate, or the first of its issuers, expires."""
+        """The earliest expiry time among the certificate and its issuers."""
         return _expiry(*self._chain.value(), *self._trusted.value())
 
     def _context(self, chain: list[x509.Certificate], trusted: list[x509.Certificate], key: Any = None) -> SSL.Context:
@@ -134,20 +135,20 @@ class Credentials:
             connection.set_context(context)
 
     def client(self, host: str, refuse: Callable[[str], None]) -> SSL.Context:
-        """Return the context for a connection to `host`; `refuse` gets the reason if the server is wrong."""
+        """Return the SSL context for a connection to `host`. If the server is rejected, `refuse` gets the reason."""
         context = self._context(self._chain.value(), self._trusted.value())
         context.set_verify(SSL.VERIFY_PEER, partial(_is_node_at, host, self._cluster, lambda: self.revoked, refuse))
         return context
 
 
 class FetchedAuthority:
-    """The credentials of a client that has no files, but only the certificate that its token names."""
+    """The credentials of a client without TLS files: only the CA certificate that its token pins."""
 
     def __init__(self, pem: str) -> None:
         self._trusted = [x509.load_pem_x509_certificate(pem.encode())]
 
     def client(self, host: str, refuse: Callable[[str], None]) -> SSL.Context:
-        """See `Credentials.client`."""
+        """Return the SSL context for a connection to `host`. If the server is rejected, `refuse` gets the reason."""
         context = _trusting(self._trusted)
         cluster = cluster_named_by(self._trusted)
         context.set_verify(SSL.VERIFY_PEER, partial(_is_node_at, host, cluster, lambda: None, refuse))
@@ -212,7 +213,7 @@ def _reason(error: int) -> str:
 
 
 def why_not(certificate: x509.Certificate, host: str, cluster: str | None) -> str:
-    """Return why a server is not a node of the cluster at `host`; empty if it is one."""
+    """Return why a certificate is not valid for a node of `cluster` at `host`, or an empty string if it is valid."""
     identity = identity_of(certificate)
     if identity is None or not identity.is_node:
         return f"{host} sent the certificate of {identity or 'no identity'}, which is not a node"

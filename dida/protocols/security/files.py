@@ -1,4 +1,4 @@
-"""Files that others replace while a node runs: certificates, keys, tokens."""
+"""Reloads, atomically writes and locks files that may change while a node runs: certificates, keys and tokens."""
 
 from __future__ import annotations
 
@@ -21,19 +21,20 @@ T = TypeVar("T")
 
 
 class Watched(Generic[T]):
-    """What a file says, read again when it has changed. A new text that is wrong changes nothing."""
+    """The parsed content of a file, reloaded when the file changes. If it becomes invalid, the old value stays."""
 
     def __init__(self, path: Path, read: Callable[[bytes], T]) -> None:
-        """UserError if the file can't be read, or is wrong."""
+        """Load the file, and parse it with `read`. Raises UserError if it is unreadable or invalid."""
         self.path = path
         self._read = read
         self._seen = self._state()
         self._value = read(self._bytes())
         self.problem = ""
-        """Why the newest text does not count; empty if it does."""
+        """Why the file's newest content was rejected, or empty if it is in use."""
 
     def value(self) -> T:
-        """Return what the file says now, or what it contained when it was right last."""
+        """Return the file's parsed content, reloading it if it has changed. If it is invalid, return the last valid
+        one."""
         try:
             state = self._state()
             if state != self._seen:
@@ -59,7 +60,7 @@ class Watched(Generic[T]):
 
 
 def write(path: Path, text: bytes, mode: int = 0o644) -> None:
-    """Write a file atomically and durably; only its owner may ever read one of mode 0600."""
+    """Write a file atomically and durably. With mode 0600, it is never readable by others. Raises UserError."""
     try:
         replace_file(path, text, mode)
     except OSError as problem:
@@ -67,7 +68,7 @@ def write(path: Path, text: bytes, mode: int = 0o644) -> None:
 
 
 def replace_file(path: Path, content: bytes, mode: int = 0o666) -> None:
-    """Like `write`, but raises OSError. After a power cut the file has either its old or its new content."""
+    """Write a file atomically, so that it has either its old or its new content after a power cut. Raises OSError."""
     new = path.with_name(f"{path.name}.new")
     new.unlink(missing_ok=True)
     with open(open_file(new, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode, owner_of(path)), "wb") as file:
@@ -80,7 +81,7 @@ def replace_file(path: Path, content: bytes, mode: int = 0o666) -> None:
 
 @contextmanager
 def alone_in(folder: Path) -> Iterator[None]:
-    """Keep other commands from changing files of a folder meanwhile."""
+    """Hold an exclusive lock on a folder, so that other commands do not change its files meanwhile."""
     if WINDOWS:  # it can lock only files, and gives up after ten seconds
         msvcrt = import_module("msvcrt")
         with open(folder / ".lock", "ab") as file:

@@ -20,7 +20,7 @@ NODES = {
 }
 """What each kind of node may do."""
 PEOPLE = {str(each): granted(each) for each in OF_PEOPLE}
-"""What the certificate of a person or program allows."""
+"""The permissions of each role that the certificate of a person or a program can have."""
 KINDS = NODES | PEOPLE
 
 
@@ -38,7 +38,7 @@ class Identity(Struct, frozen=True):
 
     @property
     def permissions(self) -> frozenset[Permission]:
-        """Return what it may do."""
+        """The permissions that this kind of node or person has."""
         return KINDS[self.kind]
 
     @property
@@ -50,7 +50,7 @@ class Identity(Struct, frozen=True):
 
     @classmethod
     def parse(cls, text: str) -> Identity:
-        """Parse the URI; UserError if it is none."""
+        """Parse a `dida://CLUSTER/KIND/ID` URI. Raises UserError if it is invalid."""
         parts = urlsplit(text)
         kind, _, id = parts.path.removeprefix("/").partition("/")
         if parts.scheme != "dida" or kind not in KINDS or not id or not parts.netloc:

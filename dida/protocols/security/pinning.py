@@ -1,8 +1,8 @@
-"""Tokens that name their cluster's authority, so that a client needs no `ca.pem`.
+"""Tokens that pin their cluster's certificate authority (CA), so that a client needs no `ca.pem`.
 
-Such a token is `dida2.PIN.RANDOM`, where the pin is the SHA-256 of the authority's public key. Every node sends the
-authority's certificate in its TLS handshake. A client takes it from a handshake after which it sends nothing, and
-from then on uses it like a `ca.pem`. Clients may lack the cryptography package, so this module does without it.
+Such a token is `dida2.PIN.RANDOM`, where the pin is the SHA-256 of the CA's public key. Every node sends the CA's
+certificate in its TLS handshake. A client takes it from a handshake after which it sends nothing, and from then on uses
+it like a `ca.pem`. Clients may lack the cryptography package, so this module does without it.
 """
 
 from __future__ import annotations
@@ -23,7 +23,10 @@ _TOKEN = re.compile(r"dida2\.([\w-]{43})\.[\w-]{43}", re.ASCII)
 _CERTIFICATE = re.compile(r"-----BEGIN CERTIFICATE-----([^-]+)-----END CERTIFICATE-----")
 _VERSION_TAG = 0xA0
 _FIELDS_BEFORE_KEY = 5
-"""Serial number, signature algorithm, issuer, validity and subject (RFC 5280, section 4.1)."""
+"""The number of required fields before the public key in a certificate (RFC 5280, section 4.1).
+
+They are the serial number, signature algorithm, issuer, validity and subject.
+"""
 
 
 def to_text(data: bytes) -> str:
@@ -37,7 +40,7 @@ def pinned_token(pin: str, random: bytes) -> str:
 
 
 def pin_in(token: str) -> str:
-    """Return a token's pin, which is empty if it has none. Raises UserError for a damaged token."""
+    """Return the CA hash (pin) in a token, or an empty string if it has none. Raises UserError for a damaged token."""
     if SECRET_PREFIX in token:
         raise UserError("the servers' secret was given as a token: set DIDA_TOKEN to one of the tokens in dida.env")
     if PREFIX not in token:
@@ -79,7 +82,7 @@ def _content(der: bytes, position: int) -> tuple[int, int]:
 
 
 class HandshakeTimeout(TimeoutError):
-    """A node has accepted the connection, so its host is up."""
+    """The TLS handshake timed out. The node had accepted the connection, so its host is up."""
 
 
 def fetch_authority(address: Address, pin: str, timeout: float, handshake: float | None = None) -> str:

@@ -1,6 +1,6 @@
-"""What is derived from a token: its digest, the proof that a `dida worker` gets instead of it, and its tag.
+"""Derives three values from a token: its stored digest, its public tag, and a *proof* that replaces it at one worker.
 
-Anybody with a worker token can become a node, and `dida status` authenticates at every node. So such a worker gets
+Anybody with a worker token can become a node, and `dida status` authenticates at every node. So a `dida worker` gets
 neither tokens nor their digests, but only proofs that are of no use at any other node.
 """
 
@@ -19,15 +19,16 @@ def digest_of(secret: str) -> str:
 
 
 def proof_for(worker: str, digest: str) -> str:
-    """Return what stands for a token at the worker with that id."""
+    """Return the proof that replaces a token at the worker with that id: an HMAC that is useless at any other node."""
     return hmac.new(digest.encode(), f"proof for {worker}".encode(), sha256).hexdigest()
 
 
 def tag_of(digest: str) -> str:
-    """Return the public name of a token, which the certificates that depend on it contain."""
+    """Return a token's tag: a public identifier, which the certificates that are issued for the token contain."""
     return hmac.new(digest.encode(), b"tag", sha256).hexdigest()
 
 
 def token_for(node: Identity | None, token: str) -> str:
-    """Return what to send to a verified node in `auth`."""
+    """Return the secret to send to a verified node in `auth`: a proof for a `dida worker`, and else the token
+    itself."""
     return proof_for(node.id, digest_of(token)) if node is not None and is_transient(node.id) else token

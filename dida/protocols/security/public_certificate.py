@@ -14,11 +14,14 @@ from dida.protocols.security.authority import load_all, load_key
 from dida.protocols.security.files import Watched
 
 NOTICE = 14 * 86_400.0
-"""The seconds before its end from which a certificate is reported, but only in the last fifth of its life."""
+"""How many seconds before a certificate's expiry the warning begins, but no earlier than its lifetime's last fifth."""
 
 
 class PublicCertificate:
-    """A renewed one is used from the next connection on. Creating it raises UserError if the files are wrong."""
+    """A gateway's certificate and key for its public host name. Renewed files are used from the next connection on.
+
+    The constructor raises UserError if the files are invalid.
+    """
 
     def __init__(self, name: str, certificate: Path, key: Path) -> None:
         self.name = name.lower()
@@ -27,7 +30,8 @@ class PublicCertificate:
         self.files = Watched(certificate, self._load)
 
     def problems(self, now: float) -> list[str]:
-        """Return a sentence for each reason why browsers reject it, or soon will."""
+        """Return warnings about a certificate that is not valid now or expires soon, or whose renewal cannot be
+        used."""
         chain, _ = self.files.value()
         begins = chain[0].not_valid_before_utc
         ends = chain[0].not_valid_after_utc

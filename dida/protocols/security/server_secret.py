@@ -21,12 +21,12 @@ from dida.protocols.security.tokens import BYTES, Token
 
 VARIABLE = "DIDA_SERVER_SECRET"
 FIRST_ROLES = ("worker", "runner", "admin")
-"""The roles of the first tokens, which are also their names."""
+"""The roles of a new cluster's initial tokens, which are also the tokens' names."""
 _P256_ORDER = 0xFFFFFFFF00000000FFFFFFFFFFFFFFFFBCE6FAADA7179E84F3B9CAC2FC632551
 
 
 class ServerSecret:
-    """The value of DIDA_SERVER_SECRET. Creating it raises UserError if `dida secrets` cannot have printed the text."""
+    """The value of DIDA_SERVER_SECRET. The constructor raises UserError if it is missing or malformed."""
 
     def __init__(self, text: str) -> None:
         self._text = text.strip()
@@ -40,7 +40,7 @@ class ServerSecret:
         return cls(SECRET_PREFIX + to_text(os.urandom(BYTES)))
 
     def derive(self, purpose: str) -> bytes:
-        """Return 32 bytes that reveal neither the secret nor the bytes for any other purpose."""
+        """Derive a 32-byte key for `purpose`. It reveals neither the secret nor the key for any other purpose."""
         return hmac.digest(self._text.encode(), f"dida {purpose}".encode(), "sha256")
 
     @property
@@ -55,16 +55,16 @@ class ServerSecret:
 
     @property
     def tokens(self) -> dict[str, str]:
-        """The first tokens, by role."""
+        """The cluster's initial tokens, which are derived from the secret, by role."""
         pin = pin_of_key(self.authority_key.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo))
         return {role: pinned_token(pin, self.derive(f"{role} token")) for role in FIRST_ROLES}
 
     @property
     def token_lines(self) -> dict[str, bool]:
-        """The first tokens, as the roster of a new cluster has them."""
+        """The initial tokens as lines of the token file, in the form that a new cluster's `Roster.tokens` has."""
         return {str(Token.with_role(digest_of(token), role, role)): True for role, token in self.tokens.items()}
 
     @property
     def variables(self) -> dict[str, str]:
-        """What `dida secrets` prints."""
+        """The environment variables that `dida secrets` prints: the secret and the initial tokens."""
         return {VARIABLE: self._text} | {f"DIDA_{role.upper()}_TOKEN": token for role, token in self.tokens.items()}

@@ -1,8 +1,7 @@
-"""Tokens: what a person or program shows instead of a certificate.
+"""Access tokens, with which a person or program authenticates instead of a certificate, and the file that lists them.
 
-The file has a line for each: the hash of the token, its role, its name, and the day until which it holds. So
-a token that is lost can only be replaced. It is copied to the machines, and read again when it
-has changed.
+The file has a line for each token: its hash, its role, its name, and its last valid day. So a lost token cannot be
+recovered, only replaced. The file is copied to the machines, and reloaded when it changes.
 """
 
 from __future__ import annotations
@@ -25,11 +24,11 @@ from dida.protocols.security.pinning import pinned_token, to_text
 from dida.protocols.security.proofs import digest_of, proof_for, tag_of
 
 BYTES = 32
-"""Random bytes in a token."""
+"""The number of random bytes in a token."""
 MAX_TOKEN = 200
-"""Characters of the longest text that is looked up."""
+"""The maximum length of a token, in characters. Longer ones are rejected without a lookup."""
 NEVER = "never"
-"""In place of a day."""
+"""The expiry date of a token that does not expire."""
 WORKER = "worker"
 """The role that has the permission `runner`, and can also be exchanged for a worker's certificate."""
 ROLES = (*map(str, OF_PEOPLE), WORKER)
@@ -38,18 +37,18 @@ _DAY = re.compile(r"\d{4}-\d\d-\d\d")
 
 @frozen
 class Token:
-    """A line of the file."""
+    """One entry of the token file. It has the token's hash, not the token itself."""
 
     digest: str
     permission: Permission
     name: str
     until: str
-    """The last day on which it holds (UTC), or `never`."""
+    """The last day on which the token is valid (UTC), or `never`."""
     is_for_workers: bool = False
 
     @classmethod
     def with_role(cls, digest: str, role: str, name: str, until: str = NEVER) -> Token:
-        """Return the line for one of `ROLES`."""
+        """Create the entry for a token whose role is one of `ROLES`."""
         return cls(digest, Permission.RUNNER if role == WORKER else Permission(role), name, until, role == WORKER)
 
     @property
@@ -72,17 +71,20 @@ class Token:
 
 
 def last_day(today: date, days: int | None) -> str:
-    """Return the `until` of a token that is valid for so many days, or until it is revoked."""
+    """Return the last valid day of a token that lasts `days` from `today`, or `never` if `days` is None or 0."""
     return (today + timedelta(days=days)).isoformat() if days else NEVER
 
 
 def has_worker_token(lines: Iterable[str]) -> bool:
-    """Return True if one of a roster's lines has the role `worker`."""
+    """Return True if any of these lines of a token file has the role `worker`."""
     return any(line.split()[1] == WORKER for line in lines)
 
 
 def lines_for_worker(line: str, worker: str) -> list[str]:
-    """Return a roster's line for the file of a `dida worker`: by its proof, and a worker token also by its tag."""
+    """Convert a line of the token file into the lines that a `dida worker` gets, which do not reveal the digest.
+
+    The hash of the proof for that worker replaces the digest. A worker token gets a second line with its tag.
+    """
     digest, rest = line.split(maxsplit=1)
     lines = [f"{digest_of(proof_for(worker, digest))} {rest}"]
     if has_worker_token([line]):
@@ -91,7 +93,7 @@ def lines_for_worker(line: str, worker: str) -> list[str]:
 
 
 def parse(text: str, path: Path) -> tuple[Token, ...]:
-    """Parse the file; UserError that names the line if one is wrong."""
+    """Parse the text of a token file. Raises UserError, with the line number, if a line is invalid."""
     found = []
     for number, line in enumerate(text.splitlines(), 1):
         words = line.split()
@@ -110,16 +112,16 @@ def parse(text: str, path: Path) -> tuple[Token, ...]:
 
 
 class Tokens:
-    """The tokens of one file, as it is now."""
+    """Validates tokens against a token file, which is reloaded when it changes."""
 
     def __init__(self, path: Path, node: str = "") -> None:
-        """`node` is the id of the node that checks tokens. UserError if the file can't be read."""
+        """Load the file for the node whose id is `node`. Raises UserError if it cannot be read."""
         self._worker = node if is_transient(node) else ""
         self._file = Watched(path, lambda text: parse(without_bom(text).decode(errors="replace"), path))
 
     @property
     def problem(self) -> str:
-        """Return why the newest file does not count; empty if it does."""
+        """Why the file's newest content was rejected, or empty if it is in use."""
         return self._file.problem
 
     def has_worker_token(self) -> bool:
@@ -132,7 +134,7 @@ class Tokens:
         return granted(found.permission) if found is not None else None
 
     def find(self, secret: str, day: str) -> Token | None:
-        """Return the line of a token that holds on that day."""
+        """Return the entry for the token `secret`, or None if it is unknown or not valid on `day`."""
         if len(secret) > MAX_TOKEN:
             return None
         digest, found = digest_of(secret), None
@@ -147,7 +149,7 @@ class Tokens:
         return found
 
     def worker_tags(self, day: str) -> frozenset[str]:
-        """Return the tags of the worker tokens that hold on that day."""
+        """Return the tags (public identifiers) of the worker tokens that are valid on `day`."""
         lines = self._file.value() if self._file.path.exists() else ()
         valid = [token for token in lines if token.is_for_workers and token.holds(day)]
         tags = {token.tag for token in valid}
@@ -157,9 +159,10 @@ class Tokens:
 
 
 def new(path: Path, permission: str, name: str, until: str = NEVER, pin: str = "") -> str:
-    """Add a token to the file, and return it: it is written down nowhere. UserError if there is one of that name.
+    """Create a token, add its hash to the file, and return the token, which is stored nowhere.
 
-    `permission` is one of `ROLES`, and `pin` is that of the authority, if it is known.
+    `permission` is one of `ROLES`, and `pin` is the hash of the CA's key, if it is known. Raises UserError if the name
+    is invalid or taken.
     """
     if not re.fullmatch(r"[\w.@-]{1,100}", name):
         raise UserError(f"invalid name {name!r}: letters, digits and . @ _ - only")

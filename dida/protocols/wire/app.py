@@ -11,13 +11,16 @@ from dida.base.records import label_problem
 from dida.protocols.wire.defaults import LATEST, RELEASES
 
 APP_FILE = ".dida-app.json"
-"""Its name in a bundle. No other hidden file is shipped, so a plain folder never has it."""
+"""The name of the file with the `[app]` settings in a bundle (a deployment's archive).
+
+No other hidden file is shipped, so the bundle of a plain operators folder never has it.
+"""
 APP = "[app]"
-"""Stands in place of an operator's name for a problem of the whole application."""
+"""The table's heading. It also replaces the operator's name in a problem that concerns the whole application."""
 IMPORT_TIMEOUT = 60.0
 """The seconds for importing an application that sets no `import-timeout`."""
 IMPORT_STRETCH = 10
-"""Without `import-timeout`, an import that is making progress gets so many times its usual time."""
+"""The factor by which a progressing import may exceed its usual timeout, unless `import-timeout` is set."""
 MAX_IMPORT_TIMEOUT = 14_400
 """The longest `import-timeout`, in seconds."""
 RAISE_IMPORT_TIMEOUT = f"raise import-timeout in {APP}"
@@ -27,24 +30,24 @@ _Text = Annotated[str, Meta(min_length=1)]
 
 
 class App(Struct, frozen=True, rename="kebab", omit_defaults=True):
-    """Paths are relative to the project's directory, or to the root of a bundle."""
+    """The settings in `[app]`. Paths are relative to the project's directory, or to the root of a bundle."""
 
     modules: tuple[_Text, ...] = ()
-    """Modules, or packages with their submodules."""
+    """The modules to import. A package is imported with its submodules."""
     path: tuple[_Text, ...] = ()
     """The import roots. In a project they default to `src` if that exists, and otherwise to the directory itself."""
     setup: str = ""
-    """`MODULE:FUNCTION`, which is called before the modules are imported."""
+    """A function to call before the modules are imported, as `MODULE:FUNCTION`."""
     django: str = ""
     """The settings module of a Django project."""
     env_file: str = ""
     requirements: str = ""
     labels: dict[str, tuple[_Text, ...]] = {}
-    """The modules that only the workers with a label import."""
+    """For each worker label, the modules that only the workers with that label import."""
     include: tuple[_Text, ...] = ()
     """Patterns for files that are shipped even if git ignores them, or if they are outside the import roots."""
     import_timeout: Annotated[float, Meta(gt=0, le=MAX_IMPORT_TIMEOUT)] | None = None
-    """Seconds for one import. Workers of release 0.3.0 ignore it."""
+    """The time limit for importing the application, in seconds. Workers of release 0.3.0 ignore it."""
     celery: str = ""
     """A Celery application, as `celery -A` takes it: `MODULE:NAME`, or a module that has one."""
     fork: bool = False
@@ -67,7 +70,7 @@ class App(Struct, frozen=True, rename="kebab", omit_defaults=True):
         return by_default if self.reload is None else self.reload
 
     def problem(self) -> tuple[str, str] | None:
-        """Return a setting that is invalid, and what to do about it."""
+        """Return the name of the first invalid setting and an error message, or None if all are valid."""
         if self.defaults and self.defaults not in RELEASES:
             return "defaults", f'this release does not know {self.defaults!r}: write defaults = "{LATEST}"'
         for name in self.modules:
@@ -101,7 +104,10 @@ def import_timeout(app: App | None, default: float) -> float:
 
 
 def import_timeout_on_worker(app: App | None, own: float) -> float:
-    """Do the same for a worker with a limit of its `own`. An application gets no less than from `dida check`."""
+    """Return the import timeout on a worker whose own limit is `own` seconds.
+
+    An application gets its `import-timeout` if it sets one, and otherwise no less time than `dida check` allows.
+    """
     return own if app is None else import_timeout(app, max(own, IMPORT_TIMEOUT))
 
 

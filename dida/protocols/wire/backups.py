@@ -1,4 +1,4 @@
-"""The verbs with which a backup reads a running system, and the generations that recoveries begin."""
+"""The requests with which a backup reads a running system, and the *generation*, which changes at each recovery."""
 
 from __future__ import annotations
 
@@ -14,23 +14,24 @@ FOUNDING_PREFIX = "cluster-"
 
 
 class Generation(Struct, frozen=True):
-    """The life of a system since its last recovery. One that was never recovered has the defaults."""
+    """Identifies a system's most recent disaster recovery. A system that was never recovered has the default values."""
 
     number: Counter = 0
-    """Higher than every number that the recovery knew, and at least its time in seconds since 1970."""
+    """The generation's number: higher than any that the recovery knew of, and at least the recovery's Unix time."""
     tie_break: str = ""
     server: str = ""
     """The machine that was recovered."""
     former: tuple[str, ...] = ()
     """The servers of earlier generations, which must be told to stop if they return."""
     system: str = ""
-    """The name that the system had in its backups, which it keeps."""
+    """The system's name in its backups, which a recovery preserves."""
     replaced: dict[str, dict[str, str]] = {}
-    """For `data` and `blobs`, the values that the system must not use, each with the value to use instead."""
+    """For the settings `data` and `blobs`, a map from each value that the system must not use to its replacement."""
     paused_backups: tuple[str, ...] = ()
-    """The destinations of the system that this one is a copy of."""
+    """The backup destinations that this system must not use, since they belong to the system of which it is a copy."""
     signature: str = ""
-    """By the cluster's authority, so that any machine may pass a generation on, but only a server can make one."""
+    """A signature by the cluster's CA, so that any machine can forward a generation, but only a server can create
+    one."""
 
     @property
     def rank(self) -> tuple[int, str]:
@@ -39,7 +40,8 @@ class Generation(Struct, frozen=True):
 
     @property
     def founding(self) -> str:
-        """The random id of a cluster that `dida server` has founded. Any other is identified by its authority."""
+        """The random id of a cluster that `dida server` has created. Empty for other clusters, which their CA
+        identifies."""
         return self.system if self.system.startswith(FOUNDING_PREFIX) else ""
 
 
@@ -47,12 +49,12 @@ class Setup(Struct, frozen=True):
     """A system's settings, and the public part of its identity."""
 
     system: str = ""
-    """A name that tells its backups from those of other systems."""
+    """The system's name, which distinguishes its backups from those of other systems."""
     config: str = ""
     """The text of `dida.toml`."""
     flags: dict[str, Any] = {}
     authority: str = ""
-    """The certificate of its authority, if it uses TLS."""
+    """The certificate of the system's CA, if it uses TLS."""
     cluster: ClusterSettings | None = None
     generation: Generation = Generation()
 

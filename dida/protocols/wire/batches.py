@@ -1,6 +1,6 @@
-"""The verbs with which a client starts, awaits, cancels or retries many runs.
+"""The batch requests with which a client starts, awaits, cancels or retries many runs at once.
 
-They are shortcuts for the verbs of one run. They answer the simple cases, and leave each of the others to those verbs.
+They handle only the simple cases. For every other run, the client must fall back on the single-run request.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from dida.protocols.wire.runs import Run
 
 MAX_RUNS = 1000
 MAX_OUTPUT = 4096
-"""The most characters of an output that the reply to `await-runs` has."""
+"""The most characters of one run's output in the reply to `await-runs`."""
 MAX_OUTPUTS = 128 * 1024
 """The most characters of all outputs together in the reply to `await-runs`."""
 
@@ -54,14 +54,17 @@ class RetryRuns(Request, frozen=True):
     permission: ClassVar[Permission] = Permission.RUNNER
     runs: Annotated[tuple[str, ...], Meta(max_length=MAX_RUNS)] = ()
     id: ClientId = ""
-    """Makes the request safe to repeat."""
+    """An idempotency key, which makes the request safe to repeat."""
 
 
 class ChangedRuns(Struct, frozen=True):
     """The reply to `cancel-runs` and `retry-runs`."""
 
     changed: list[bool]
-    """An item for each of the first runs. It is False if the run had ended, or if its error is expected."""
+    """Whether each run was changed, in the request's order, as far as the runs were processed.
+
+    An item is False if the run had already finished, or if its error is an expected one.
+    """
 
 
 BATCHES = (StartRuns, AwaitRuns, CancelRuns, RetryRuns)

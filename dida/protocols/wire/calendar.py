@@ -1,4 +1,4 @@
-"""The times of schedules, in seconds since 1970. cronsim follows Debian's cron across daylight-saving changes."""
+"""Computes when schedules are due, as Unix times. cronsim follows Debian's cron across daylight-saving changes."""
 
 from __future__ import annotations
 
@@ -26,12 +26,12 @@ NICKNAMES = {
     "@annually": "0 0 1 1 *",
 }
 CELERY = "celery "
-"""Marks five fields that mean what they do in Celery. Older releases refuse the word, so they cannot misread them."""
+"""The prefix of a cron expression with Celery's semantics. Older releases reject it, so they cannot misread one."""
 _INTERVALS = {1: "every second", 60: "every minute", 3600: "hourly", 86_400: "daily", 7 * 86_400: "weekly"}
 
 
 def expanded(cron: str) -> str:
-    """Return a cron expression, with the five fields in place of a nickname."""
+    """Return the five cron fields for a nickname such as `@daily`. Any other expression is returned unchanged."""
     return NICKNAMES.get(cron.strip().lower(), cron)
 
 
@@ -49,7 +49,10 @@ def shown(time: float, timezone: str = "UTC") -> str:
 
 
 def following(spec: ChangeSchedule, time: float) -> float:
-    """Return the first nominal time after `time`, from which an interval counts. Raises BadRequest."""
+    """Return the first time after `time` at which a schedule is due. An interval counts from `time`.
+
+    Raises BadRequest.
+    """
     if spec.every:
         return round(time + spec.every, 3)
     try:
@@ -68,10 +71,10 @@ def following(spec: ChangeSchedule, time: float) -> float:
 
 
 def _as_in_celery(cron: str, start: datetime) -> Iterator[datetime]:
-    """Yield the times of a crontab of Celery, which differs from cron in two ways.
+    """Yield the times of a Celery crontab after `start`. It differs from cron in two ways.
 
-    The day of the month and the day of the week must both match. And only the wall clock counts: an hour that comes
-    twice is used once, and a time in an hour that is left out has the offset from before the change.
+    The day of the month and the day of the week must both match. And only the wall clock counts: an hour that occurs
+    twice is used once, and a time in a skipped hour has the UTC offset from before the change.
     """
     minute, hour, day, month, weekday = cron.removeprefix(CELERY).split()
     weekdays = CronSim(f"0 0 * * {weekday}", start)
@@ -85,7 +88,7 @@ def _as_in_celery(cron: str, start: datetime) -> Iterator[datetime]:
 
 
 def warning(spec: ChangeSchedule) -> str:
-    """Return a warning if a valid schedule has six cron fields, which often are five and a stray one."""
+    """Return a warning if a valid schedule has six cron fields, which is often a mistake, or else an empty string."""
     if len(spec.cron.split()) != 6 or spec.cron.startswith(CELERY):
         return ""
     times = [each.timestamp() for each in islice(CronSim(spec.cron, _EPOCH), 100)]
@@ -100,7 +103,7 @@ def warning(spec: ChangeSchedule) -> str:
 
 
 def latest(spec: ChangeSchedule, due: float, now: float) -> float:
-    """Return the last nominal time up to `now`; `due` is an earlier one."""
+    """Return the last time, up to `now`, at which a schedule was due. `due` is a known earlier such time."""
     if spec.every:
         return round(due + (now - due) // spec.every * spec.every, 3)
     span = 1.0

@@ -1,6 +1,6 @@
-"""The ids that make a call change things only once, however often it is repeated or however late a copy arrives.
+"""Call ids (idempotency keys), which make a call take effect only once, even if it is repeated or a copy arrives late.
 
-A run, a signal or a retry has its id in the member `id`. The other changes have it in `once`, because a request with an
+A run, a signal or a retry has its id in the field `id`. The other changes have it in `once`, because a request with an
 empty `id` gets other error codes.
 """
 
@@ -14,19 +14,19 @@ from msgspec import Meta
 from dida.protocols.wire.messages import Request
 
 CallId = Annotated[str, Meta(max_length=220)]
-"""A client's id or a user's idempotency key, perhaps followed by a space and the number of a round. It may be empty."""
+"""A generated id or a user's idempotency key, or empty. In a call of several requests, a number may follow a space."""
 REPLAYED = "replayed"
-"""The member of a reply which says that it is the first reply to an earlier call with the same id."""
+"""The field that marks a reply as a copy of the original reply to an earlier call with the same id."""
 
 _GENERATED = re.compile(r"(gateway-)?[0-9a-f]{16}(-[0-9]+)?:[0-9]+( [0-9]+)?")
 
 
 class RepeatableChange(Request, frozen=True, kw_only=True):
-    """The base of the requests that change something, and have no `id`."""
+    """The base class of the requests that change something and have no `id` field, but use `once` instead."""
 
     is_repeatable_change: ClassVar[bool] = True
     once: CallId = ""
-    """Identifies the call, so that its repetitions and late copies change nothing, and get the first reply."""
+    """The call's idempotency key. Retries and late copies with the same key change nothing, and get the first reply."""
 
 
 def call_id_of(request: Request) -> str:
@@ -40,10 +40,13 @@ def is_generated(id: str) -> bool:
 
 
 def id_of_round(id: str, number: int) -> str:
-    """Return the id of one request of a call that takes several, such as a page of a deletion. An empty id stays so."""
+    """Return the id for request `number` of a call that needs several, such as a deletion in pages.
+
+    An empty id stays empty.
+    """
     return f"{id} {number}" if id and number else id
 
 
 def without_round(id: str) -> str:
-    """Return the id of the whole call, given that of one of its rounds."""
+    """Return the id of the whole call, given the id of one of its requests. This reverses `id_of_round`."""
     return id.partition(" ")[0]

@@ -1,5 +1,7 @@
-"""The verbs between the scheduler, its workers and the debug port; those of clients are in
-`dida.protocols.wire.runs`."""
+"""The messages with which the scheduler and its workers execute a run's chain of steps, and report debug output.
+
+The requests of clients are in `dida.protocols.wire.runs`.
+"""
 
 from __future__ import annotations
 
@@ -58,13 +60,13 @@ from dida.protocols.wire.runs import (
 LATE_REPORT_WINDOW = 5.0
 """The seconds for which reports may still arrive from a worker that was lost."""
 RECOVERY_DELAY = 1.0
-"""The seconds between the loss of a worker and the execution of its steps by others."""
+"""The seconds from the loss of a worker until other workers take over its steps."""
 HOP_TIMEOUT = 5.0
-"""Time-out for a worker to acknowledge a request, in seconds."""
+"""The seconds that a worker or scheduler has to acknowledge a request from another node, such as `execute`."""
 MAX_AGO = 86_400.0
-"""The highest age of a report that is sent, in seconds."""
+"""The cap on the age that a delayed report states (`ago`), in seconds."""
 TRANSIENT = (errors.UNAVAILABLE, errors.TIMED_OUT, errors.UNKNOWN_VERB)
-"""Errors that another worker, or the same one later, may not repeat."""
+"""The error codes after which a request may succeed on another worker, or later on the same one."""
 
 Milliseconds = Annotated[float, msgspec.Meta(ge=0)]
 Delay = Annotated[float, msgspec.Meta(ge=0, le=MAX_DELAY)]
@@ -77,66 +79,73 @@ Reason = Annotated[str, msgspec.Meta(max_length=4000)]
 
 
 class Parent(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
-    """The durable run of which a one-step run, its child, executes a step
-    (`dida.scheduler.ledger.leading.children`)."""
+    """The context of a durable run's step, sent with the one-step run (the *child*) that executes it.
+
+    See `dida.scheduler.ledger.leading.children`.
+    """
 
     run: Name
     term: int
-    """Of the leader that launched the child."""
+    """The leadership term of the scheduler that launched the child."""
     position: Position = 0
     previous: str = ""
     """The output of the step before."""
     limited: bool = False
-    """True if its queue, its key or its operator has a rate, so that each further attempt needs a `permit`."""
+    """True if the run's queue, key or operator has a rate limit, so that each further attempt needs a `permit`."""
     updates: Counter = 0
-    """How many updates the journal must have: this is a retry of a step that failed after making them."""
+    """How many storage updates the step's journal must have, if this is a retry of a step that failed after making
+    them."""
     root: str = ""
     began: float = 0.0
-    """These two identify the step's span (`dida.scheduler.runs.run_view.Lineage`)."""
+    """The start time that, together with `root`, identifies the step's tracing span.
+
+    See `dida.scheduler.runs.run_view.Lineage`.
+    """
     scheduled: float = 0.0
-    """The time of the schedule that its outermost run stands for."""
+    """The time at which the outermost run was due, if a schedule has started it."""
     turn: Turn | None = None
-    """The turn that the worker gives to the calling flow once it has the step's result (`turn_after`)."""
+    """A request to resume the calling workflow, which the worker executes with the step's result (`turn_after`)."""
     live: bool = False
-    """True if its leader knows `emit`, `once` and steps that wait."""
+    """True if the leading scheduler supports `emit`, `once` and steps that wait."""
     caller: str = ""
-    """The flow that has called its run."""
+    """The workflow that has called the durable run, if any."""
     admitted: Counter | None = None
-    """After a wait in the ledger, the number of the epoch whose first attempt the rates have already allowed."""
+    """The number of the epoch whose first attempt has already passed the rate limits, after waiting in the
+    scheduler."""
     runners_lost: Counter = 0
-    """How often the step had lost its runner before that wait."""
+    """How often the step's runner process had been lost before the step was postponed."""
     decides: bool = False
     """True if the step may record a decision (`dida.functions.decisions`), and send a result with its outcome."""
     queue: str = ""
-    """The queue of its run. A leader before format 6 leaves it out."""
+    """The durable run's queue. Schedulers from before ledger format 6 omit it."""
     paced: bool = False
-    """True if its key or its operator has a rate. Its retries then wait in the ledger, where they hold no slot."""
+    """True if the run's key or operator has a rate limit. Its retries then wait in the scheduler, and hold no slot."""
     lines: bool = False
-    """True if its leader lets an atomic step wait for its turn after a conflict (`dida.base.conflicts`)."""
+    """True if the leading scheduler lets an atomic step queue for a key after a conflict (`dida.base.conflicts`)."""
     held_keys: tuple[str, ...] = ()
-    """The keys on which it has that turn."""
+    """The contended keys that this atomic step may now write, having reached the front of their queues."""
     reserved_keys: tuple[str, ...] = ()
-    """The keys that have a line. An atomic step that would write one out of turn joins that line."""
+    """The contended keys for which atomic steps are queued. A step that would write one early joins its queue."""
     turn_seconds: float = 0.0
-    """How long its turn lasts. A leader up to release 0.7 sets no limit."""
+    """How long the step holds its `held_keys`. Schedulers up to release 0.7 set no limit."""
     lender: str = ""
-    """The waiting step in whose slot it runs (`dida.scheduler.core.loans`)."""
+    """The waiting step that has lent its worker slot to this one (`dida.scheduler.core.loans`)."""
     retry_id: str = ""
-    """Identifies the latest `dida retry` of its run. A leader up to release 0.9 leaves it out."""
+    """The id of the latest `dida retry` of the durable run. Schedulers up to release 0.9 omit it."""
 
 
 class Postponement(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
-    """A worker's request that a durable step wait in the ledger for its next attempt."""
+    """A worker's request that the scheduler hold a durable step in its ledger until the next attempt is due."""
 
     seconds: Delay
     error: Reason
-    """How the last attempt has ended."""
+    """The error with which the last attempt ended."""
     failures: Counter = 0
     """The number of attempts that count against the step's retries."""
     runners_lost: Counter = 0
     continuation: Continuation | None = None
     kind: str = ""
-    """A `WaitKind`. Releases up to 0.6 send none."""
+    """Why the step waits, as a `WaitKind` value. Releases up to 0.6 omit it."""
 
 
 class Execute(Request, frozen=True, kw_only=True):
@@ -153,55 +162,64 @@ class Execute(Request, frozen=True, kw_only=True):
     left: Seconds
     """Remaining time of the run, in seconds; nothing is executed after it."""
     limit: Seconds = 0.0
-    """Whole time of the run, in seconds, for a scheduler that adopts it; 0: unknown."""
+    """The run's total time limit in seconds, for a scheduler that adopts the run, or 0 if it is unknown."""
     flexible: bool | None = None
-    """True: the deadline is the default one (`dida.worker.core.budget`); False: the client's; None: unknown."""
+    """True if the deadline is the default one (`dida.worker.core.budget`), False if the client set it, None if
+    unknown."""
     since: Timestamp = {}
-    """What the client had seen before the run."""
+    """The vector timestamp of the updates that the client had seen before the run."""
     round: Round = 0
-    """How often the run went back to a step because updates were lost."""
+    """How often the run has been rewound to an earlier step because storage updates were lost."""
     epoch: Epoch = FIRST
-    """The execution; one that may repeat anything has a higher epoch than those before it."""
+    """Identifies this execution of the run. An execution that may repeat work has a higher epoch than earlier ones."""
     ask: bool = False
-    """True if the worker must first fence older executions, and ask for the run's journal."""
+    """True if the worker must first make the storage reject the run's older executions, and fetch the run's journal."""
     number: Counter = 0
-    """The highest number in the ids of the run's updates so far."""
+    """The highest sequence number so far in the ids of the run's storage updates."""
     bytes: Counter = 0
-    """About the length of the run's journal."""
+    """The approximate size of the run's journal of storage calls."""
     kept: tuple[Any, ...] = ()
-    """Entries of the journal that some shard lacks, each with the shards that have it
-    (`dida.protocols.wire.journal`)."""
+    """The journal entries that some storage shard lacks, each with the shards that have it.
+
+    See `dida.protocols.wire.journal`.
+    """
     known: tuple[KnownValue, ...] = ()
-    """What the run has read or written, as far as it is short: later reads of these versions ask no storage node."""
+    """A cache of short values that the run has read or written. Later reads of these versions ask no storage node."""
     apart: bool = False
     """True if this step may have killed a worker: a plain operator is then executed in a separate process."""
     repeated: bool = False
-    """True if the worker may have got it before, perhaps in an earlier life: it says so, and never begins it."""
+    """True if this only asks whether the worker already has the step. The worker answers, but never starts the step.
+
+    It may have received the step earlier, perhaps before a restart.
+    """
     life: LifeName = ""
-    """The incarnation of the scheduler that started the run; empty: the end of the run's id names it."""
+    """The incarnation of the scheduler that started the run. If it is empty, the suffix of the run's id names it."""
     id: ClientId = ""
-    """The id that the client gave the run; empty: none."""
+    """The id that the client gave the run, or empty."""
     application: ClientId = ""
-    """The name of the application; empty: none."""
+    """The name of the application, or empty."""
     start: float = 0.0
     """The run's start, in seconds since 1970 on its scheduler's clock."""
     base: Position = 0
-    """If not 0, `chain` has only the steps from this position to `next` (`dida.worker.core.deltas`)."""
+    """The position at which an abridged `chain` starts, or 0 if the chain is complete.
+
+    An abridged chain ends at `next` (`dida.worker.core.deltas`).
+    """
     chain_bytes: Counter = 0
-    """An upper limit for the encoded length of a long chain; 0: not measured."""
+    """An upper bound on the encoded size of a long chain, or 0 if it was not measured."""
     parent: Parent | None = None
     code: LifeName = ""
-    """The deployment that the run is pinned to; empty: the worker's own folder."""
+    """The deployment that the run is pinned to. If it is empty, the worker uses the code in its own folder."""
     call: CallInfo | None = None
     failures: Counter = 0
     """How many attempts at this step have failed before, on any worker. They count against its retries."""
     tags: dict[str, str] = {}
     blobs: str = ""
-    """The location of the blob store; empty: there is none."""
+    """The location of the blob store, or empty if there is none."""
     blobs_paused: bool = False
-    """True while an older worker is there, so that no new value may go to the store."""
+    """True if no new value may go to the blob store, because a worker of an older release is present."""
     upgraded: bool = False
-    """True unless a scheduler or a worker is known to lack ledger format 4. Older nodes leave the member out."""
+    """True unless a scheduler or a worker is known to lack ledger format 4. Older nodes omit this field."""
 
     def __post_init__(self) -> None:
         length = self.next + 1 - self.base if self.base else self.size
@@ -224,17 +242,17 @@ class Execute(Request, frozen=True, kw_only=True):
 
     @property
     def place(self) -> tuple[str, int]:
-        """The run and the step's position, as users know them."""
+        """The run's id and the step's position as users know them: those of the durable parent run, if there is one."""
         return (self.parent.run, self.parent.position) if self.parent else (self.meta.run, self.next)
 
     def step_meta(self) -> StepMeta:
-        """Return the meta record for the step's operator."""
+        """Return the metadata that is passed to the step's operator."""
         meta = self.meta.of_step(self.next)
         meta.run, meta.position = self.place
         return meta
 
     def began_in(self, life: str) -> bool:
-        """Return True if that incarnation of a scheduler started the run."""
+        """Return True if the scheduler incarnation named `life` started the run."""
         return life == (self.life or self.meta.run.rpartition("-")[2])
 
     def with_step(self, **changes: Any) -> Execute:
@@ -298,19 +316,19 @@ class Completed(Request, frozen=True, kw_only=True):
     ms: Milliseconds
     round: Round = 0
     step: Assignment | None = None
-    """The whole outcome, with which the chain can go on elsewhere."""
+    """The step's complete outcome, from which another worker can continue the chain."""
     epoch: Epoch = FIRST
     number: Counter = 0
     bytes: Counter = 0
     kept: tuple[Any, ...] = ()
     known: tuple[KnownValue, ...] = ()
-    """These four as in the request of the next step."""
+    """The run's cached values. Like `number`, `bytes` and `kept`, it is copied from the next step's `Execute`."""
     left: Seconds = 0.0
     """Remaining time of the run, if its clock was stopped during the step."""
     choose: bool = False
-    """True if the sender waits for the reply, which may name another worker for the next step than was planned."""
+    """True if the sender waits for the reply, in which the scheduler may choose another worker for the next step."""
     printed: str = ""
-    """What the operator has printed: at most 64 KiB and a count."""
+    """The text that the operator has printed: at most 64 KiB, and a count of the rest."""
     ago: Seconds = 0.0
     """Age of the report, in seconds."""
 
@@ -351,7 +369,7 @@ class Reassign(Request, frozen=True, kw_only=True):
     avoid: tuple[Name, ...] = ()
     epoch: Epoch = FIRST
     sure: bool = False
-    """True if no worker has begun the step in this epoch."""
+    """True if it is certain that no worker has begun the step in this execution (epoch) of the run."""
     permission: ClassVar[Permission] = Permission.NODE
 
 
@@ -369,16 +387,20 @@ class Ended(Request, frozen=True, kw_only=True):
     printed: str = ""
     """What the last operator has printed."""
     stop: bool = False
-    """True if a child has ended its parent's chain early."""
+    """True if this step of a durable run has stopped the run early, so that its remaining steps are skipped."""
     turned: dict[str, Any] | None = None
-    """The reply to the turn in the step's `Parent`. It is unchecked, so that it cannot spoil the outcome."""
+    """The reply of the workflow that the worker resumed after the step (`Parent.turn`).
+
+    It is not validated here, so that a bad reply cannot invalidate the step's outcome.
+    """
     result: PutResult | None = None
-    """A framework's result, which is stored in the commit that records this outcome."""
+    """A task framework's result, which is stored in the same commit as this outcome."""
     permission: ClassVar[Permission] = Permission.NODE
 
     @property
     def mark(self) -> Mark:
-        """What the run has done."""
+        """The fingerprint of the run's execution after its last step: a hash of its calls, and its number of
+        updates."""
         return self.chain[-1].mark if self.chain else NO_MARK
 
 
@@ -395,35 +417,39 @@ class Failed(Request, frozen=True, kw_only=True):
     chain: tuple[Assignment, ...] = ()
     after: Timestamp = {}
     lost: Timestamp = {}
-    """What the run depended on from its beginning and what is lost: without it the run might be started again."""
+    """The vector timestamp of lost storage updates on which the run depended from its start.
+
+    Without that dependency, the run might be started again.
+    """
     round: Round = 0
     epoch: Epoch = FIRST
     mark: Mark = NO_MARK
-    """What the run had done when it failed."""
+    """The fingerprint of the run's execution when it failed: a hash of its calls, and its number of updates."""
     attempt: Counter = 0
-    """The number of the step's execution; 0: any."""
+    """The number of the attempt at the step that has failed, or 0 for any attempt."""
     ago: Seconds = 0.0
     """Age of the report in seconds: it may be sent much later, to another scheduler."""
     printed: str = ""
     """What the failed operator has printed."""
     traceback: str = ""
-    """Of what it has raised."""
+    """The traceback of the exception that the operator has raised."""
     error: tuple[str, str] | None = None
-    """The type's name and the message of that, from a child."""
+    """The type name and the message of the operator's exception, for a step of a durable run."""
     kind: str = ""
-    """What similar failures are grouped by: a type of exception, or such as `timeout`. Release 0.5 sends none."""
+    """The category by which failures are grouped: an exception type, or a word such as `timeout`. Release 0.5 omits
+    it."""
     expected: bool = False
     """True if the operator has declared this error as expected."""
     unresumable: bool = False
-    """True if the step cannot go on from its journal: only a fresh retry can help."""
+    """True if the step cannot be resumed from its journal, so that only a retry from scratch can help."""
     settled: bool = False
     """True if all storage calls of the step were answered, so that `mark` counts all its updates."""
     awaited: dict[str, Version | None] = {}
-    """The versions that an atomic step had read when it raised `Wait`. It has then not failed."""
+    """The versions that an atomic step had read when it raised `Wait`. Such a step is waiting, and has not failed."""
     postponement: Postponement | None = None
-    """If this is given, only the attempt has ended, and the step is to get another one later."""
+    """A request to attempt the step again later. If it is set, only this attempt has failed, not the run."""
     reason_parts: ReasonParts | None = None
-    """Releases up to 0.6 send none."""
+    """Where the error begins within `reason`, and where it happened. Releases up to 0.6 omit it."""
     permission: ClassVar[Permission] = Permission.NODE
 
 
@@ -438,22 +464,24 @@ class Leaving(Request, frozen=True):
 
 
 MAX_AWAITED = 8
-"""The most runs that a worker names for one waiting step. It names the next ones as these end."""
+"""The most awaited runs that a worker reports for one waiting step. It reports further ones as these finish."""
 BORROWERS = "borrowers"
-"""The member of the reply to `holding` that lists the steps to which a waiting step has lent its slot."""
+"""The field of the reply to `holding` that lists the steps to which a waiting step has lent its slot."""
 HOPELESS = "hopeless"
-"""The member of that reply which lists a stopping worker's steps whose awaited runs cannot go on."""
+"""The field of the reply to `holding` that lists a stopping worker's steps whose awaited runs cannot proceed."""
 
 
 class RunWait(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
-    """A step's wait for other runs, which have the ids that its code has used."""
+    """Reports that a step is waiting for other runs, identified by the ids that the step's code has used."""
 
     runs: Annotated[tuple[str, ...], msgspec.Meta(max_length=MAX_AWAITED)]
     is_bounded: bool
     """True if the step may stop waiting by itself, because it has given a timeout or only polls."""
     is_assumed: bool = False
-    """True if the waiting thread belongs to no step, and may be working for any in its process. Such a wait lends the
-    slot, but is no reason to interrupt the step or to report a deadlock."""
+    """True if the waiting thread belongs to no step, so that it may be working for any step in its process.
+
+    Such a wait lets other work use the step's slot, but is no reason to interrupt the step or to report a deadlock.
+    """
 
 
 class Holding(Request, frozen=True):
@@ -465,17 +493,17 @@ class Holding(Request, frozen=True):
     worker: Name
     steps: tuple[tuple[Name, Seconds, bool], ...] = ()
     progress: tuple[tuple[Name, Position, int | float, int | float | None], ...] = ()
-    """What operators have reported: run, position, done, total."""
+    """The progress that operators have reported, as (run, position, done, total)."""
     retries: tuple[tuple[Name, Position, Counter, str], ...] = ()
     """Steps that are being retried: run, position, attempt, and why the previous one failed."""
     failures: dict[str, Counter] = {}
-    """By run, how many attempts at those steps have failed."""
+    """The number of failed attempts at each step in `retries`, by run."""
     paused: tuple[Name, ...] = ()
-    """The runs among those that are between two attempts, and so need no process of a pool."""
+    """The runs in `steps` that are between two attempts, and so need no process of a pool."""
     awaits: dict[str, RunWait] = {}
-    """The waits of those steps that are waiting for other runs."""
+    """For each step that is waiting for other runs, what it waits for, by the step's own run."""
     lenders: tuple[Name, ...] = ()
-    """Those of them in whose slots the worker accepts a run, although it is stopping."""
+    """The runs in `awaits` whose waiting steps may lend their slots to other runs, although the worker is stopping."""
     permission: ClassVar[Permission] = Permission.NODE
 
 
@@ -484,7 +512,10 @@ class Permit(Request, frozen=True):
     about: ClassVar[str] = "from a worker: ok SECONDS until the rates of the run allow another attempt"
     run: Name
     within: Seconds | None = None
-    """If the wait is longer than this, nothing is reserved and the reply has `again`: the rate may yet change."""
+    """The longest wait for which the scheduler reserves an attempt.
+
+    For a longer wait it reserves nothing and replies with `again`, since the rate limit may yet change.
+    """
     permission: ClassVar[Permission] = Permission.NODE
 
 
@@ -504,14 +535,14 @@ class Adopt(Request, frozen=True, kw_only=True):
     about: ClassVar[str] = "from a worker: the request of a run that the scheduler does not know; {ago, late}"
     request: Execute
     ago: Seconds = 0.0
-    """Age of the request in seconds; its remaining time counts from then."""
+    """The age of `request` in seconds. The run's remaining time counts from when the request was made."""
     late: Seconds = 0.0
-    """Time since a worker is known to have had the step, in seconds: it may have lost it meanwhile."""
+    """The seconds since a worker was last known to have the step, which it may have lost meanwhile."""
     permission: ClassVar[Permission] = Permission.NODE
 
 
 def aged(report: Request, ago: float) -> Request:
-    """Return a report as it is sent so many seconds after its event: an age is the same on every machine."""
+    """Return a report with `ago` seconds added to its age. Reports carry ages, since machines' clocks differ."""
     if isinstance(report, Adopt):
         report = replace(report, late=round(min(report.late + ago, MAX_AGO), 3))
     elif not isinstance(report, (Completed, Ended, Failed)):
@@ -520,7 +551,7 @@ def aged(report: Request, ago: float) -> Request:
 
 
 def adoption(report: Request, request: Execute, ago: float) -> Adopt:
-    """Return what must precede a report of that age at a scheduler that does not know its run."""
+    """Return the `adopt` request that introduces a run to a scheduler, before a report that is `ago` seconds old."""
     late = ago if isinstance(report, Completed | Returned) else 0.0  # else the run ends with it
     return Adopt(request=request, ago=ago, late=late)
 
@@ -572,9 +603,9 @@ class CancelStep(Request, frozen=True):
     about: ClassVar[str] = "cancel the run's steps and start no more"
     run: Name
     gently: bool = False
-    """True: a running attempt sees `ctx.cancelled` and is not retried, but its outcome still counts."""
+    """If True, a running attempt sees `ctx.cancelled` and is not retried, but its outcome still counts."""
     kill: bool = False
-    """True: a step in a pool gets no time to unwind."""
+    """If True, a step in a pool process is killed without time to clean up."""
     permission: ClassVar[Permission] = Permission.NODE
 
 
@@ -584,11 +615,11 @@ class ReportTo(Request, frozen=True):
     about: ClassVar[str] = "from a scheduler that has connected: report its runs; {life: the end of their ids}"
     url: str
     life: str = ""
-    """The end of the ids of the runs that this incarnation of the scheduler has started."""
+    """The suffix of the ids of the runs that this incarnation of the scheduler has started."""
     term: int = 0
-    """If not 0, the scheduler leads in that term."""
+    """The scheduler's leadership term, or 0 if it does not claim to lead."""
     aliases: tuple[str, ...] = ()
-    """The URLs of earlier leaders, whose runs it takes over."""
+    """The URLs of earlier leaders, whose runs this scheduler takes over."""
     permission: ClassVar[Permission] = Permission.NODE
 
 
@@ -605,16 +636,18 @@ class StepCall(Request, frozen=True):
     permission: ClassVar[Permission] = Permission.NONE
     of_connection: ClassVar[bool] = True
     ticket: Name
-    """A random word that the worker has given to the engine with the step: it allows nothing but this."""
+    """A random secret that the worker gave to the engine with the step. It authorizes only this step's requests."""
     begin: str = ""
     """The sender's versions of Python and DIDA."""
     preparing: bool = False
     """True while the sender installs or imports the step's code, which does not count towards its timeout."""
     part: PartIndex | None = None
-    """Asks for that part of the step's bundle, in base64."""
+    """The index of a part of the step's code bundle that the sender requests. The reply has it in base64."""
     messages: tuple[Any, ...] = ()
-    """What the attempt has said since the last request (`dida.worker.runner.messages`). The reply has the worker's
-    own."""
+    """The attempt's messages to the worker since the last request (`dida.worker.runner.messages`).
+
+    The reply has the worker's messages to the attempt.
+    """
 
     def __repr__(self) -> str:
         return "StepCall(…)"  # logs must not have the ticket
