@@ -1,4 +1,4 @@
-"""What nodes keep on disk, in their `--data` folders: files and their locks, without Twisted and without threads.
+"""The files and locks in a node's `--data` folder. Nothing here uses Twisted.
 
 Read `log` first.
 """

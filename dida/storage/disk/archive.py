@@ -1,7 +1,7 @@
-"""Data folders of storage nodes without their nodes: what is in them, backups, and a new beginning by hand.
+"""Inspects, backs up and restores the data folders of storage nodes, without a running node's help.
 
-A backup is a checkpoint of one member, settled as by a change of the view. What begins with it is another group, with
-another lineage, so that nodes with older folders do not mix with it.
+A backup is a checkpoint of one member, with its prepared records committed as in a view change. A node restored from it
+starts a new group with a new lineage, so that nodes with older folders do not mix with it.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ from dida.storage.replication.views.shrinking import UNSHARDED, Copy
 
 NOBODY = Member("", 0, "", "")
 NOWHERE = "nowhere"
-"""The URL of a node that is not known yet; nobody asks it."""
+"""A placeholder for a node's URL that is not known yet. Nothing connects to it."""
 _ROWS = {
     "Job/": "durable run{}",
     "Queue/": "queue{}",
@@ -63,36 +63,36 @@ _PACKS_OF_RUNS = ("Pack/Run/", "Pack/Call/")
 _PAGE_BYTES = 4096
 _SCHEMA_BYTES = 16 * _PAGE_BYTES
 _ROW_BYTES = 32
-"""What SQLite adds to a row or an index entry, including its numbers."""
+"""The bytes that SQLite adds to a row or an index entry, including the version's numbers."""
 _MAX_INLINE_KEY_BYTES = 1000
-"""A longer index entry continues on a page of its own."""
+"""The longest index entry that SQLite stores without an overflow page."""
 
 
 @frozen
 class Saved:
-    """What was written."""
+    """A summary of a backup that was written or restored."""
 
     id: str
     replica: int
     records: int
     older: str = ""
-    """Why others may have newer records; empty if no reason is known."""
+    """Why other nodes may have newer records, or empty if no reason is known."""
     ledger: tuple[str, ...] = ()
-    """What it has beside users' records."""
+    """The counts of the scheduler's rows in the backup, in words, such as "2 queues"."""
 
 
 @frozen
 class Sizes:
-    """The bytes that a state takes on a disk."""
+    """The disk space that a replica's state needs, in bytes."""
 
     snapshot: int
-    """As lines of JSON, in a log."""
+    """The state's size as lines of JSON in the log."""
     checkpoint: int
-    """In a checkpoint or a backup, at most."""
+    """An upper bound on the state's size in a checkpoint or a backup."""
 
 
 def sizes_of(state: ReplicaState, now: float) -> Sizes:
-    """Return the room that a state would take, without writing it. It reads all records."""
+    """Return the disk space that a replica's state would need. This reads all records, and writes nothing."""
     snapshot = sum(len(grammar.encode_object(part)) for part in parts_of(state, now))
 
     # SQLite's pages are half full at worst, and a long row fills all of its pages but one.
@@ -111,7 +111,10 @@ def sizes_of(state: ReplicaState, now: float) -> Sizes:
 
 
 def ledger_of(store: Store) -> tuple[str, ...]:
-    """Return in words how many rows of each kind a store has of the ledger. Runs include the ended ones it keeps."""
+    """Describe the scheduler's rows (the ledger) in a store, with a count for each kind, such as "2 queues".
+
+    The count of runs includes finished ones that are still stored.
+    """
     counts = {prefix: sum(1 for _ in _ledger_keys(store, prefix)) for prefix in _ROWS}
     for prefix in _PACKS_OF_RUNS:
         counts["Job/"] += sum(json.loads(_whole_row(store, key))["count"] for key in _ledger_keys(store, prefix))
@@ -137,7 +140,7 @@ def _whole_row(store: Store, key: str) -> str:
 
 @contextmanager
 def explained(path: Path) -> Iterator[None]:
-    """Turn errors of files into errors of the user."""
+    """Turn file and SQLite errors into UserError, and corruption (`Rot`) into Damaged."""
     try:
         yield
     except Rot as problem:
@@ -150,7 +153,7 @@ def explained(path: Path) -> Iterator[None]:
 
 
 def _identity(folder: Path) -> dict[str, Any]:
-    """Return whose folder that is; UserError if it is not that of a storage node."""
+    """Return the identity of the storage node that owns a folder. Raises UserError for any other folder."""
     try:
         found = json.loads((folder / IDENTITY).read_bytes())
         if found["role"] == "storage":
@@ -173,10 +176,10 @@ def shard_of(folder: Path) -> str:
 
 
 def backup(folder: Path, file: Path, is_final: bool = False) -> Saved:
-    """Save the state of a node in a new file; the node may run.
+    """Back up a node's data folder to a new file. The node may be running.
 
-    `is_final` says that its group has stopped for good and it has every update. The backup then keeps the counts of
-    those updates, so that open runs do not take what they have seen for lost.
+    `is_final` says that its group has stopped for good and that the node has every update. The backup then retains the
+    counts of those updates, so that open runs do not conclude that updates they have seen were lost.
     """
     owner = _identity(folder)
     if file.exists():
@@ -196,7 +199,7 @@ def backup_state(state: ReplicaState, owner: dict[str, Any], file: Path, now: fl
 
 
 def copy_of(state: ReplicaState, now: float) -> Recovered:
-    """Return a copy of a running node's state for `save`, which changes what it is given."""
+    """Return a copy of a running node's state, to be passed to `save`, which modifies its argument."""
     snapshot = Snapshot.for_state(state)
     for part in parts_of(state, now):
         snapshot.take(part, part.get("held", ()), 0.0)
@@ -228,7 +231,7 @@ def save(recovered: Recovered, owner: dict[str, Any], file: Path, is_final: bool
 
 
 def settled(folder: Path) -> tuple[Recovered, str]:
-    """Return a stopped node's state as if all others had died, and any known reason why it may be out of date."""
+    """Return a stopped node's state as if all other members had died, and any known reason why it may be stale."""
     _identity(folder)
     with explained(folder):
         recovered, _ = recover(folder, Config(), NOBODY, 0.0)
@@ -238,7 +241,10 @@ def settled(folder: Path) -> tuple[Recovered, str]:
 
 
 def last_served(folder: Path) -> float:
-    """Return when a node last served, in seconds since 1970. Earlier releases only tell when they last wrote."""
+    """Return the Unix time at which a node last served clients.
+
+    For a folder of an earlier release, return the time of the last write to its log.
+    """
     files = list(folder.glob(SERVED)) or list(folder.glob("log-*"))
     return max((file.stat().st_mtime for file in files), default=0.0)
 
@@ -251,7 +257,7 @@ def _older(recovered: Recovered) -> str:
 
 
 def _settle(recovered: Recovered, is_final: bool = False) -> None:
-    """Commit what is prepared, and end all streams, as if the others had died."""
+    """Commit all prepared records and end all update streams, as if the other members had died."""
     state = recovered.state
     found = sorted(state.prepared.ids())
     state.install_view(with_found(state.log.have, found), found, (), (), 0.0)
@@ -274,7 +280,10 @@ def owner_of(file: Path) -> dict[str, Any]:
 
 
 def restore(file: Path, folder: Path, id: str | None = None, replica: int | None = None) -> Saved:
-    """Make the data folder of a node that begins with a backup, alone; by default of the node that it is from."""
+    """Create a data folder from a backup, for a node that starts as the only member of a new group.
+
+    `id` and `replica` default to those of the node that was backed up.
+    """
     owner = owner_of(file)
     check_format(file, owner.get("format", FORMAT))
     with explained(file), loaded(file, Config(), NOBODY, 0.0) as whole:
@@ -313,7 +322,10 @@ def _begin_alone(made: DataFolder, id: str, replica: int) -> None:
 
 
 def create(folder: Path, id: str, replica: int, cluster: str) -> None:
-    """Make the data folder of a node that begins an empty group alone. Unlike `--begin`, that can happen only once."""
+    """Create the data folder of a node that starts as the only member of an empty group.
+
+    Unlike with `--begin`, that can happen only once.
+    """
     make_directory(folder.parent, parents=True)
     with explained(folder), staging_directory(folder) as between:
         made = DataFolder(f"{between}/new", "storage", id, replica=replica, cluster=cluster)
@@ -328,7 +340,7 @@ def create(folder: Path, id: str, replica: int, cluster: str) -> None:
 
 
 def show(folder: Path) -> dict[str, Any]:
-    """Return whose a folder is, and what is in it. UserError if something is damaged."""
+    """Return a summary of a data folder's owner and contents. Raises UserError if something is damaged."""
     owner = _identity(folder)
     with explained(folder):
         recovered, _ = recover(folder, Config(), NOBODY, 0.0)
@@ -347,7 +359,7 @@ def show(folder: Path) -> dict[str, Any]:
 
 
 def describe_copy(folder: Path) -> Copy:
-    """Return the facts by which a stopped node's records are compared with those of others."""
+    """Summarize a stopped node's data folder, so that it can be compared with those of other nodes."""
     try:
         shard = _identity(folder).get("shard", UNSHARDED)
         with explained(folder):
@@ -363,7 +375,10 @@ def describe_copy(folder: Path) -> Copy:
 
 
 def force(folder: Path) -> tuple[Saved, Path]:
-    """Let a node begin alone with what it has; return that, and where its old folder is."""
+    """Rebuild a stopped node's folder so that the node starts alone, with the records that it has.
+
+    Return a summary of those records, and the path to which the old folder was moved.
+    """
     folder = folder.resolve()
     owner = _identity(folder)
     held = wait_for_folder(str(folder), "storage", owner["id"])

@@ -1,9 +1,10 @@
-"""The checkpoint of a storage node: its state up to a position of its log, in a file that `sqlite3` reads.
+"""The checkpoint of a storage node: an SQLite file with the node's state up to some position in its write-ahead log.
 
-A separate process takes in the log's segments, one after the other, while the node writes the next one. It replays
-them by the same steps as a start does, on what they touch alone, and saves that as one transaction. Then they go.
+A separate process merges the log's full segments into it, one at a time, while the node writes the next one. That
+process loads only what a segment touches, replays the segment as a restart would, and saves the result in one
+transaction. Then it deletes the segment.
 
-Everything is as after the last entry before the position, the recovered view, promise and prepared records included.
+The file reflects every entry before the position, including the recovered view, promise and prepared records.
 """
 
 from __future__ import annotations
@@ -72,7 +73,7 @@ CREATE TABLE IF NOT EXISTS state (what TEXT PRIMARY KEY, value TEXT) WITHOUT ROW
 
 
 class _Rest(Struct):
-    """What is recovered besides records and replies, and the position in the log that all of it reflects."""
+    """The part of a checkpoint other than records and cached replies, with the log position that it reflects."""
 
     position: int
     sums: dict[str, int]
@@ -91,7 +92,7 @@ class _Rest(Struct):
     prepared: tuple[Prepared, ...]
     highest_deleted: int = 0
     ascii: bool = False
-    """False in older files, whose sums are of `repr`: that differs between releases of Python."""
+    """True if checksums are computed from `ascii(row)`. Older files use `repr`, which varies by Python version."""
     highest_deleted_row: int = 0
     transactions: bool = False
     version_floor: int = 0
@@ -108,7 +109,10 @@ def entries_of(content: bytes, where: Path) -> Iterator[Entry]:
 
 
 def _ascii_of_record(row: tuple[Any, ...]) -> bytes:
-    """Return `ascii(row).encode()`, on which stored sums depend. The codec takes a third of the time for a value."""
+    """Return exactly `ascii(row).encode()`, the input of stored checksums, but faster.
+
+    A value takes a third of the time.
+    """
     key, number, replica, value, id = row
     if not isinstance(value, str) or ("'" in value and '"' not in value):  # Python would use other quotes
         return ascii(row).encode()
@@ -126,7 +130,7 @@ def _closed_on_error(connection: sqlite3.Connection) -> Iterator[None]:
 
 
 def _for_reading(file: Path) -> sqlite3.Connection:
-    """Return a connection to what was saved last; to empty tables if nothing was."""
+    """Open a checkpoint file for reading. If nothing was ever saved, return an in-memory database with empty tables."""
     if file.exists():
         where = f"{file.absolute().as_uri()}?mode=rw"  # SQLite undoes a save whose process has died
         connection = sqlite3.connect(where, timeout=WAIT, isolation_level=None, uri=True)
@@ -141,15 +145,15 @@ def _for_reading(file: Path) -> sqlite3.Connection:
 
 
 class Checkpoint:
-    """The file in a folder, or one of that form. Another process waits until it is closed.
+    """An open checkpoint or backup file. Another process that needs it waits until it is closed.
 
-    The methods block; they raise sqlite3.Error.
+    The methods block, and may raise sqlite3.Error.
     """
 
     def __init__(
         self, folder: Path, config: Config, me: Member, now: float, file: str = FILE, changes: bool = True
     ) -> None:
-        """`changes`: the file will be changed, and made if there is none."""
+        """With `changes`, open the file for writing, and create it if it is missing."""
         self._folder = folder
         self._file = folder / file
         if changes:
@@ -164,17 +168,17 @@ class Checkpoint:
         else:
             self._connection = _for_reading(self._file)
         self._sums = {"records": 0, "sessions": 0}
-        """For each table what `_sum` has found for its rows; the disk may rot."""
+        """Each table's checksum, to detect corruption: the XOR of its rows' CRCs, which `_summed` maintains."""
         self._text_of = ascii
         self.recovery = Recovery(config, me, now)
         self._now = now
         self.position = 0
-        """The segment with which the log goes on from here."""
+        """The log position up to which the checkpoint is current. The next segment to replay starts there."""
         with _closed_on_error(self._connection):
             self._load_rest()
 
     def close(self) -> None:
-        """Let others have the file; what was not saved is not in it."""
+        """Close the file and release its lock. Unsaved changes are discarded."""
         self._connection.close()
 
     # --- reading --------------------------------------------------------------------------------
@@ -208,7 +212,7 @@ class Checkpoint:
         state.prepared.replace_all(rest.prepared)
 
     def load_all(self) -> None:
-        """Load all records and replies, as for a start. Raises Rot if they are not those that were saved."""
+        """Load all records and cached replies into memory. Raises Rot if their checksums do not match."""
         saved, self._sums = self._sums, {"records": 0, "sessions": 0}
         self._load_records(f"{RECORDS} ORDER BY key, number DESC, replica")
         self._load_sessions("SELECT answers FROM sessions ORDER BY number")
@@ -217,7 +221,7 @@ class Checkpoint:
             raise Rot(f"{self._file} is damaged")
 
     def _expired(self) -> list[str]:
-        """Return the sessions that have expired, and make their sum."""
+        """Return the names of the expired sessions, and recompute their table's checksum."""
         self._sums["expired"] = 0
         rows = self._connection.execute("SELECT name FROM expired ORDER BY number")
         return [name for (name,) in self._summed("expired", rows)]
@@ -237,7 +241,10 @@ class Checkpoint:
             self.recovery.recovered.state.executed.load([session], [], self._now)
 
     def _summed(self, table: str, rows: Iterable[_Row]) -> Iterator[_Row]:
-        """Return rows that are read or written, and change the sum of their table: a row that is replaced leaves it."""
+        """Yield `rows`, and then XOR their CRCs into the table's checksum.
+
+        Reading a row in order to replace it thus removes it from the checksum, and writing one adds it.
+        """
         found = 0
         is_ascii_record = table == "records" and self._text_of is ascii
         for row in rows:
@@ -248,7 +255,10 @@ class Checkpoint:
     # --- writing --------------------------------------------------------------------------------
 
     def advance(self, upto: int) -> bool:
-        """Take in the log up to the segment `upto`. Return False if a copy of the whole state goes on beyond it."""
+        """Merge the log segments before position `upto` into the checkpoint, and save it.
+
+        Return False, without saving, if the transfer of a snapshot continues past `upto`, or a restart has dropped it.
+        """
         if self._ends_in_copy(upto):
             return False
         found = read(self._folder, self.position, upto)
@@ -270,9 +280,9 @@ class Checkpoint:
         return True
 
     def _ends_in_copy(self, upto: int) -> bool:
-        """Return True if the log before `upto` has a part of a copy that neither a view nor a restart follows.
+        """Return True if the log before `upto` has a snapshot part with no later view or restart entry.
 
-        This is asked after each segment of a copy, so it reads from the end, and no further than it must.
+        This is called after each segment of a snapshot, so it reads backwards, and no further than it must.
         """
         for start in reversed(segments(self._folder)):
             if self.position <= start < upto:
@@ -284,7 +294,7 @@ class Checkpoint:
         return False
 
     def replace(self, recovered: Recovered, owner: Mapping[str, Any]) -> None:
-        """Save another life, which `owner` describes, in place of what is there; its log begins after that."""
+        """Overwrite the checkpoint with the `recovered` state of the node that `owner` describes, at log position 0."""
         self.recovery.recovered = recovered
         self._connection.execute("REPLACE INTO state (what, value) VALUES ('owner', ?)", (json.dumps(owner),))
         self._save(None, None, position=0)
@@ -319,7 +329,7 @@ class Checkpoint:
         return keys, names
 
     def _save(self, keys: set[str] | None, names: set[str] | None, position: int) -> None:
-        """Save the records of these keys, and the replies of these sessions; None: all."""
+        """Save the records of `keys` and the replies of the sessions in `names`, and commit. None stands for all."""
         execute, many = self._connection.execute, self._connection.executemany
         state = self.recovery.recovered.state
         if keys is None:
@@ -333,21 +343,24 @@ class Checkpoint:
             execute("DELETE FROM expired")
         else:
             many("DELETE FROM sessions WHERE name = ?", ((name,) for name in names))
+
         in_order = state.store.dump(sorted(state.store))  # random keys would thrash SQLite's cache, now and at a start
         rows = ((key, *version) for key, versions in in_order for version in versions)
         insert = "INSERT INTO records (key, number, replica, value, id) VALUES (?, ?, ?, ?, ?)"
         many(insert, self._summed("records", rows))
+
         dumped = [(each[0], grammar.encode_object(each).decode()) for each in state.executed.dump(self._now)]
         many("INSERT INTO sessions (name, answers) VALUES (?, ?)", dumped)
         for _ in self._summed("sessions", ((answers,) for _, answers in dumped)):
             pass
+
         many("REPLACE INTO expired (name) VALUES (?)", ((name,) for name in state.executed.expired_sessions))
         execute("DELETE FROM expired WHERE number <= (SELECT max(number) FROM expired) - ?", (REMEMBERED,))
         self._expired()
         self.save_rest(position)
 
     def save_rest(self, position: int) -> None:
-        """Save all but records and replies, and that the log goes on with the segment at `position`."""
+        """Save everything but records and replies, and commit. The log continues with the segment at `position`."""
         recovered = self.recovery.recovered
         state = recovered.state
         rest = _Rest(
@@ -381,7 +394,10 @@ class Checkpoint:
 
 @contextmanager
 def loaded(file: Path, config: Config, me: Member, now: float) -> Iterator[Checkpoint]:
-    """All of a checkpoint, which nobody changes meanwhile. Raises Rot if it is damaged, else sqlite3.Error."""
+    """Load a whole checkpoint, and block changes to it during the `with` block.
+
+    Raises Rot if it is damaged, and sqlite3.Error for other failures.
+    """
     with ExitStack() as stack:
         try:
             checkpoint = Checkpoint(file.parent, config, me, now, file.name, changes=False)
@@ -396,12 +412,13 @@ def loaded(file: Path, config: Config, me: Member, now: float) -> Iterator[Check
 
 
 def recover(folder: Path, config: Config, me: Member, now: float, is_starting: bool = False) -> tuple[Recovered, Found]:
-    """Return the former life of the node that has written into a folder, and how its log ends.
+    """Rebuild a node's state from the checkpoint and log in its folder. Return the state and the log's tail.
 
-    `is_starting`: the caller is that node, so an unfinished snapshot is removed from the end of the log. A losing node
-    that has no room for its backup exits before the last part, and each further start would otherwise add a snapshot.
+    With `is_starting`, the caller is that node, and an unfinished snapshot is removed from the end of the log. A node
+    that has no room to back up the state it must discard exits before the snapshot's last part, so each restart would
+    otherwise add a snapshot.
 
-    Raises Rot if something is damaged that was synced; OSError or sqlite3.Error if the system does not let it be read.
+    Raises Rot if synced data is damaged, and OSError or sqlite3.Error if it cannot be read.
     """
     with loaded(folder / FILE, config, me, now) as checkpoint:
         log = survey(folder, checkpoint.position)
@@ -417,7 +434,7 @@ def recover(folder: Path, config: Config, me: Member, now: float, is_starting: b
 
 
 def _drop_unfinished_copy(log: Survey, since: int) -> Survey:
-    """Remove the parts of a snapshot that nothing else follows, which a replay ignores. Return what is left."""
+    """Truncate an unfinished snapshot, which a replay ignores, from the end of the log. Return the new survey."""
     first = None
     for frame in log.newest_first():
         if not all(isinstance(entry, Copied) and not entry.view for entry in entries_of(frame.content, log.folder)):
@@ -435,7 +452,10 @@ def _drop_unfinished_copy(log: Survey, since: int) -> Survey:
 
 
 def take_in(folder: Path, upto: int) -> None:
-    """Move the segments before `upto` into the checkpoint, one at a time, which bounds the memory. Raises Rot."""
+    """Merge the log segments before `upto` into the checkpoint, and delete them. Raises Rot.
+
+    It handles one segment at a time to bound its memory.
+    """
     with closing(_open_for_changes(folder)) as checkpoint:
         position = checkpoint.position
         log = survey(folder, position, upto)
@@ -459,8 +479,10 @@ def _open_for_changes(folder: Path) -> Checkpoint:
 
 
 def main(words: Sequence[str]) -> int:
-    """Take in the segments of a folder before that of a position, and remove them; end with the node, whose pipe is
-    the standard input."""
+    """Run the checkpoint process, which calls `take_in` with the folder and log position in `words`.
+
+    It exits early if its standard input, a pipe from the node's log writer, closes.
+    """
     os.nice(10)
     threading.Thread(target=_end_with_node, daemon=True).start()
     try:

@@ -19,7 +19,7 @@ def copy_file(source: Path, target: Path, mode: int) -> None:
 
 
 def move_tree(source: Path, target: Path, owner: Owner | None) -> None:
-    """Work like `shutil.move`, whose copy on another disk would be root's instead of `owner`'s."""
+    """Move a file or directory like `shutil.move`, but give a copy on another disk to `owner` instead of root."""
     if not is_for_another_account(target, owner):
         shutil.move(source, target)
         return

@@ -25,39 +25,42 @@ if not WINDOWS:
     import fcntl
 
 EXIT_TIMEOUT = 2.0
-"""Seconds to wait for a node that has stopped, and its log writer, to let go of their folder."""
+"""The seconds to wait for a stopped node and its log writer to release the lock on their folder."""
 POLL = 0.02
 IDENTITY = "identity.json"
 NEW = "identity.json.new"
-"""Its name until it is complete."""
+"""The temporary name of the identity file while it is being written."""
 FIRST = f"log-{0:016x}"
-"""The beginning of a storage node's log."""
+"""The file name of the first segment of a storage node's log."""
 SERVED = "served"
-"""An empty file, whose time says when a storage node last served."""
+"""The name of an empty file whose modification time shows when a storage node last served clients."""
 OF_THE_DISK = "lost+found"
-"""What an empty file system has."""
+"""The directory that even an empty file system contains. A folder with nothing else counts as empty."""
 FORMAT = 1
-"""The format of a new directory."""
+"""The format version of a new data directory."""
 TRANSACTIONS_FORMAT = 2
-"""That of a storage node whose group has enabled transactions."""
+"""The format version of a storage node's directory once its group has enabled transactions."""
 REFERENCES_FORMAT = 4
-"""That of one whose log has commits of the ledger by reference. Format 3 changed only the ledger's rows."""
+"""The format version of a directory whose log has `Committed` entries, which refer to earlier prepared records.
+
+Format 3 changed only the ledger's rows.
+"""
 
 
 def check_format(path: Path | str, found: object) -> None:
-    """Raise UserError unless this release reads directories and backups of that format."""
+    """Raise UserError unless this release can read directories and backups of format version `found`."""
     if found not in (FORMAT, TRANSACTIONS_FORMAT, REFERENCES_FORMAT):
         known = f"{FORMAT}, {TRANSACTIONS_FORMAT} or {REFERENCES_FORMAT}"
         raise UserError(f"{path} was written by another release of dida (format {found}, not {known})")
 
 
 def storage_id(path: Path) -> str | None:
-    """Return the id of the storage node that owns a directory; None if it has no readable identity of one."""
+    """Return the id of the storage node that owns a directory, or None if it has no readable storage identity."""
     return owner_id(path, "storage")
 
 
 def owner_id(path: Path, role: str) -> str | None:
-    """Do the same for a node of any role."""
+    """Return the id of the node that owns a directory, or None if its identity is unreadable or of another role."""
     try:
         found = json.loads((path / IDENTITY).read_bytes())
         return str(found["id"]) if found["role"] == role else None
@@ -66,26 +69,26 @@ def owner_id(path: Path, role: str) -> str | None:
 
 
 def storage_folders(root: Path) -> list[Path]:
-    """Return the storage nodes' directories in `root`, without those that were put aside."""
+    """Return the storage nodes' directories in `root`, except those that `put_aside` has renamed."""
     found = (path.parent for path in root.glob(f"*/{IDENTITY}"))
     return sorted(path for path in found if (id := storage_id(path)) and not path.name.startswith(f"{id}."))
 
 
 class InUse(UserError):
-    """Another process has the folder."""
+    """Another process holds the lock on the data folder."""
 
 
 class DataFolder:
-    """The folder at `path`, made if there is none. UserError if it can't be the node's."""
+    """A node's locked data folder, which is created if it is missing. Raises UserError if the node cannot use it."""
 
     name = ""
-    """Random, and the same as long as the folder exists."""
+    """A random identifier that stays the same for as long as the folder exists."""
 
     def __init__(self, path: str, role: str, id: str, replaces: str = "", **more: object) -> None:
-        """`more` must not change from one life to the next either."""
+        """`more` has further fields of the node's identity. Like `role` and `id`, they must match on every start."""
         self.path = Path(os.path.realpath(path))
         self.replaces = replaces
-        """The damaged folder in whose place this one was made; empty if there was none."""
+        """The damaged folder that this one was created to replace, or empty if there was none."""
         self._more = more
         try:
             self._make_folder(self.path)
@@ -117,15 +120,17 @@ class DataFolder:
             fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             raise InUse(f"{path} is in use by another process: each node needs its own data directory") from None
+
         names = os.listdir(self.path)
         if IDENTITY not in names:
             if set(names) - {NEW, FIRST, OF_THE_DISK}:
                 raise UserError(f"{path} has other files, and no {IDENTITY}: name an empty folder, or a new one")
             if role == "storage":
-                # who has an identity has a log, or has lost it
+                # The log is created first, so a folder with an identity but no log has lost its log.
                 os.close(open_file(self.path / FIRST, os.O_WRONLY | os.O_CREAT, PRIVATE_FILE))
             identity = {"format": FORMAT, "role": role, "id": id, "name": token_hex(8), **self._more}
             self._make_identity(identity | ({"replaces": self.replaces} if self.replaces else {}))
+
         try:
             found = json.loads((self.path / IDENTITY).read_bytes())
             theirs = found["format"], found["role"], found["id"]
@@ -145,24 +150,27 @@ class DataFolder:
 
     @property
     def lock(self) -> int:
-        """The descriptor that holds the lock: the folder is in use until all processes that have it have ended."""
+        """The file descriptor that holds the lock. The folder stays locked until all processes that share it exit."""
         return self._lock
 
     def raise_format(self, needed: int) -> None:
-        """Make releases that do not know that format refuse the directory. The first call blocks for a sync."""
+        """Raise the directory's format version to `needed`, so that releases that do not know it refuse the directory.
+
+        This blocks for a sync if the version changes.
+        """
         if self._format < needed:
             self._make_identity(json.loads((self.path / IDENTITY).read_bytes()) | {"format": needed})
             self._format = needed
 
     def _make_identity(self, identity: dict[str, object]) -> None:
-        """Write the identity; after a crash it is there as a whole, or not at all."""
+        """Write the identity file atomically, so that a crash cannot leave a partial one."""
         new = self.path / NEW
         write_synced(new, json.dumps(identity).encode() + b"\n")
         new.rename(self.path / IDENTITY)
         sync_folder(self.path)
 
     def close(self) -> None:
-        """Let another process have it."""
+        """Close the lock's descriptor, so that another process can use the folder."""
         os.close(self._lock)
 
 
@@ -175,7 +183,7 @@ def put_beside(path: Path) -> Path:
 
 
 def put_aside(path: Path, why: str) -> Path:
-    """Give a folder the first free name of the form PATH.WHY-N, and return that. Raises OSError."""
+    """Rename a folder to the first free name of the form PATH.WHY-N, and return the new path. Raises OSError."""
     path = path.resolve()  # a link stays, and leads to the next folder on the same disk
     aside = put_beside(path.with_name(f"{path.name}.{why}"))
     path.rename(aside)
@@ -184,7 +192,7 @@ def put_aside(path: Path, why: str) -> Path:
 
 
 def is_still_there(path: Path, opened: os.stat_result) -> bool:
-    """Return True if the path leads to the file that was opened: nobody has removed or moved that, or its folder."""
+    """Return True if `path` still refers to the file that was opened, which has not been moved or removed."""
     try:
         return os.path.samestat(os.stat(path), opened)
     except FileNotFoundError:
@@ -192,7 +200,7 @@ def is_still_there(path: Path, opened: os.stat_result) -> bool:
 
 
 def size_of(path: Path) -> int:
-    """Return how many bytes the files in a folder have; they may change meanwhile."""
+    """Return the total size in bytes of the files in a folder, skipping any that vanish meanwhile."""
     size = 0
     for name in os.listdir(path):
         with suppress(FileNotFoundError):
@@ -201,7 +209,7 @@ def size_of(path: Path) -> int:
 
 
 def write_synced(path: Path, content: bytes) -> None:
-    """Write a file whose content survives a loss of power; its name does after `sync_folder`."""
+    """Write a file and sync its content. Its name survives a power loss only after `sync_folder`."""
     with open(path, "wb", opener=private) as file:
         file.write(content)
         file.flush()
@@ -220,7 +228,10 @@ def sync_tree(path: Path) -> None:
 
 
 def wait_for_folder(*arguments: Any, **identity: Any) -> DataFolder:
-    """Open a `DataFolder` whose last owner may still be exiting, although its pid file is gone. It blocks."""
+    """Open a `DataFolder`, blocking for up to `EXIT_TIMEOUT` seconds while another process has its lock.
+
+    The previous owner may still be exiting although its pid file is gone.
+    """
     for _ in range(round(EXIT_TIMEOUT / POLL)):
         with suppress(InUse):
             return DataFolder(*arguments, **identity)

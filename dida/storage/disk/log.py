@@ -1,15 +1,15 @@
-"""The write-ahead log of a storage node: frames in segments, in one order for all that the node must not forget.
+"""The write-ahead log of a storage node: checksummed frames, appended to a series of segment files.
 
-A *position* counts the bytes of the log since its beginning, over all segments; the file of a segment is named by the
-position at which it begins. A frame has, beside its content, its position and a *mark*: up to there the log was synced
-when the frame was written. So a bad frame below a mark is rot. Above all marks the first bad frame is where a crash
-tore the log, and what follows it counts for nothing: pages are written in any order.
+A *position* is a byte offset in the whole log, across all segments. A segment's file is named after the position at
+which it starts. Besides its content, a frame has its position and a *mark*: the position up to which the log was synced
+when the frame was written. So a bad frame below a mark is corruption (`Rot`). Above all marks, the first bad frame is
+where a crash tore the log. Later frames are ignored, since pages are written in any order.
 
-A segment begins with a frame whose content stands for everything from its mark on. After a roll-over that is nothing
-else. After a start it is what was read beyond the highest mark: that may never have reached the disk, and syncing the
-old pages again would prove nothing. A segment whose first frame is torn does not count.
+The content of a segment's first frame replaces everything from that frame's mark on. After a roll-over, there is
+nothing to replace. After a restart, it repeats what was read beyond the highest mark: that may never have reached the
+disk, and syncing the old pages again would prove nothing. A segment whose first frame is torn is ignored.
 
-Contents are lines, whole ones: joined, they are a content again. The methods block.
+A frame's content is whole lines, so joined contents are a valid content too. The methods block.
 """
 
 from __future__ import annotations
@@ -30,21 +30,21 @@ from dida.base.ownership import open_file
 from dida.storage.disk.folder import is_still_there, sync_folder
 
 HEADER = Struct("<IIQQ")
-"""CRC of all that follows, length of the content, position, mark."""
+"""The layout of a frame's header: CRC of the rest, content length, log position, and position synced so far."""
 UNCHECKED = 4
 """Bytes of the header that the CRC does not cover."""
 ALIGNMENT = 8
-"""Frames begin at multiples of it."""
+"""Frames start at multiples of this many bytes."""
 PREFIX = "log-"
 SEGMENT_NAME = re.compile(PREFIX + "[0-9a-f]{16}")
 NEWEST = "newest"
-"""The file with the name of the newest segment, of which no other shows that it is missing. It may lag behind."""
+"""The file that names the newest segment, whose loss would otherwise go unnoticed. It may lag behind."""
 SEGMENT = 2**24
-"""Size from which on a segment is followed by another one, in bytes."""
+"""The size in bytes at which a segment is full, and a new one is started."""
 
 
 class Rot(Exception):
-    """Something that was synced can't be read any more; the text says where."""
+    """Data that was synced is now corrupt or missing. The message says where."""
 
 
 class Frame(NamedTuple):
@@ -52,33 +52,33 @@ class Frame(NamedTuple):
 
     position: int
     end: int
-    """The position of the next one."""
+    """The position of the next frame."""
     mark: int
     content: bytes
 
 
 class Found(NamedTuple):
-    """What a log has after a stop, or a crash."""
+    """The contents of a log, as read after a stop or a crash."""
 
     content: bytes = b""
-    """All that was synced for certain, unless that has been replayed already."""
+    """The content that is known to have been synced, unless it has already been replayed."""
     beyond: bytes = b""
-    """What follows. It may not be on the disk."""
+    """The content after the last known sync. It may not have reached the disk."""
     mark: int = 0
-    """Where that begins."""
+    """The position up to which the log is known to have been synced."""
     end: int = 0
-    """The position behind all segments."""
+    """The position just past the last segment."""
 
 
 def encode(position: int, mark: int, content: bytes) -> bytes:
-    """Return a frame, filled up to the alignment."""
+    """Return the bytes of a frame, padded to a multiple of `ALIGNMENT`."""
     header = HEADER.pack(0, len(content), position, mark)[UNCHECKED:]
     checksum = crc32(content, crc32(header)).to_bytes(UNCHECKED, "little")
     return b"".join((checksum, header, content, bytes(-(HEADER.size + len(content)) % ALIGNMENT)))
 
 
 def decode(data: bytes, start: int, position: int) -> Frame | None:
-    """Return the frame at `position` in a segment that begins at `start`; None if there is no good one."""
+    """Return the frame at `position` in a segment that begins at `start`, or None if it is torn or corrupt."""
     at = position - start
     if at + HEADER.size > len(data):
         return None
@@ -97,7 +97,7 @@ def frames(data: bytes, start: int, position: int) -> Iterator[Frame]:
 
 
 def later_mark(data: bytes, start: int, position: int) -> int:
-    """Return the highest mark of the good frames behind a bad one at `position`; 0 if there are none."""
+    """Return the highest synced position that any valid frame after the bad one at `position` records, or 0."""
     found = 0
     for at in range(position - start + ALIGNMENT, len(data) - HEADER.size + 1, ALIGNMENT):
         if int.from_bytes(data[at + 8 : at + 16], "little") == start + at:
@@ -117,7 +117,7 @@ def path_of(folder: Path, start: int) -> Path:
 
 
 def _newest(folder: Path) -> int:
-    """Return the position of the newest segment that is known to have been made; -1 if none is."""
+    """Return the start of the segment that the `NEWEST` file names, or -1 if that file is missing or invalid."""
     try:
         name = (folder / NEWEST).read_text(errors="replace")
     except FileNotFoundError:
@@ -126,24 +126,24 @@ def _newest(folder: Path) -> int:
 
 
 def backlog(folder: Path) -> int:
-    """Return the bytes of the full segments, which wait for a checkpoint to take them in."""
+    """Return the total bytes of the full segments, which have yet to be merged into the checkpoint."""
     starts = segments(folder)
     return starts[-1] - starts[0] if starts else 0
 
 
 class Survey(NamedTuple):
-    """Which frames of a log count. It reads one segment at a time, however long the log is."""
+    """The result of checking a log: which frames are valid. Its methods read one segment at a time."""
 
     folder: Path
     ends: dict[int, int]
-    """For the start of each segment, the position behind its last frame that counts."""
+    """Maps each segment's start position to the position just past its last valid frame."""
     mark: int
-    """Up to there the log was synced for certain."""
+    """The position up to which the log is known to have been synced."""
     end: int
-    """The position behind all segments."""
+    """The position just past the last segment."""
 
     def content(self, start: int, since: int = 0, upto: int | None = None) -> bytes:
-        """Return the contents of a segment's frames that count, or only of those between two positions."""
+        """Return the joined contents of a segment's valid frames, optionally only from `since` up to `upto`."""
         upto = self.ends[start] if upto is None else min(upto, self.ends[start])
         if max(start, since) >= upto:
             return b""
@@ -151,36 +151,38 @@ class Survey(NamedTuple):
         return b"".join(frame.content for frame in found if since <= frame.position < upto)
 
     def newest_first(self) -> Iterator[Frame]:
-        """Yield the frames that count, from the end of the log."""
+        """Yield the log's valid frames, newest first."""
         for start, end in reversed(self.ends.items()):
             found = frames(path_of(self.folder, start).read_bytes(), start, start)
             yield from reversed([frame for frame in found if frame.position < end])
 
     def synced(self) -> Iterator[bytes]:
-        """Yield what each segment has below the mark."""
+        """Yield, for each segment, the content that is known to have been synced."""
         return (self.content(start, upto=self.mark) for start in self.ends)
 
     def beyond(self) -> bytes:
-        """Return what follows the mark. That is at most a segment's worth, since a full one is synced."""
+        """Return the content after the last known sync. It is at most a segment's worth, since a full one is synced."""
         return b"".join(self.content(start, since=self.mark) for start in self.ends)
 
 
 def survey(folder: Path, since: int = 0, upto: int | None = None) -> Survey:
-    """Check the log in a folder from the segment `since` on; what is before that is known to be synced.
+    """Check the log's segments from position `since` on, and return which frames are valid.
 
-    `upto` is the segment that a running node writes to: only those before it count. Raises Rot if something is missing
-    that was synced.
+    Everything before `since` is known to be synced. `upto` is the segment that a running node writes to, and only
+    earlier ones are included. Raises Rot if synced data is missing or corrupt.
     """
     ends: dict[int, int] = {}
     mark, end = since, 0
     bad: list[tuple[int, str]] = []
-    """Where segments can't be read any further, and how to say that."""
+    """The position at which each segment's valid frames end, with a description of it for an error message."""
+
     newest = _newest(folder)
     starts = segments(folder)
     if newest > max(starts, default=-1):
         raise Rot(f"{path_of(folder, newest)} is missing")
     if since and since not in starts:
         raise Rot(f"{path_of(folder, since)} is missing")
+
     for start in starts:
         if start < since:
             continue
@@ -188,6 +190,7 @@ def survey(folder: Path, since: int = 0, upto: int | None = None) -> Survey:
             raise Rot(f"{path_of(folder, max(end, since))} is missing")
         if upto is not None and start > upto:
             break
+
         path = path_of(folder, start)
         data = path.read_bytes()
         position = start
@@ -201,6 +204,7 @@ def survey(folder: Path, since: int = 0, upto: int | None = None) -> Survey:
         bad.append((position, f"{path} from byte {position - start} on"))
         mark = max(mark, later_mark(data, start, position))
         end = start + max(len(data) + -len(data) % ALIGNMENT, ALIGNMENT)
+
     for position, where in bad:
         if position < mark:
             raise Rot(f"{where} can't be read")
@@ -208,7 +212,7 @@ def survey(folder: Path, since: int = 0, upto: int | None = None) -> Survey:
 
 
 def read(folder: Path, since: int = 0, upto: int | None = None) -> Found:
-    """Return all that `survey` finds at once. Raises Rot."""
+    """Check the log as `survey` does, and return all its valid content at once. Raises Rot."""
     found = survey(folder, since, upto)
     return Found(b"".join(found.synced()), found.beyond(), found.mark, found.end)
 
@@ -232,16 +236,16 @@ def truncate(folder: Path, position: int) -> None:
 
 
 class Log:
-    """The log of a running node, in a new segment that goes on from what was `found`. One thread at a time uses it."""
+    """Appends to a running node's log, in a new segment after the ones in `found`. It is not thread-safe."""
 
     def __init__(
         self, folder: Path, found: Found, segment: int = SEGMENT, on_full: Callable[[], bool] = lambda: False
     ) -> None:
-        """`on_full` makes room when the disk is full, and returns True; False if it can't."""
+        """`on_full` is called when the disk is full, and returns True if it has freed some space."""
         self.start = 0
-        """The position at which the segment begins."""
+        """The position at which the current segment starts."""
         self.mark = found.mark
-        """Up to there all is synced."""
+        """The position up to which the log is synced."""
         self.end = found.end
         self._folder = folder
         self._segment = segment
@@ -264,7 +268,7 @@ class Log:
             newest.write(self._path.name)
 
     def _with_room(self, call: Callable[..., int], *arguments: object) -> int:
-        """Make a system call; again if the disk is full, and room can be made."""
+        """Make a system call, and retry it if the disk is full and `on_full` frees some space."""
         while True:
             try:
                 return call(*arguments)
@@ -283,11 +287,11 @@ class Log:
 
     @property
     def unmarked(self) -> bool:
-        """True if the last content is synced, and no frame says so: an empty one would."""
+        """True if the last frame has content and is synced, but no later frame records that sync yet."""
         return self._ends_with_content and self.mark == self.end
 
     def sync(self) -> None:
-        """Have all that was written survive a loss of power. After an OSError the log can't be used any more."""
+        """Sync the log to disk, and start a new segment if this one is full. After an OSError, the log is unusable."""
         sync_file(self._file, data_only=True)
         if not is_still_there(self._path, self._opened):
             raise FileNotFoundError(ENOENT, f"{self._path} was removed")
@@ -298,7 +302,7 @@ class Log:
 
     @property
     def full(self) -> bool:
-        """True if the segment ends with the next sync."""
+        """True if the current segment has reached its size limit, so that the next sync starts a new one."""
         return self.end - self.start >= self._segment
 
     def close(self) -> None:

@@ -1,6 +1,7 @@
-"""The free space that a storage node asks for when it has no room to save a losing state.
+"""Reports the free disk space that a storage node needs to back up a state that it must discard.
 
-The amount is an upper bound, so it is only advice. The node may rejoin with less, or may no longer have to lose.
+The amount is an upper bound, so it is only advice. The node may rejoin with less, or may no longer have to discard its
+state.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ MIB = 2**20
 
 
 def describe_shortage(folder: Path, size: int) -> str:
-    """Return in words what room is needed to write `size` bytes, or "" if no shortage is known."""
+    """Return a message about the free space needed to write `size` bytes, or "" if no shortage is known."""
     with suppress(OSError):  # the node is about to exit because of its disk
         if not (folder / RESERVE).exists():
             size += 2 * reserve_size(folder)  # it joins no group before that is free

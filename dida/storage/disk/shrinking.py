@@ -39,7 +39,10 @@ Report = Callable[[str], None]
 
 
 class _Journal(Struct, frozen=True):
-    """A choice that is being carried out. Directories are recognized by the contents of their identity files."""
+    """The on-disk record of a directory replacement in progress, from which an interrupted one is resumed.
+
+    Directories are recognized by the contents of their identity files.
+    """
 
     source: str
     records: int
@@ -48,7 +51,7 @@ class _Journal(Struct, frozen=True):
 
 
 def check(data: Path, nodes: int, factor: int | None, is_clean: bool) -> Plan:
-    """Return the plan for a start with so many nodes and that replication factor. This changes nothing."""
+    """Return the plan for starting with `nodes` storage nodes and replication factor `factor`. This changes nothing."""
     folders = _folders(data)
     before = max(map(_number, folders), default=0)
     if before <= nodes or (data / JOURNAL).exists():
@@ -114,7 +117,7 @@ def _carry_out(data: Path, plan: Plan, report: Report) -> None:
 
 
 def _stage(data: Path, plan: Plan) -> _Journal:
-    """Write the new directory of the first node, and then the journal."""
+    """Write the first node's new directory to the staging area, and then write and return the journal."""
     staging = _staging(data)
     shutil.rmtree(staging, ignore_errors=True)
     make_new_directory(staging, PRIVATE_DIRECTORY, owner_of((data / FIRST).resolve()))

@@ -1,12 +1,12 @@
-"""The process that writes the log of a storage node, so that a sync never waits for the node's Python, nor the reverse.
+"""The child process that writes and syncs a storage node's log, so that the node and its syncs never block each other.
 
     python -m dida.storage.disk.writer FOLDER MARK END
 
-The node sends batches over its standard input, each with a header, and gets a line for each when it is written, or
-synced if it asked for that. The first one is what the log had beyond `MARK`, and may never have reached the disk. The
-process ends with the node. It keeps the folder's lock until then.
+The node sends batches to the writer's standard input, each with a header. The writer answers each with a line once it
+is written, or synced if the node asked for that. The first batch is what the log had beyond `MARK`, which may never
+have reached the disk. The process holds the folder's lock, and exits with the node.
 
-It imports little: a node is not ready before it has started.
+It imports little, because the node is not ready until the writer has started.
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ from dida.base.file_modes import private
 from dida.storage.disk.log import SEGMENT, Found, Log, segments
 
 HEADER = Struct("<I?")
-"""Length of a batch, and whether it is synced."""
+"""The layout of a batch's header: its length, and whether to sync it."""
 RESERVE = "reserve"
 RESERVED = 2**26
-"""Its size, in bytes; on a small disk it is an eighth."""
+"""The bytes of the reserve file, which is deleted when the disk fills up. It takes at most an eighth of the disk."""
 IDLE = 100
-"""Milliseconds without a batch after which the log gets an empty frame, whose mark covers the last one."""
+"""The milliseconds without a batch after which an empty frame is written, to record that the last one is synced."""
 FAILED = 74
-"""Exit status when the disk has failed: nothing that was not synced may be believed."""
+"""The exit status after a disk failure. Data that was not synced by then cannot be trusted."""
 
 
 def ignored_signals() -> tuple[int, ...]:
@@ -41,7 +41,7 @@ def ignored_signals() -> tuple[int, ...]:
 
 
 def main(words: Sequence[str]) -> int:
-    """Write until the node ends."""
+    """Write the batches from standard input to the log until the node exits. Return the exit status."""
     folder, mark, end = Path(words[0]), int(words[1]), int(words[2])
     for number in ignored_signals():
         signal.signal(number, signal.SIG_IGN)
@@ -87,7 +87,7 @@ def _write(folder: Path, mark: int, end: int) -> None:
 
 
 def _read(length: int) -> bytes | None:
-    """Return so many bytes; None if the node has ended: nobody depends on what is missing then."""
+    """Read `length` bytes from the node, or return None if it has exited. Nothing depends on a partial batch."""
     try:
         data = sys.stdin.buffer.read(length)
     except ConnectionError:
@@ -101,13 +101,16 @@ def _say(text: str) -> None:
 
 
 def reserve_size(folder: Path) -> int:
-    """Return the bytes of the reserve on a folder's disk."""
+    """Return the size in bytes of the reserve file, which sets space aside on a folder's disk for when it fills up."""
     space = os.statvfs(folder)
     return min(RESERVED, space.f_blocks * space.f_frsize // 8)
 
 
 class _Reserve:
-    """Room on the disk that is used when there is no other. Then the node takes no more writes, until there is."""
+    """A file that sets disk space aside, and is deleted when the disk fills up.
+
+    The node then refuses writes until the file can be created again.
+    """
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -118,11 +121,11 @@ class _Reserve:
 
     @property
     def is_unused(self) -> bool:
-        """True unless the disk is full."""
+        """True if the reserve file exists, so the disk does not count as full."""
         return self._there
 
     def use(self) -> bool:
-        """Give the room free; return False if that was done before."""
+        """Delete the reserve file to free its space. Return False if it is already gone."""
         if not self._there:
             return False
         self._path.unlink(missing_ok=True)
@@ -130,7 +133,10 @@ class _Reserve:
         return True
 
     def look(self) -> str:
-        """Return "full" or "room" when that has changed."""
+        """Recreate the reserve file if it is missing and fits, and return a status line for the node.
+
+        The line is "room" if the file is back, "full MIB" if it has gone, and empty if nothing has changed.
+        """
         if not self._there:
             self._take()
         word = "" if self._there == self._was else "room" if self._there else f"full {2 * self._size // 2**20}"
@@ -153,7 +159,7 @@ class _Reserve:
 
 
 class _Checkpoints:
-    """Starts the processes that take full segments into the checkpoint, one at a time."""
+    """Starts the processes that merge full log segments into the checkpoint, one at a time."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -163,14 +169,14 @@ class _Checkpoints:
 
     @property
     def is_running(self) -> bool:
-        """True until `look` has seen the last process end."""
+        """True from the start of a checkpoint process until `look` sees it exit."""
         return self._process is not None
 
     def look(self, start: int, is_trial: bool) -> str:
-        """The node writes to the segment that begins at `start`. Return a note for its log, or an empty string.
+        """Poll the checkpoint process, and start one if it is due. Return a line that reports a failure, or "".
 
-        What has failed is tried again with the next segment, and with a trial, which is an empty batch: the node
-        sends these as long as the disk is full.
+        `start` is the position of the segment being written. A failed checkpoint is retried with the next segment, or
+        with a trial: an empty batch, which the node sends as long as the disk is full.
         """
         note = ""
         if self._process is not None:

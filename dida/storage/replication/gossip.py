@@ -1,11 +1,12 @@
-"""Gossip: what each member has, when this replica sends it more, and whom it asks for what it lacks.
+"""Gossip between replicas: tracks which updates each member has, sends members what they lack, and fetches what this
+replica lacks.
 
 A replica answers a plain write at once, and tells the others later. It sends each member the part of its own streams
 that the member has not confirmed, one message at a time. A write is sent:
 
 - at the first tick after the gossip delay (`--gossip-delay`, by default none);
 - at once if a reply waits until members have it, as for a write concern or a commit that depends on it (`hasten`);
-- at the end of the turn, to one member, if a run has written it, since a run ends only once two nodes have its writes
+- at the next flush, to one member, if a run has written it, since a run ends only once two nodes have its writes
   (`send_early`);
 - when a member asks for it, because one of its clients has seen it already (`Fetcher`).
 
@@ -32,7 +33,10 @@ from dida.storage.replication.base.streams import incarnation_of
 from dida.storage.replication.records.log import Log
 
 UNCONFIRMED = 0.25
-"""The least seconds before a commit of the ledger is gossiped. A busy member is late, but has the record already."""
+"""The minimum age in seconds at which an unconfirmed commit of the scheduler's ledger is resent by gossip.
+
+A busy member confirms late, but already has the record.
+"""
 FETCH_AGAIN = 0.3
 """The seconds after which updates that a client waits for are fetched again."""
 
@@ -51,9 +55,9 @@ class TimestampTable:
         self._synced: dict[str, Timestamp] = {}
         """What each lazy member has synced. Such a member reports updates before they are on its disk."""
         self.known: Mapping[str, Timestamp] = self._known
-        """What each other member has at least, and each node that is joining."""
+        """The vector timestamp of the updates that each other member or joining node is known to have."""
         self.needs_check = False
-        """True if a write that waits for its concern may have met it since the last check."""
+        """True if a pending write may have reached its write concern since the last check."""
 
     # --- this replica ---------------------------------------------------------------------------
 
@@ -82,7 +86,7 @@ class TimestampTable:
         return True
 
     def confirm_synced(self, peer: str, synced: Timestamp) -> None:
-        """Note what a lazy member has reported to be on its disk."""
+        """Record which updates are on the disk of a lazy member, one that confirms updates before it syncs them."""
         if synced:
             self._synced[peer] = merged(self._synced.get(peer, {}), synced)
 
@@ -95,7 +99,7 @@ class TimestampTable:
         del self._known[peer]
 
     def request_check(self) -> None:
-        """Have the write concerns checked in this turn."""
+        """Request that the pending write concerns be checked before the current input is finished."""
         self.needs_check = True
 
     def on_checked(self) -> None:
@@ -118,7 +122,7 @@ class TimestampTable:
         return self._synced.get(peer, {}) if member and member.lazy else self._known[peer]
 
     def synced_everywhere(self) -> Timestamp:
-        """Return what all members would still have after a power cut. It is empty if no member is lazy."""
+        """Return the timestamp of the updates that all members have synced, or {} if no member syncs lazily."""
         members = (self.context.me, *self.context.others())
         if not any(member.lazy for member in members):
             return {}
@@ -126,7 +130,7 @@ class TimestampTable:
         return {s: min([n, *(ts.get(s, 0) for ts in known)]) for s, n in self.synced_ts.items()}
 
     def count_holders(self, record: Record) -> int:
-        """Return how many other members have logged a record, and what it depends on of living incarnations."""
+        """Return how many other members have logged a record and its dependencies, except removed members' ones."""
         stream, seq = record.stream, record.seq
         found = [known for m in self.context.others() if (known := self._known[m.component]).get(stream, 0) >= seq]
         if record.prev:
@@ -140,14 +144,18 @@ class TimestampTable:
         return any(known.get(s, 0) < have.get(s, 0) for s in (self.context.incarnation, self.context.commits))
 
     def lag(self) -> dict[str, int]:
-        """Return how many of this incarnation's updates each member has not confirmed, by id, unless that is none."""
+        """Return, by member id, how many of this node's own updates each lagging member has not confirmed."""
         own = {stream: self._log.have.get(stream, 0) for stream in (self.context.incarnation, self.context.commits)}
         known = {member.id: self._known[member.component] for member in self.context.others()}
         lacking = {id: sum(max(0, n - ts.get(s, 0)) for s, n in own.items()) for id, ts in known.items()}
         return {id: number for id, number in lacking.items() if number}
 
     def on_new_view(self, base: Timestamp, alive: Iterable[str], stayed: Collection[str]) -> None:
-        """Start afresh. A member that has stayed has `base`, but a new one only once it has said so in this view."""
+        """Reset the table after a membership change.
+
+        Members that have stayed are known to have `base`. A new one counts as having nothing until it reports
+        otherwise.
+        """
         self._known.clear()
         for peer in sorted(alive):
             if peer != self.context.incarnation:
@@ -157,9 +165,9 @@ class TimestampTable:
 
 
 class GossipSender:
-    """Decides when each member gets a `gossip`. At most one is in flight to a member.
+    """Decides when each member gets a `gossip` message. At most one is in flight to a member.
 
-    Of all this, a new view keeps only what replies still wait for.
+    A membership change resets it, except for the updates that replies still wait for.
     """
 
     def __init__(self, context: ReplicaContext, log: Log, table: TimestampTable) -> None:
@@ -169,21 +177,24 @@ class GossipSender:
         self._due: dict[str, float] = {}
         """For each member that lacks updates, the time at which the gossip delay is over."""
         self._in_flight: dict[str, Timestamp] = {}
-        """For each member whose reply is awaited, the lengths of the own streams when the message was sent."""
+        """For each member whose reply is awaited, the timestamp of this node's own updates when the message was
+        sent."""
         self._hurried: Timestamp = {}
         """The updates that replies wait for. They are sent without delay until all members have them."""
         self._early: dict[str, None] = {}
         self._after_reply: set[str] = set()
         """The members that were due for an early message while another was in flight."""
         self._old_commits = 0
-        """So many own commits are due for gossip. The coordinator is still announcing the newer ones."""
+        """The number of this node's commits that are old enough for gossip. The coordinator still announces newer
+        ones."""
         self._aging_commits = 0
-        """So many will be due next."""
+        """The number of this node's commits that will be old enough for gossip next, when it becomes `_old_commits`."""
         self._aged_at = 0.0
         self.urgent_commit = 0
-        """The last own commit with a user's key. That key stays locked at a member until it hears of the commit."""
+        """The sequence number of this node's last commit with a user's key. A member keeps that key locked until it
+        learns of the commit."""
         self.early: Mapping[str, None] = self._early
-        """The members that get the newest updates at the end of this turn."""
+        """The members that get the newest updates at the next `flush`, regardless of the gossip delay."""
 
     @property
     def is_busy(self) -> bool:
@@ -191,7 +202,7 @@ class GossipSender:
         return bool(self._hurried) or any(self._table.lacks_own_updates(m.component) for m in self.context.others())
 
     def tick(self, now: float) -> None:
-        """Send each member what has waited for the gossip delay."""
+        """Send each member the updates that it lacks, once the gossip delay has passed."""
         due = self._due_updates(now)
         if self._hurried and self._table.logged_by_all(self._hurried):
             self._hurried = {}
@@ -210,7 +221,7 @@ class GossipSender:
                 self.push(peer)
 
     def _due_updates(self, now: float) -> Timestamp:
-        """Return the own updates that a member should have by now, and let the newer commits age."""
+        """Return the timestamp of this node's updates that members should have by now, and age the newer commits."""
         writes, commits = self.context.incarnation, self.context.commits
         due = {writes: self._log.have.get(writes, 0), commits: self._old_commits}
         if now >= self._aged_at:
@@ -220,7 +231,7 @@ class GossipSender:
         return due
 
     def on_urgent_commit(self, seq: int) -> None:
-        """Note an own commit that has a user's key."""
+        """Note that this node's commit number `seq` involves a user's key, and must be announced promptly."""
         self.urgent_commit = seq
 
     def hasten(self, ts: Mapping[str, int]) -> None:
@@ -234,7 +245,7 @@ class GossipSender:
             self._hurry(member.component)
 
     def _hurry(self, peer: str) -> None:
-        """Send what replies wait for, if this node has any of it that the peer has not confirmed."""
+        """Send a peer the updates that pending replies wait for, if this node has any that the peer lacks."""
         if self._hurried and peer not in self._in_flight:
             known, have = self._table.known[peer], self._log.have
             if any(known.get(s, 0) < min(n, have.get(s, 0)) for s, n in self._hurried.items()):
@@ -245,7 +256,10 @@ class GossipSender:
         self._early[peer] = None
 
     def flush(self) -> None:
-        """Send the early messages. While the view is changing they are dropped, since the change levels all members."""
+        """Send the messages that `send_early` has requested.
+
+        During a view change they are dropped, since the change gives all members the same updates.
+        """
         early = list(self._early) if self.context.serving else []
         self._early.clear()
         for peer in early:
@@ -255,7 +269,10 @@ class GossipSender:
                 self.push(peer, hurry=True)
 
     def push(self, peer: str, hurry: bool = False) -> None:
-        """Send a peer what it lacks of the own streams and of the hurried updates, unless a message is in flight."""
+        """Send a peer the updates that it lacks, unless a message to it is in flight.
+
+        These are this node's own updates, and any that `hasten` was called for.
+        """
         if peer in self._in_flight:
             return
         own = {s: n for s, n in self._log.have.items() if incarnation_of(s) == self.context.incarnation}
@@ -268,9 +285,10 @@ class GossipSender:
         self.context.send(member, Gossip(**self.context.stamp(), ranges=ranges, have=have, hurry=hurry))
 
     def on_reply(self, peer: str, have: Timestamp | None, has_grown: bool, now: float) -> None:
-        """Go on after a peer has replied with `have`, or with None if the message was lost.
+        """Handle a peer's reply to a `gossip`, and send it more if more is due.
 
-        The table has that reply already, and `has_grown` says whether it has raised the peer's entry.
+        `have` is the peer's timestamp, or None if the message was lost. The table already includes it, and `has_grown`
+        says whether it raised the peer's entry.
         """
         sent = self._in_flight.pop(peer, {})
         if have is None or peer not in self._table.known:
@@ -286,7 +304,7 @@ class GossipSender:
         self._hurry(peer)
 
     def on_new_view(self, streams: Collection[str]) -> None:
-        """Start afresh in a view that has only these streams."""
+        """Reset the sender after a membership change, retaining only the urgent updates that belong to `streams`."""
         self._hurried = {s: n for s, n in self._hurried.items() if s in streams}
         self._in_flight.clear()
         self._after_reply.clear()
@@ -296,7 +314,7 @@ class GossipSender:
 
 
 class Fetcher:
-    """Asks other members for updates that a request waits for. Nothing of it survives a new view."""
+    """Asks other members for updates that a request waits for. A membership change resets it."""
 
     def __init__(self, context: ReplicaContext, log: Log, table: TimestampTable) -> None:
         self.context = context
@@ -305,10 +323,10 @@ class Fetcher:
         self._in_flight: dict[str, float] = {}
         """For each member whose reply is awaited, the time from which it may be asked again."""
         self._after_reply: set[str] = set()
-        """The members from which more is needed by now."""
+        """The members to ask again as soon as they reply, because more updates are needed since they were asked."""
 
     def fetch(self, wanted: Mapping[str, int], now: float) -> None:
-        """Ask for what is missing of `wanted`: the owner of each stream, and all members that are known to have it."""
+        """Request the missing updates of `wanted` from the member that made them, and from all known to have them."""
         sources = set()
         for stream, count in sorted(wanted.items()):
             if self._log.have.get(stream, 0) >= count:
@@ -332,7 +350,7 @@ class Fetcher:
             self.context.send(member, Fetch(**self.context.stamp(), have=self._table.advertised_ts))
 
     def on_reply(self, peer: str, has_more: bool, now: float) -> None:
-        """Ask a peer again if more is needed by now, or if it `has_more` than fitted into its reply."""
+        """Ask a peer again after its reply, if more updates are needed by now or did not fit (`has_more`)."""
         self._in_flight.pop(peer, None)
         if peer in self._after_reply or has_more:
             self._ask(peer, now)
@@ -342,7 +360,7 @@ class Fetcher:
         self._in_flight.pop(peer, None)
 
     def on_new_view(self) -> None:
-        """Start afresh."""
+        """Forget all pending fetches after a membership change."""
         self._in_flight.clear()
         self._after_reply.clear()
 

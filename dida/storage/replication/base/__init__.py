@@ -1,1 +1,1 @@
-"""What all state machines of a replica share: its configuration, its view and its outputs. Read `context` first."""
+"""What a replica's state machines share: its configuration, membership view and outputs. Read `context` first."""

@@ -1,4 +1,4 @@
-"""Many items in few messages, each of a bounded size."""
+"""Splits many items into a few messages of bounded size."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from typing import TypeVar
 _T = TypeVar("_T")
 
 BATCH = 256 * 1024
-"""Characters of keys, values and the like in one message, about; a single item may be larger."""
+"""The approximate limit on the characters of keys, values and the like in one message. A single item may be larger."""
 MOST = 2000
-"""Items in one message, at most."""
+"""The maximum number of items in one message."""
 
 
 def batches(things: Iterable[_T], size: Callable[[_T], int]) -> Iterator[list[_T]]:
-    """Yield the items in their order, as many at a time as fit a message; `size` returns that of one, in characters."""
+    """Yield the items in lists that each fit into one message. `size` returns an item's size in characters."""
     batch: list[_T] = []
     room = BATCH
     for thing in things:

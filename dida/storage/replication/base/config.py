@@ -14,37 +14,39 @@ class Config:
     cluster: str = "dida"
     gossip_delay: float = 0.0
     replication_factor: int | None = None
-    """Replicas that hold a key; None: all."""
+    """The number of replicas that hold each key, or None for all of them."""
     max_versions: int = 10
     write_concern: int = 1
     majority: bool = False
     ping_interval: float = 0.5
     ping_timeout: float = 2.0
     all_to_all: int = 16
-    """Members of a view up to which all exchange heartbeats with each other; in a larger view with the lowest only."""
+    """The largest group size at which all members exchange heartbeats. In a larger one, each does so only with the
+    lowest-numbered member."""
     start_deadline: float = 30.0
     begin: bool = False
-    """With a disk: begin a group at the start deadline, though a node is missing that may have its state."""
+    """True if a node with a disk may start a group at `start_deadline`, although a missing node may have its state."""
     damaged: bool = False
-    """The node's folder replaces a damaged one: the group had a state, so no empty one begins with this node."""
+    """True if the node's folder replaces a damaged one. The group had a state, so this node starts no empty group."""
     older_deadline: float = 600.0
-    """Time after which nodes that others went on without begin with what they have."""
+    """How long nodes with outdated state wait for the members that continued without them, before they start a group
+    with what they have."""
     day: float = 0.0
-    """The time of day when the node's clock was 0, in seconds since 1970."""
+    """The Unix time at which the node's clock read 0."""
     session_ttl: float = 3600.0
     max_log: int = 100_000
-    """Records that some member may not have confirmed before writes are refused."""
+    """The number of log records not yet confirmed by all members at which writes are refused."""
     max_log_bytes: int = 2**28
-    """Memory that such records may take, about."""
+    """The approximate total size of log records not yet confirmed by all members at which writes are refused."""
     max_waiting: int = 10_000
     max_memory: int | None = None
-    """Memory that the node may take before writes that need more are refused; None: no limit."""
+    """The node's memory limit, beyond which writes that need more are refused. None means no limit."""
     own_memory: int = 0
-    """Memory of those that the node takes before it has a record."""
+    """The memory that the node uses apart from its data. It counts towards `max_memory`."""
 
     @property
     def lease(self) -> float:
-        """Time after a member's last reply in which this node may answer without asking it again, in seconds."""
+        """The seconds for which a member's reply to a heartbeat lets this node serve clients without asking again."""
         return LEASE_TIMEOUTS * self.ping_timeout
 
     @property

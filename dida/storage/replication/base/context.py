@@ -1,4 +1,5 @@
-"""What the state machines of one replica share: its identity, its view, its configuration, its outputs."""
+"""What one replica's state machines share: its identity, configuration, outputs and *view*, which is the agreed list of
+its group's members."""
 
 from __future__ import annotations
 
@@ -22,59 +23,59 @@ from dida.storage.replication.base.streams import COMMITS
 
 @define
 class ReplicaContext:
-    """The identity of one replica, its view, and the outputs of the current turn."""
+    """One replica's identity, its current view, and the outputs that the current input has produced."""
 
     config: Config
     me: Member
     view: View | None = None
     base: Timestamp = Factory(dict)
-    """The state that the view began with, the same at all of its members."""
+    """The vector timestamp of the updates with which the view began. It is the same at all members."""
     serving: bool = False
     """True while the view is in force; False while it is being changed."""
     complete: bool = False
-    """True if all members are known to have entered the view: each has answered a heartbeat in it. This node has heard
-    them all, or a member has reported it."""
+    """True if all members are known to have entered the view, by answering a heartbeat in it. This node has either had
+    all those replies, or learned that from another member."""
     oldest: int = 0
-    """The number below which all own transactions have ended."""
+    """The number below which all transactions that this node coordinates have finished."""
     out: list[Output] = Factory(list)
     disk: Durable | None = None
-    """What is not on disk yet, if the node has one."""
+    """Tracks the log entries that are not synced yet. None if the node has no disk."""
     notes: list[str] = Factory(list)
     own_ids: dict[Any, int] = Factory(dict)
-    """Unanswered updates of clients that came without an id: token to the number in the id that they were given, the
-    lowest first."""
+    """Maps the token of each unanswered update that came without an id to the number in the id that this node gave it.
+    The lowest number is first."""
     stops: dict[str, float] = Factory(dict)
-    """Members that leave, perhaps with this node, and since when this node knows."""
+    """Maps each member that is shutting down, possibly this node, to the time at which this node learned that."""
     full: set[str] = Factory(set)
     """Other members whose disks are full."""
     cut_off: frozenset[str] = frozenset()
-    """Members that must leave because of broken links, perhaps with this node."""
+    """The members that must leave the view because of broken links. They may include this node."""
     kept_out_from: dict[str, float] = Factory(dict)
-    """The URLs whose latest reply to `join` has shown a broken link, and the time from which that is certain."""
+    """Maps each URL whose latest reply to `join` showed a broken link to the time from which the break is certain."""
     speeds: SlowDisks = Factory(lambda self: SlowDisks(self.config.ping_timeout), takes_self=True)
     log_corrupt: bool = False
     """True if the log on disk cannot be read back."""
     refused_for_room: bool = False
-    """True if a write was refused for lack of memory, and the log does not say so yet."""
+    """True if a write was refused for lack of memory, and no log message has reported that yet."""
     outdated: set[str] = Factory(set)
     """Members whose replies to heartbeats in this view show a release without transactions."""
     coordinator: Member | None = None
-    """The home of all keys, in a view with transactions."""
+    """The member that coordinates the commits of all keys if the view has transactions enabled, and otherwise None."""
     ring: Ring = Ring(())
     view_name: str = ""
     recovered_view: str = ""
-    """Without a view: the one that this node's former life was in, for which it answers."""
+    """The name of the view that this node was in before it restarted. It answers for that view until it joins one."""
     lineage: str = ""
-    """That of its view, or of the recovered one."""
+    """The id that tells this node's group from separately started ones. It comes from the current or recovered view."""
     machine_servers: ServerList | None = None
     """In a cluster, the list of servers as this node's machine knows it."""
     leaver: str = ""
     """The member whose server is being removed, if any."""
     is_retired: bool = False
-    """True if this node was the leaver of its last view."""
+    """True if this node's own server was being removed in its last view."""
     _members: dict[str, Member] = Factory(dict)
     _by_number: dict[str, Member] = Factory(dict)
-    """Replica number, as the ring has it, to the member."""
+    """The members by replica number, which is a string here, as in the hash ring."""
     _disks: bool = False
     """True if a member of the view has a disk."""
     _others: tuple[Member, ...] = ()
@@ -85,7 +86,7 @@ class ReplicaContext:
 
     @property
     def servers(self) -> ServerList | None:
-        """The list of servers that holds here, or None outside a cluster."""
+        """The cluster's list of servers, from the view or else from this machine. None outside a cluster."""
         return (self.view.servers if self.view is not None else None) or self.machine_servers
 
     @property
@@ -94,10 +95,10 @@ class ReplicaContext:
         return self.me.component in self.stops
 
     def rank(self, incarnation: str) -> int:
-        """Return 0 for a member that stays, 2 if it shuts down, and 1 if it should leave for another reason.
+        """Return 0 for a member that stays, 2 if it is shutting down, and 1 if it should leave for another reason.
 
-        Those reasons are a full or slow disk, a broken link, and the removal of its server.
-        The lowest of the lowest rank leads; those of a higher rank than the leader go, if enough others stay.
+        Those reasons are a full or slow disk, a broken link, and the removal of its server. The lowest-numbered member
+        of the lowest rank leads. Members of a higher rank than the leader are removed, if enough others stay.
         """
         if incarnation in self.stops:
             return 2
@@ -134,7 +135,7 @@ class ReplicaContext:
         return self.me.component + COMMITS
 
     def enter(self, view: View | None, base: Timestamp) -> None:
-        """Take `view` as the one in force; None: there is none."""
+        """Make `view` the current view, with the updates of `base`. None means that this node is in no view."""
         self.view = view
         self.base = dict(base)
         self.kept_out_from.clear()
@@ -168,50 +169,55 @@ class ReplicaContext:
         return self.coordinator or self._by_number[self.ring.owner(key)]
 
     def second(self, key: str) -> Member | None:
-        """Return the member that a client asks next for `key` if not this one; None if this one is alone."""
+        """Return the first other member in a client's failover order for `key`, or None if it is alone."""
         mine = str(self.me.replica)
         return next((self._by_number[name] for name in self.ring.order(key) if name != mine), None)
 
     def holders_wanted(self, concern: Concern) -> int:
-        """Return how many members, this one included, must have a write of that concern before it is answered."""
+        """Return how many members, including this one, must have a write to satisfy its write concern."""
         least = len(self._members) if concern == "all" else concern
         return max(least, self.config.write_concern)
 
     def cannot_meet(self, concern: Concern) -> str:
-        """Return why a write of that concern is not possible now; empty if it is possible."""
+        """Return an error message if the view has too few members for a write concern, and otherwise ""."""
         wanted, there = self.holders_wanted(concern), len(self._members)
         return f"write concern {wanted} needs more members than the {there} alive" if wanted > there else ""
 
     def other_view(self) -> Reply:
-        """Return the reply to a peer whose view is not this node's."""
+        """Return the error for a peer that is in a different view. It includes this node's view, if there is one."""
         if self.view is None:
             return Error(OTHER_VIEW)
         return Error(OTHER_VIEW, (), {"view": self.view, "base": self.base, **self.completeness()})
 
     def completeness(self) -> dict[str, Any]:
-        """Return the part of replies that reports, with `majority`, that all members have entered the view."""
+        """Return the reply field that says that all members have entered the view. It is sent only in majority mode."""
         return {"complete": True} if self.complete and self.config.majority else {}
 
     def stamp(self) -> dict[str, Any]:
-        """Return what every message to a peer carries."""
+        """Return the header fields of every message to a peer, which name the cluster, the view and the sender."""
         view = self.view_name or self.recovered_view
         stamp = {"cluster": self.config.cluster, "view": view, "sender": self.me.component, "lineage": self.lineage}
         return {**stamp, "disks": True} if self._disks or self.recovered_view else stamp
 
     def is_of_another_group(self, message: PeerMessage) -> bool:
-        """Return True if the sender has the state of a group that began apart from this node's, and one of the two has
-        disks. Of two groups without any, one gives way to the other."""
+        """Return True if the sender's group was started separately from this node's, and either group has disks.
+
+        If neither has disks, one group gives way to the other instead.
+        """
         differs = message.lineage != self.lineage and message.view != "" != (self.view_name or self.recovered_view)
         return differs and (message.disks or self._disks or self.recovered_view != "")
 
     @property
     def reply_time(self) -> float:
-        """The seconds that a member may take to answer. It may have to sync first, and behind another sync."""
+        """The timeout for a member's reply, in seconds. It allows for a sync that has to wait for another sync."""
         return max(self.config.call_timeout, 2.5 * self.speeds.longest_anywhere)
 
     def send(self, to: Member, message: Request) -> None:
-        """Send a message. One that shows a promise, the whole state, or a view for which this node has all, waits until
-        that is on disk."""
+        """Queue a message to a member.
+
+        `Flush`, `Load` and `Install` wait until the log is synced, since they reveal a promise, the whole state or a
+        view.
+        """
         send = Send(to.url, to.component, message, self.reply_time)
         if self.disk is not None and isinstance(message, Flush | Load | Install):
             self.disk.say(send, self.disk.last, self.out)
@@ -225,10 +231,10 @@ class ReplicaContext:
     def answer(
         self, token: Any, reply: Reply, mark: int | None = None, deadline: float = FOREVER, soon: bool = True
     ) -> None:
-        """Reply when all that has happened here until now is on disk, or all up to `mark`; `soon`: somebody waits.
+        """Queue a reply, to be sent once the log is synced up to entry `mark`, by default the newest.
 
-        An error waits for nothing, unless it shows the view, which others may enter, or a deletion. What is not on disk
-        by `deadline` gets `unknown-outcome`.
+        An error is sent at once, unless it reveals a deletion or the view, which others may enter. A reply that still
+        waits at `deadline` becomes `unknown-outcome`. Without `soon`, no immediate sync is requested.
         """
         self.own_ids.pop(token, None)
         if self.disk is not None and isinstance(reply, Error) and reply.code == OTHER_VIEW:
@@ -240,9 +246,9 @@ class ReplicaContext:
             self.disk.say(Answer(token, reply), mark, self.out, deadline, deadline != FOREVER, soon)
 
     def answer_with_view(self, token: Any, reply: Reply, deadline: float) -> None:
-        """Reply when the view in force is on disk: what the reply shows beside it is synced.
+        """Queue a reply that waits only until the current view is on disk. Its other content must be synced already.
 
-        By `deadline` the sender hears in any case that this node is alive: it must not remove it for a slow disk.
+        The sender gets some reply by `deadline` in any case, so that it does not remove this node for a slow disk.
         """
         if self.disk is None or says_nothing(reply):
             self.out.append(Answer(token, reply))
@@ -250,18 +256,18 @@ class ReplicaContext:
             self.disk.say(Answer(token, reply), self.disk.entered, self.out, deadline)
 
     def is_synced(self, mark: int) -> bool:
-        """Return True if what was persisted up to `mark` is on disk, or there is none."""
+        """Return True if the log is synced up to entry number `mark`, or the node has no disk."""
         return self.disk is None or mark <= self.disk.synced
 
     def note(
         self, text: str, is_new_view: bool = False, committed: tuple[Record, ...] = (), dropped: tuple[Record, ...] = ()
     ) -> None:
-        """Write a line to the log, and keep the newest ones for `status`."""
+        """Log a message for operators, and retain the newest ones for `status`."""
         self.out.append(LogMessage(text, is_new_view, committed, dropped))
         self.notes.append(text)
         del self.notes[:-20]
 
     def note_once(self, text: str) -> None:
-        """Do the same for something that recurs: not while it is among the newest."""
+        """Log a recurring message, unless it is still among the newest ones that `status` shows."""
         if text not in self.notes:
             self.note(text)

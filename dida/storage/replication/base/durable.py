@@ -1,11 +1,11 @@
-"""What a replica keeps on disk, and who waits for that.
+"""Tracks which entries of a replica's on-disk log are synced, and holds back the outputs that depend on the others.
+Entries are numbered, and a *mark* is such a number.
 
-Theory of operation. What must survive a crash is an entry in the log of the node. A turn's entries leave with one
-output, `Persist`, under a *mark*, the number of its last entry; the owner writes them, and reports how far they are
-synced. What this replica says may depend on all entries up to then, so a reply is held back until they are synced. Some
-need not wait: an error, a read whose version is synced, the answer to a heartbeat. What these say of the whole state is
-that of the newest mark. Where nobody waits, as for most that comes by gossip, the owner has some milliseconds to gather
-entries: `wanted`.
+Whatever must survive a crash is a log entry. The entries that one input produces leave in one `Persist` output, with
+the mark of the last one. The node writes them, and reports how far they are synced. A reply may depend on all entries
+so far, so it is held back until they are synced. Errors, reads of a synced version and replies to heartbeats need not
+wait; they describe the state as of the last synced mark. If nothing waits for an entry, as for most gossip, the node
+may buffer it for some milliseconds (see `wanted`).
 
 Without a disk there is no `Durable`, and nothing waits.
 """
@@ -25,11 +25,11 @@ from dida.storage.replication.base.outputs import OTHER_VIEW, Answer, Output, Pe
 
 FOREVER = float("inf")
 NEEDED = (*SYNCED_AT_ONCE, Held)
-"""Entries that a state machine waits for."""
+"""The kinds of entries that a state machine waits for, which are therefore synced without delay."""
 
 
 def says_nothing(reply: Reply) -> bool:
-    """Return True for an error that shows no state: no view, which others may enter, and no deletion."""
+    """Return True for an error that reveals no state, such as a view or a deletion, and so needs no sync first."""
     return isinstance(reply, Error) and reply.code != OTHER_VIEW and "deleted" not in reply.object
 
 
@@ -44,37 +44,37 @@ class _Waiting(NamedTuple):
 
 @define
 class Durable:
-    """The entries of one replica that are not synced yet, and what waits for them."""
+    """One replica's unsynced log entries, and the outputs that wait for them."""
 
     full: bool = False
-    """True while writes are refused for lack of room."""
+    """True while writes are refused because the disk is full."""
     last: int = 0
     """The number of the newest entry."""
     synced: int = 0
-    """That of the newest one that has reached the disk, with all before it."""
+    """The number of the entry up to which the log counts as synced."""
     have: Timestamp = Factory(dict)
-    """What the log had then."""
+    """The vector timestamp of the updates that were logged as of the last synced entry."""
     value_ts: Timestamp = Factory(dict)
-    """What was applied then."""
+    """The vector timestamp of the updates that were applied as of the last synced entry."""
     lasting: Timestamp | None = None
-    """What the log had when it was synced last, if more counts as synced than that; else None."""
+    """The vector timestamp of the updates that are really on disk, if lazy syncing counts more as synced. Else None."""
     wanted: int = 0
     """The number of the newest entry that somebody waits for."""
     entered: int = 0
-    """The number of the entry of the view in force: no reply of it leaves before."""
+    """The number of the entry that records the current view. Replies in that view wait until it is synced."""
     complete: str = ""
-    """The view of which the log says that all members have entered it."""
+    """The name of the last view that the log records as entered by all its members."""
     _asked: int = 0
-    """Up to there the owner syncs as soon as it can."""
+    """The number of the newest entry for which an immediate sync has been requested."""
     _entries: list[Entry] = Factory(list)
-    """Those of this turn."""
+    """The entries that the current input has added, for the next `Persist`."""
     _states: deque[tuple[int, Timestamp, Timestamp]] = Factory(deque)
-    """Marks that are not synced, and the state at each."""
+    """For each unsynced mark, the timestamps of the updates that were logged and applied at that point."""
     _unsynced: deque[tuple[int, Timestamp]] = Factory(deque)
-    """Marks that count as synced, and are not, and what the log had at each."""
+    """The marks that count as synced but are not on disk yet, each with the timestamp of the updates logged by then."""
     _waiting: list[_Waiting] = Factory(list)
     _keys: dict[str, int] = Factory(dict)
-    """Keys with unsynced versions to the numbers of their newest entries."""
+    """Maps each key that has an unsynced version to the number of its newest entry."""
 
     @property
     def is_busy(self) -> bool:
@@ -82,7 +82,7 @@ class Durable:
         return bool(self._waiting)
 
     def put(self, entry: Entry, keys: Iterable[str] = ()) -> int:
-        """Add an entry; return its number. `keys` have versions that are not on this disk in any form yet."""
+        """Add a log entry, and return its number. Reads of `keys` wait for it, since it has new versions of them."""
         self.last += 1
         self._entries.append(entry)
         for key in keys:
@@ -111,9 +111,9 @@ class Durable:
         to_client: bool = False,
         soon: bool = True,
     ) -> None:
-        """Append an output to `out`, or hold it back until `mark` is synced; a reply until its deadline at the most.
+        """Append an output to `out`, or hold it back until the log is synced up to `mark`.
 
-        If not `soon`, its receiver has time.
+        A reply is held until `deadline` at most. Without `soon`, no immediate sync is requested.
         """
         if mark <= self.synced:
             out.append(output)
@@ -123,7 +123,10 @@ class Durable:
             self._waiting.append(_Waiting(mark, output, deadline, to_client))
 
     def take_late(self, now: float) -> list[Answer]:
-        """Take back the replies whose deadline is over: their clients hear that nothing is known."""
+        """Remove and return the held replies whose deadline has passed.
+
+        The caller answers `unknown-outcome` instead.
+        """
         late: list[Answer] = []
         left: list[_Waiting] = []
         for each in self._waiting:
@@ -136,7 +139,10 @@ class Durable:
         return late
 
     def end_turn(self, have: Timestamp, value_ts: Timestamp) -> Persist | None:
-        """Return the entries of this turn; none but a word, if somebody waits for older ones now; None if neither."""
+        """Return a `Persist` with the entries that the current input has added, or None if there is nothing to do.
+
+        It has no entries if it only requests an immediate sync of earlier ones.
+        """
         soon = self.wanted > self._asked
         if not (self._entries or soon):
             return None
@@ -148,7 +154,10 @@ class Durable:
         return Persist(self.last, tuple(entries), soon)
 
     def take_due(self, may_answer: bool) -> list[Output]:
-        """Take back what has waited for what is synced now; replies to clients only if this node may answer them."""
+        """Remove and return the held outputs whose entries are now synced.
+
+        Replies to clients also need `may_answer`.
+        """
         if not self._waiting:
             return []
         due: list[_Waiting] = []
@@ -160,7 +169,7 @@ class Durable:
         return [each.output for each in due]
 
     def on_synced(self, mark: int, for_certain: bool = True) -> None:
-        """Note how far the log is synced, or counts as synced."""
+        """Note that the log is synced up to `mark`. Without `for_certain`, it is only written, but counts as synced."""
         self.synced = max(self.synced, mark)
         while for_certain and self._unsynced and self._unsynced[0][0] <= mark:
             _, self.lasting = self._unsynced.popleft()

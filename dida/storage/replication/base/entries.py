@@ -1,6 +1,6 @@
-"""The entries of a replica's log on disk: what must survive, in the order in which it happened.
+"""The entries of a replica's on-disk log. Each records an event that must survive a crash.
 
-`replayed` makes the state again out of them: the same steps of the same state machine, without clients and peers.
+`state.recovery` rebuilds the state by replaying them through the same state machine, without clients and peers.
 """
 
 from __future__ import annotations
@@ -15,40 +15,43 @@ from dida.protocols.wire.messages import Counter, Epoch, Timestamp
 
 
 class Began(Struct, frozen=True, tag="life"):
-    """A process: its incarnation."""
+    """Records that the node has started or rejoined, under the new incarnation name in `component`."""
 
     component: str
     versions: int
-    """The number of versions that it keeps of each record."""
+    """How many versions of each record the node retains from here on."""
 
 
 class Logged(Struct, frozen=True, tag="log"):
-    """Updates, own or received."""
+    """Records updates that this replica has made or received."""
 
     records: tuple[Record, ...]
 
 
 class Committed(Struct, frozen=True, tag="committed"):
-    """Takes the place of `Logged` for records that are prepared here. It needs format 4 of the data directory."""
+    """Records the commit of records that were prepared here, by reference, instead of repeating them in `Logged`.
+
+    It needs format 4 of the data directory.
+    """
 
     places: tuple[tuple[str, Counter], ...]
-    """The first key of each record, and its place in its stream."""
+    """Each committed record's first key, and its sequence number in its stream."""
 
 
 class Held(Struct, frozen=True, tag="prepared"):
-    """A record that is prepared here, in place of an earlier one of its key."""
+    """Records an update that was prepared in a two-phase commit. It replaces any earlier one for its key."""
 
     prepared: Prepared
 
 
 class Dropped(Struct, frozen=True, tag="dropped"):
-    """What was prepared for these keys has ended without an update."""
+    """Records that the updates prepared for these keys were dropped without a commit."""
 
     keys: tuple[str, ...]
 
 
 class Refused(Struct, frozen=True, tag="no"):
-    """An updateif was answered `no`."""
+    """Records that a conditional update was answered with `no`, so that a retry gets the same reply."""
 
     id: str
     lowest: Counter
@@ -57,79 +60,79 @@ class Refused(Struct, frozen=True, tag="no"):
 
 
 class FencedRun(Struct, frozen=True, tag="fence"):
-    """Nothing more of a run is executed in lower epochs."""
+    """Records that a run was fenced: its updates from epochs below `epoch` are rejected from now on."""
 
     run: str
     epoch: Epoch
 
 
 class Forgotten(Struct, frozen=True, tag="forget"):
-    """Sessions that their clients have ended, or that were idle for too long."""
+    """Records that sessions were closed by their clients (`ended`), or expired after being idle."""
 
     sessions: tuple[str, ...]
     ended: bool = True
 
 
 class Truncated(Struct, frozen=True, tag="cut"):
-    """All members have the records up to there, by stream: nobody asks for them any more."""
+    """Records that all members have each stream's updates up to `upto`, so that those need not be retained."""
 
     upto: Timestamp
 
 
 class Collected(Struct, frozen=True, tag="collected"):
-    """These records were deleted long ago: nothing is kept of them any more."""
+    """Records that the tombstones of these deleted keys were removed for good."""
 
     keys: tuple[str, ...]
 
 
 class Promised(Struct, frozen=True, tag="promise"):
-    """This replica follows no lower change of the view."""
+    """Records this replica's promise to follow no view change with a ballot below (`number`, `leader`)."""
 
     number: Counter
     leader: str
 
 
 class Entered(Struct, frozen=True, tag="view"):
-    """A view began here."""
+    """Records that this replica has entered a new membership view."""
 
     component: str
-    """This replica's incarnation in it."""
+    """The name of this replica's incarnation in the new view."""
     view: View
     base: Timestamp
     found: tuple[PreparedId, ...]
-    """Prepared records that are committed with it, and were not with the view before."""
+    """The prepared records that the change to this view commits, and that no earlier view has committed."""
     copied: str
-    """The view whose state was copied here for it; empty if its state is that of the view before."""
+    """The name of the view whose snapshot this replica enters with, or empty if it continues with its own state."""
     keep: bool
-    """True if what is prepared stays: this replica follows another change, to which it has reported it."""
+    """True if the other prepared records are retained, since this replica has reported them to another view change."""
 
 
 class Noted(Struct, frozen=True, tag="left"):
-    """A view goes on without this node, which has shut down gracefully or is kept out by a broken link."""
+    """Records the view that continues without this node, after a graceful shutdown or because of a broken link."""
 
     view: View
 
 
 class Complete(Struct, frozen=True, tag="complete"):
-    """All members have entered the view of that name."""
+    """Records that all members have entered the named view."""
 
     view: str
 
 
 class Copied(Struct, frozen=True, tag="copy"):
-    """A part of the state of another member; with the last one it replaces what was here."""
+    """Records one part of a snapshot from another member. The complete snapshot replaces this replica's state."""
 
     part: dict[str, Any]
     held: tuple[Record, ...]
     first: bool
     view: str
-    """The view whose state it is, with the last part; else empty."""
+    """In the last part, the name of the view in which the snapshot was taken. It is empty in the other parts."""
 
 
 GATHER = 0.005
-"""Time for which the node's owner may gather entries that nobody waits for, in seconds."""
+"""The seconds for which the node may buffer log entries that nothing waits for."""
 SYNCED_AT_ONCE = (Began, Promised, Entered, Noted)
-"""Entries that are synced before anything depends on them, whatever the node's owner does about the others."""
+"""The kinds of entries that are synced before anything depends on them, even if other entries are synced lazily."""
 
 Entry = (
     Began

@@ -17,9 +17,9 @@ CHANGING = "changing"
 
 
 class Send(Struct, frozen=True):
-    """Send `message` to the storage node at `url`; give its reply, or None after `timeout` seconds, to `on_answer`.
+    """Send `message` to the storage node at `url`, and pass the reply to `on_answer`, or None after `timeout` seconds.
 
-    With a `token` it is a client's request that is forwarded: the reply goes to `on_forwarded`.
+    With a `token`, the message is a forwarded client request, and the reply goes to `on_forwarded`.
     """
 
     url: str
@@ -30,7 +30,7 @@ class Send(Struct, frozen=True):
 
 
 class Answer(Struct, frozen=True):
-    """Answer the request that came under `token`."""
+    """Send `reply` to the sender of the request that `token` identifies."""
 
     token: Any
     reply: Reply
@@ -42,33 +42,35 @@ class LogMessage(Struct, frozen=True):
     text: str
     is_new_view: bool = False
     committed: tuple[Record, ...] = ()
-    """The prepared records that a new view commits. They have users' data, so they are for monitors and not the log."""
+    """The prepared records that a new view commits. They contain users' data, so only monitors see them, not the
+    log."""
     dropped: tuple[Record, ...] = ()
     """The prepared records that a new view drops, which are also only for monitors."""
 
 
 class Discarded(Struct, frozen=True):
-    """Save this state as a backup before going on: it has updates that the group lacks, and is being replaced."""
+    """Back up `state` before continuing: it is being replaced, and has updates that the group lacks."""
 
     state: Any
-    """A `ReplicaState`, which this module lies below."""
+    """The `ReplicaState` to back up. It is typed `Any` because this module may not import that class."""
 
 
 class GivenUp(Struct, frozen=True):
-    """Put these versions on the disk before going on: the others have gone on without them."""
+    """Save these record versions to a file before continuing: the group lacks them, so they are being discarded."""
 
     versions: tuple[dict[str, str | None], ...]
-    """Each with `key`, `version` and `value`; that is None for a deletion."""
+    """The discarded versions, each with `key`, `version` and `value`. The value of a deletion is None."""
 
 
 class FlushRequested(Struct, frozen=True):
-    """Call `flush` after everything else that has arrived by now: messages gathered for a peer go out as one."""
+    """Call `Replica.flush` after handling all inputs that have already arrived, to batch the messages to peers."""
 
 
 class Persist(Struct, frozen=True):
-    """Append the entries to the log on disk, as one; when it is synced that far, call `on_synced` with `mark`.
+    """Append `entries` atomically to the on-disk log, and call `on_synced` with `mark` once they are synced.
 
-    If not `soon`, nobody waits for that yet: it may be synced some milliseconds later, with what follows.
+    Without `soon`, nothing waits for them yet, so the sync may be put off for some milliseconds to include later
+    entries.
     """
 
     mark: int
@@ -77,10 +79,10 @@ class Persist(Struct, frozen=True):
 
 
 class Left(Struct, frozen=True):
-    """This node has left, in order or as far as it could: end it when the replies before are on their way.
+    """Stop the node once the earlier replies are sent: it has left its group, gracefully if it could.
 
-    `kept`: another member, which stays, has the whole state. `rescue`: a successor was expected, but this node's memory
-    may hold the only copy, which the owner must save.
+    `kept` is True if a remaining member has the whole state. `rescue` is True if a successor was expected, but this
+    node's memory may hold the only copy, which must be saved.
     """
 
     kept: bool

@@ -18,22 +18,28 @@ from math import inf
 from attrs import Factory, define
 
 SAMPLES = 5
-"""Most of so many syncs must be slow, so that one stall does not count."""
+"""The number of recent syncs whose median decides whether a disk is slow, so that one stall does not count."""
 LATEST = 3
-"""The number of syncs whose slowest a member reports to the others."""
+"""The number of recent syncs of which a member reports the slowest to the others."""
 HARMLESS = 0.1
-"""The seconds up to which a sync is never slow, however quick the others are."""
+"""The sync time in seconds up to which a disk never counts as slow, however quick the others are."""
 FAR_SLOWER = 10
-"""A member steps out if its syncs take so many times as long as those of a majority."""
+"""The factor by which a member's syncs must be slower than a majority's for it to step out."""
 COMPARABLE = 3
-"""It may return if they take at most so many times as long. The gap between the two factors keeps it from flapping."""
+"""The factor by which a member's syncs may be slower than a majority's for it to return.
+
+It is well below `FAR_SLOWER` to prevent flapping.
+"""
 PROBATION = 5
-"""For so many periods its trial syncs must be quick. This doubles with each relapse, up to MAX_PROBATION."""
+"""The number of ping timeouts for which a member's trial syncs must be quick before it returns.
+
+It doubles with each relapse, up to `MAX_PROBATION`.
+"""
 MAX_PROBATION = 300
 FORGIVEN_AFTER = 3600.0
-"""The seconds after its return from which stepping out again is no relapse."""
+"""The seconds after a member's return from which stepping out again no longer lengthens its probation."""
 ALARMING = 1.0
-"""The seconds from which syncs are reported as slow even if all members' are."""
+"""The sync time in seconds from which a disk is reported as slow, even if all members' disks are equally slow."""
 
 
 @define
@@ -46,28 +52,28 @@ class SlowDisks:
     """True while this member should be left out."""
     slow_peers: set[str] = Factory(set)
     longest_anywhere: float = 0.0
-    """The `longest` of the slowest member, for which timeouts must allow."""
+    """The longest recent sync time of any member, in seconds. Timeouts must allow for it."""
     worst: float = 0.0
-    """About the seconds that its slowest sync has taken within the length of a probation, once it has stepped out."""
+    """Roughly this node's longest sync time within the last probation period, in seconds, once it has stepped out."""
     _worst_at: float = -inf
     _own: deque[float] = Factory(lambda: deque([0.0] * SAMPLES, SAMPLES))
     _peers: dict[str, float] = Factory(dict)
-    """The `longest` of each member that has reported it. Earlier releases do not."""
+    """The longest recent sync time that each member has reported, in seconds. Earlier releases report none."""
     _usual: float = 0.0
-    """The seconds within which a majority has synced, when that was last known."""
+    """The last known sync time that a majority of the members achieves, in seconds."""
     _since: float = inf
-    """Since when the syncs have contradicted `is_slow`."""
+    """The time since which this node's sync times have contradicted `is_slow`. It is infinite while they agree."""
     _probation: float = PROBATION
     _returned: float = -inf
 
     @property
     def typical(self) -> float:
-        """The median of the seconds that its recent syncs have taken."""
+        """The median duration of this node's recent syncs, in seconds."""
         return sorted(self._own)[SAMPLES // 2]
 
     @property
     def longest(self) -> float:
-        """The seconds that the slowest of its latest syncs has taken."""
+        """The longest duration among this node's latest syncs, in seconds."""
         return max(list(self._own)[-LATEST:])
 
     @property
@@ -77,11 +83,11 @@ class SlowDisks:
 
     @property
     def wants_trial(self) -> bool:
-        """True if it should sync even with nothing to write, so that it is not judged by old figures."""
+        """True if this node should sync even with nothing to write, so that it is not judged by old timings."""
         return self.is_slow or self.longest > HARMLESS
 
     def on_sync(self, seconds: float) -> None:
-        """Note how long a sync of its own has taken."""
+        """Record how long one of this node's syncs took."""
         self._own.append(round(seconds, 4))
 
     def on_peer(self, peer: str, seconds: float | None, is_slow: bool) -> None:
@@ -94,16 +100,22 @@ class SlowDisks:
             self.slow_peers.discard(peer)
 
     def on_view(self, members: Collection[str]) -> None:
-        """Forget those that are no longer members."""
+        """Forget the disk speeds of nodes that are no longer members."""
         self._peers = {peer: seconds for peer, seconds in self._peers.items() if peer in members}
         self.slow_peers.intersection_update(members)
 
     def on_admitted(self, now: float) -> None:
-        """End the probation of a node that has entered a view. Its first heartbeat would have it dropped again."""
+        """Stop counting this node as slow once it has entered a view.
+
+        Otherwise its first heartbeat would get it removed again.
+        """
         self._set(False, now)
 
     def review_as_member(self, others: Collection[str], majority: int, now: float) -> None:
-        """Decide whether it is slow. It is not unless `majority` of the `others`, who mean to stay, are far quicker."""
+        """Decide whether this node's disk is so slow that it should step out of the view.
+
+        That needs `majority` of `others`, the members that intend to stay, to be far quicker.
+        """
         times = sorted(self._peers[peer] for peer in others if peer in self._peers)
         self.longest_anywhere = max([self.longest, *self._peers.values()])
         if len(times) < max(majority, len(others)):
@@ -118,7 +130,7 @@ class SlowDisks:
                 self._set(True, now)
 
     def allow_for(self, others: Iterable[float]) -> None:
-        """Without a view: let timeouts allow for its own syncs, and for those that the other nodes report."""
+        """Outside a view, set `longest_anywhere` from this node's sync times and those that other nodes report."""
         self.longest_anywhere = max([self.longest, *others])
 
     def review_outside(self, now: float) -> None:
@@ -133,9 +145,9 @@ class SlowDisks:
             self._set(False, now)
 
     def admits(self, seconds: float, staying: int, majority: int) -> bool:
-        """Return True if a slow node may join after all, because it is needed, or the members are no quicker.
+        """Return True if a slow node may join anyway: it is needed for a majority, or members are as slow.
 
-        `seconds` is its `worst`.
+        `seconds` is the joining node's `worst` sync time.
         """
         times = sorted([self.typical, *self._peers.values()])
         if staying < majority:

@@ -1,12 +1,13 @@
-"""Incarnations of replicas, and the streams in which each numbers its updates.
+"""Names for a replica's incarnations (one for each start or rejoin), and for the streams in which each numbers its
+updates.
 
-An **incarnation** is one life of one replica, `REPLICA:EPOCH`: a process draws its epoch when it starts, and adds `~N`
-to it when it begins again for the N-th time, because the others had removed it. No incarnation comes twice, so what an
-earlier one sent is never mistaken for news. On the wire and in `status` an incarnation is called `component`.
+An **incarnation** is named `REPLICA:EPOCH`. A process draws its epoch when it starts, and appends `~N` when it rejoins
+for the N-th time after the others have removed it. No name is used twice, so an earlier incarnation's messages are
+never mistaken for new ones. On the wire and in `status`, an incarnation is called `component`.
 
-It numbers its updates in two **streams**: plain writes (named like the incarnation) and the commits that it
-coordinates (with a `!` behind the name). A timestamp counts each stream separately, so a plain write never waits for a
-commit that is still being acknowledged, and "all members hold the commits up to n" is one comparison.
+An incarnation numbers its updates in two **streams**: plain writes (named like the incarnation), and the commits that
+it coordinates (with `!` appended). A timestamp counts each stream separately, so a plain write never waits for a commit
+that is still being acknowledged, and "all members hold the commits up to n" is one comparison.
 """
 
 from __future__ import annotations
@@ -36,5 +37,5 @@ def replica_of(incarnation: str) -> int | None:
 
 
 def successor(incarnation: str, number: int) -> str:
-    """Return the name under which the process of `incarnation` begins again for the `number`-th time."""
+    """Return the incarnation name that a process uses when it rejoins for the `number`-th time."""
     return f"{incarnation.partition('~')[0]}~{number}"

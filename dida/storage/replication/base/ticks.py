@@ -13,12 +13,13 @@ from attrs import define
 TICK = 0.02
 """The seconds between two ticks of a busy replica."""
 IDLE_TICK = 0.25
-"""The most seconds between two ticks. This must stay well below `dida.storage.replication.detection.STALL`."""
+"""The longest interval between ticks, in seconds. It must stay well below
+`dida.storage.replication.detection.STALL`."""
 
 
 @define
 class TickSchedule:
-    """The time of one replica's next tick. Its owner keeps a timer, and sets it to the delays that it is given."""
+    """Computes the delay until a replica's next tick. The caller owns the timer."""
 
     _last: float = -inf
     _idle_until: float = -inf

@@ -1,16 +1,24 @@
-"""The delays of failure detection as multiples of the ping timeout, in the order that they must keep.
+"""The delays of failure detection, as multiples of the ping timeout. They must stay in this ascending order.
 
 The ping interval is at most half of the timeout. `UNREACHED_TIMEOUTS` in `links.reach` belongs between the timeout
 itself and `UNCONFIRMED_TIMEOUTS`.
 """
 
 WITNESS_TIMEOUTS = 0.25
-"""The silence with which a witness in a large view confirms a suspicion. It counts from the first question."""
+"""How long a member of a large group must hear nothing from a suspect to confirm the suspicion, counted from when it is
+first asked."""
 DOUBT_TIMEOUTS = 0.5
-"""The silence after which witnesses in a large view are asked. They must be able to confirm it within the timeout."""
+"""How long a member of a large group may be silent before others are asked about it. They need time to confirm the
+silence within the ping timeout."""
 LEASE_TIMEOUTS = 0.8
-"""The length of a lease. It outlasts an interval, and ends before the timeout, after which a member can be removed."""
+"""The length of a lease. It outlasts a ping interval, but expires before a silent member can be removed."""
 UNCONFIRMED_TIMEOUTS = 4
-"""The silence after which a member is removed although others hear it. Rivals shift it by a few intervals."""
+"""How long a member may be silent before it is removed although others still hear it.
+
+Two members that miss each other shift this by a few ping intervals, so that one acts first.
+"""
 SUCCESSION_TIMEOUTS = 7
-"""The time that the next in line gets to replace a stopping hub. That suffices to remove a silent member too."""
+"""How long the next member gets to replace a stopping hub, which all members of a large group exchange heartbeats with.
+
+That is long enough to remove a silent member too.
+"""

@@ -24,9 +24,9 @@ class _Waiting:
 
 @define
 class Concerns:
-    """The writes of one replica that wait for other members.
+    """One replica's writes that wait until enough other members have them.
 
-    Current members count: a removed one does not, one that has joined since does.
+    Only current members count, including any that have joined since the write.
     """
 
     context: ReplicaContext
@@ -39,13 +39,13 @@ class Concerns:
         return bool(self._waiting)
 
     def wait(self, record: Record, concern: Concern, token: Any, deadline: float) -> None:
-        """Answer the write under `token` when enough members have it and what it depends on."""
+        """Hold back the reply to a write until enough members have it and its dependencies, or `deadline` passes."""
         self._waiting.append(_Waiting(record, concern, token, deadline))
         self.state.table.request_check()
         self.state.sender.hasten(record.ts)
 
     def check(self, now: float, may_answer: bool) -> None:
-        """Answer the writes that enough members have, if this node may answer; late ones may have taken effect."""
+        """Confirm the writes that enough members have, if `may_answer`. Overdue ones get `unknown-outcome`."""
         self.state.table.on_checked()
         if not self._waiting:
             return
@@ -62,11 +62,11 @@ class Concerns:
         self._waiting = left
 
     def give_up(self, tokens: Set[Any], now: float) -> None:
-        """End the wait for these writes with the next check: their clients are gone."""
+        """Make the writes with these tokens expire at the next check, because their clients are gone."""
         self._waiting = [evolve(w, deadline=now) if w.token in tokens else w for w in self._waiting]
 
     def expire(self, now: float) -> None:
-        """End all waits with the next check, as at their deadlines."""
+        """Make all waiting writes expire at the next check, as if their deadlines had passed."""
         self._waiting = [evolve(w, deadline=min(now, w.deadline)) for w in self._waiting]
 
     def tokens(self) -> list[Any]:

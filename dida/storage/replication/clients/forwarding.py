@@ -1,4 +1,5 @@
-"""Requests of clients that a replica forwards to the homes of their keys, and whose replies it awaits."""
+"""Forwards client requests to a key's *home*, the member that coordinates its commits, and tracks them until it
+replies."""
 
 from __future__ import annotations
 
@@ -15,14 +16,14 @@ from dida.storage.replication.records.operations import PendingRequest
 
 
 class Forwards:
-    """The forwarded requests of one replica, by the number of the message."""
+    """One replica's forwarded requests that await a reply, by message number."""
 
     def __init__(self, context: ReplicaContext, secret: str) -> None:
-        """`secret` is part of the ids of updates whose clients have given none; clients must not guess those."""
+        """`secret` goes into the ids generated for updates that come without one, so that clients cannot guess them."""
         self._context = context
         self._secret = secret
         self._forwarded: dict[int, tuple[PendingRequest, str]] = {}
-        """Number of the message to the request, and the member that it was sent to."""
+        """Maps each message number to its request and the member that it was sent to."""
         self._last = 0
         self._last_id = 0
         self._session = 0
@@ -59,7 +60,7 @@ class Forwards:
         self._context.forward(home, message, self._last, waiting.deadline - now)
 
     def give_id(self, waiting: PendingRequest, now: float) -> None:
-        """Give an update an id if its client has given none, for it may have to be sent, or begun, again."""
+        """Generate an id for an update that has none, so that it can safely be resent or restarted."""
         own = self._context.own_ids
         if waiting.op.id is None:
             waiting.op = replace(waiting.op, id=self._own_id(waiting.token, now), retry=False)
@@ -76,7 +77,7 @@ class Forwards:
         return f"{self._context.incarnation}{self._secret}.{self._session}:{self._last_id}"
 
     def take(self, number: int) -> PendingRequest | None:
-        """Remove and return the request of that message; None if it is no longer awaited."""
+        """Remove and return the request that was forwarded as message `number`, or None if it is no longer awaited."""
         waiting, _ = self._forwarded.pop(number, (None, ""))
         return waiting
 
@@ -87,7 +88,7 @@ class Forwards:
         return taken
 
     def take_of(self, tokens: Set[Any]) -> list[PendingRequest]:
-        """Remove and return the requests of clients under these tokens."""
+        """Remove and return the requests that have these tokens."""
         numbers = [number for number, (waiting, _) in self._forwarded.items() if waiting.token in tokens]
         return [self._forwarded.pop(number)[0] for number in numbers]
 

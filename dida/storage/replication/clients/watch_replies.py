@@ -1,7 +1,8 @@
-"""What a watcher is told next, given its position.
+"""Builds the replies to a client that watches records for changes. The client's *position* is a vector timestamp of the
+updates that it has been sent.
 
-Invariant: **after each reply, the watcher has the newest version of every record among the updates of its position.**
-A change is left out if the watcher has a newer version. A reply says so if it skips anything else, or lists the records
+Invariant: **after each reply, the watcher has the newest version of every record among the updates of its position.** A
+change is left out if the watcher has a newer version. A reply says so if it skips anything else, or lists the records
 in place of their changes.
 """
 
@@ -38,7 +39,7 @@ class Page(NamedTuple):
 
 
 def position_of(state: ReplicaState, applied: Timestamp) -> Timestamp:
-    """Return the position for these updates. It stops before those that their successors have overtaken."""
+    """Return the watcher position for the `applied` updates. In each stream, it stops before any held-back update."""
     position = {**state.recent.ended, **applied}
     for stream, seq in state.held.records:
         if position.get(stream, 0) >= seq:
@@ -47,7 +48,7 @@ def position_of(state: ReplicaState, applied: Timestamp) -> Timestamp:
 
 
 def matching(request: WatchKey, changes: Iterable[Change]) -> list[Change]:
-    """Return the changes that a request asks for. Those of records that it has yet to list do not count."""
+    """Return the changes that match a watch's key or prefix, except those of records that it has yet to list."""
     key = stored_key(request.key)
     if not key.endswith("*"):
         return [change for change in changes if change.key == key]
@@ -68,7 +69,10 @@ def page_of(store: Store, unseen: Sequence[Change], current: Timestamp) -> Page:
 
 
 def _rising(store: Store, unseen: Sequence[Change], position: Timestamp) -> Page:
-    """Return the changes up to a position, except those that are discarded, or older than what the watcher has."""
+    """Return a page of the unseen changes up to `position`.
+
+    It omits versions that are no longer stored, or are older than what the watcher has.
+    """
     unseen_versions = {(change.key, change.number, change.replica) for change in unseen}
 
     def newest_seen(key: str) -> Version | None:
@@ -105,7 +109,7 @@ def _rising(store: Store, unseen: Sequence[Change], position: Timestamp) -> Page
 
 
 def _position_after(page: Page, number: int) -> Timestamp:
-    """Return a position that covers about the first `number` changes of a page, and no commit in part."""
+    """Return a position that covers about the first `number` changes of a page, without splitting a commit."""
     taken = Counter(change.stream for change, _ in page.told[:number])
     position = dict(page.position)
     for stream in {change.stream for change, _ in page.told[number:]}:
@@ -115,13 +119,13 @@ def _position_after(page: Page, number: int) -> Timestamp:
 
 
 def changes_in(page: Page) -> dict[str, Any]:
-    """Return the members of a reply for a page of changes."""
+    """Return the reply fields for a page of changes."""
     rows = [[client_key(change.key), str(change.version), value] for change, value in page.told]
     return {"changes": rows, "after": page.position, **({"skipped": True} if page.has_skipped else {})}
 
 
 def records_from(store: Store, request: WatchKey, start: str) -> dict[str, Any]:
-    """Return the members of a reply that lists the newest versions from a key on."""
+    """Return the reply fields that list the newest versions of the watched records, from key `start` on."""
     following = None
     if request.key.endswith("*"):
         page, following = store.page(start, MOST, request.key[:-1])

@@ -1,4 +1,4 @@
-"""The clients of one replica that wait for changes of records. `watch_replies` decides what they are told."""
+"""Holds the long-poll requests of clients that watch records for changes. `watch_replies` builds the replies."""
 
 from __future__ import annotations
 
@@ -19,28 +19,31 @@ from dida.storage.replication.records.changes import Change, Recent, lacks_old_s
 from dida.storage.replication.state.replica_state import ReplicaState
 
 RELEASE_SECONDS = 1.0
-"""A node that has not served for so long releases its watches. Most changes of the view are shorter."""
+"""How long a node may be unable to serve before it refuses its pending watches. Most view changes are shorter."""
 CANNOT_SERVE = Error(errors.UNAVAILABLE, ("this node can't serve now: try again, or ask another one",))
 
 
 @define(eq=False)
 class _Watch:
-    """A client that waits. Its times are on the replica's clock."""
+    """One client's pending watch request. Its times are on the replica's clock."""
 
     token: Any
     request: WatchKey
     key: str
-    """The key or the prefix as the store has it."""
+    """The watched key or prefix, in its stored form."""
     position: Timestamp
     waits_until: float
     deadline: float
     is_current: bool = False
-    """True if none of the changes so far is for it. Otherwise it waits for updates that this node lacks or holds."""
+    """True if the client is up to date. Otherwise, it waits for updates that this node lacks or is holding back."""
 
 
 @define(eq=False)
 class Watches:
-    """`split` returns the lost updates of a timestamp, and its streams that are alive."""
+    """One replica's pending watch requests.
+
+    `split` divides a timestamp into its lost updates and the streams of current members.
+    """
 
     context: ReplicaContext
     state: Callable[[], ReplicaState]
@@ -48,9 +51,9 @@ class Watches:
     _waiting: dict[Any, _Watch] = Factory(dict)
     _recent: Recent | None = None
     _looked: int = 0
-    """The changes in `_recent` up to here have been looked at."""
+    """The number of changes in `_recent` that have been checked against the pending watches."""
     _position: Timestamp | None = None
-    """The position of all that was applied at that time."""
+    """The timestamp of the applied updates when `look` last checked for changes."""
     _view: str = ""
     _served_at: float = -inf
 
@@ -58,7 +61,7 @@ class Watches:
         return len(self._waiting)
 
     def on_watch(self, token: Any, request: WatchKey, now: float, deadline: float) -> None:
-        """Answer at once if there are changes that the client has not seen, else when there is one, or in the end."""
+        """Handle a watch request: reply once the client has unseen changes, or when its wait is over."""
         self.look(now)
         state = self.state()
         position = request.after if request.after is not None else position_of(state, state.reply_ts)
@@ -71,7 +74,7 @@ class Watches:
             self._update(watch, position_of(state, state.value_ts), None)
 
     def look(self, now: float) -> None:
-        """While this node serves: answer the clients that have something to learn."""
+        """Check for new changes, and answer the watches that they match. Call this only while the node may serve."""
         self._served_at = now
         state = self.state()
         current = position_of(state, state.value_ts)
@@ -91,7 +94,10 @@ class Watches:
                 self._update(watch, current, new)
 
     def _update(self, watch: _Watch, current: Timestamp, new: list[Change] | None) -> None:
-        """Answer a client if there is something to tell. With `new`, it has missed none of the changes before those."""
+        """Answer a watch if there are changes or a gap to report.
+
+        If `new` is given, the client has missed no earlier changes, so only those are checked.
+        """
         state, request, position = self.state(), watch.request, watch.position
         watch.is_current = False
         lost, alive = self.split(position)
@@ -116,7 +122,7 @@ class Watches:
         return None
 
     def _list(self, watch: _Watch, current: Timestamp) -> None:
-        """Report a gap, and begin to list the records."""
+        """Answer a watch with a gap notice and the first page of its records, if they can be listed now."""
         if self._can_list(watch.request, current):
             records = records_from(self.state().store, watch.request, "")
             self._answer(watch, {"changes": [], "gap": True, "after": current, **records})
@@ -145,16 +151,16 @@ class Watches:
             self._answer(watch, {"changes": [], "after": position}, mark=0)
 
     def next_due(self) -> float:
-        """Return when the first wait is over."""
+        """Return the earliest time at which a pending watch times out."""
         return min((watch.waits_until for watch in self._waiting.values()), default=inf)
 
     def give_up(self, tokens: Set[Any]) -> None:
-        """Forget the clients under these tokens: they are gone."""
+        """Drop the watches with these tokens, whose clients are gone."""
         for token in tokens:
             self._waiting.pop(token, None)
 
     def refuse_all(self, refusal: Error) -> None:
-        """Refuse all that wait."""
+        """Answer all pending watches with the error `refusal`."""
         waiting, self._waiting = self._waiting, {}
         for token in waiting:
             self.context.answer(token, refusal)

@@ -1,6 +1,7 @@
-"""The coordinator of two-phase commit, for compare-and-swap, multi-key commits and linearizable reads.
+"""The coordinator of two-phase commit, for compare-and-swap, multi-key commits and linearizable reads. The member that
+coordinates a key's transactions is the key's *home*.
 
-The transactions of a key queue at one member, its *home*. One usually takes a single round:
+A key's transactions queue at its home. One usually takes a single round:
 
 1. If the newest version at the home has the expected value, the home sends every member `prepare` with the new record.
 2. Each member locks the key, which makes plain writes of it wait. It prepares the record, which is its vote for the
@@ -78,22 +79,28 @@ from dida.storage.replication.state.replica_state import ReplicaState, write_ans
 from dida.storage.replication.state.room import update_refusal, with_capacity
 
 MAX_TURN = 8 * 2**20
-"""The most characters of values in the replies of one turn. More would keep pings waiting for too long."""
+"""The limit on the characters of values in the replies to queued transactions that are answered in one batch.
+
+More would delay heartbeats for too long.
+"""
 SHORT = 1000
-"""Maximum length of a value that a release repeats, in characters."""
+"""The maximum length in characters of a value that a `release` message includes. Members look longer ones up."""
 
 
 @define
 class Coordinator:
-    """The transactions that one replica coordinates as the home of their keys. Only their numbers survive a view."""
+    """Runs the transactions whose keys have this replica as their home.
+
+    A view change drops them all, but their numbering continues.
+    """
 
     context: ReplicaContext
     state: ReplicaState
     locks: Locks
     wants_flush: bool = False
-    """True if there is something to send. `flush` does that once per turn, so that transactions share messages."""
+    """True if there are messages to send. `flush` sends them in batches, so that transactions share messages."""
     durations: Durations = Factory(Durations)
-    """The times from when transactions may begin until their replies."""
+    """A histogram of the seconds from each transaction's earliest start to its reply."""
     _queues: TransactionQueues = Factory(TransactionQueues)
     _notices: CommitNotices = Factory(lambda self: CommitNotices(self.context, self.state.table), takes_self=True)
     _releases: Releases = Factory(Releases)
@@ -104,11 +111,12 @@ class Coordinator:
     _blocked: dict[int, OpenTransaction] = Factory(dict)
     """The transactions that have all votes, and wait for updates to arrive here, at a member or on the disk."""
     _gathered: list[OpenTransaction] = Factory(list)
-    """The transactions whose round is sent at the next flush."""
+    """The transactions whose `prepare` requests go out at the next flush."""
     _yielding: list[OpenTransaction] = Factory(list)
-    """The transactions that wait within this turn, so that plain writes behind the previous lock do not starve."""
+    """The transactions that briefly wait for the plain writes queued behind the previous lock, so that those do not
+    starve."""
     _starting: deque[OpenTransaction] = Factory(deque)
-    """The one that is being started, and those whose turn has come meanwhile."""
+    """The transaction that is being started, followed by those that have become ready meanwhile."""
 
     # --- the first phase ------------------------------------------------------------------------
 
@@ -136,7 +144,7 @@ class Coordinator:
             self._start(txn, now)
 
     def _refusal_to_queue(self, waiting: PendingRequest, keys: tuple[str, ...]) -> Reply | None:
-        """Refuse a request behind a full queue, and a commit of the ledger that would wait for a user's key."""
+        """Return a refusal if a key's queue is full, or if a scheduler's commit would wait for a user's key."""
         lengths, transaction = self._queues.lengths(keys), waiting.op.transaction
         if not lengths:
             return None
@@ -187,7 +195,7 @@ class Coordinator:
         return op.verb == "write" or (op.compares and op.applies_to(self.state.store.newest(op.key)))
 
     def _dependencies(self, txn: OpenTransaction) -> Timestamp:
-        """Return what a member needs to have the newest versions of all its keys."""
+        """Return the timestamp that a member must reach to have the newest versions of a transaction's keys."""
         needed: Timestamp = {}
         for newest in self.state.store.newest_of(txn.keys).values():
             if newest.ts:
@@ -195,7 +203,7 @@ class Coordinator:
         return needed
 
     def _is_new(self, op: ReplicaRequest) -> bool:
-        """Return True if no member can have executed it before, and what its client has seen is here."""
+        """Return True if no member can have executed `op` before, and all that its client has seen is applied here."""
         if not covers(self.state.value_ts, op.after):
             return False
         if op.id is None:
@@ -209,9 +217,9 @@ class Coordinator:
         )
 
     def _prepare(self, txn: OpenTransaction, bases: Mapping[str, Version], now: float) -> None:
-        """Make the record of the update, and begin a round in which all members prepare it.
+        """Build the update's record, and begin a round in which all members prepare it.
 
-        `bases` has the version that it replaces for each key. That may be a tombstone which is collected here already.
+        `bases` maps each key to the version being replaced, which may be a tombstone that is already collected here.
         """
         assert self.context.serving, "nothing is prepared while the view changes"
         op, state = txn.op, self.state
@@ -253,7 +261,7 @@ class Coordinator:
         return Wanted(txn.number, op.key, txn.round, op.id, op.epoch, more=txn.keys[1:])
 
     def flush(self) -> None:
-        """Send each member what this turn has gathered for it, usually in a single message."""
+        """Send each member the requests and outcomes batched since the last flush, usually in a single message."""
         self._send(self._gathered)
 
     def _send(self, gathered: Collection[OpenTransaction], is_tick: bool = False) -> None:
@@ -379,7 +387,7 @@ class Coordinator:
         return mine is not None and mine.record is txn.record and all(grant.prepared for grant in txn.grants.values())
 
     def _lacks(self, txn: OpenTransaction) -> Timestamp:
-        """Return what the record depends on, if some member lacks any of it; empty if none does."""
+        """Return the dependencies of a transaction's record if some member lacks any of them, and otherwise {}."""
         assert txn.record is not None
         prev = txn.record.prev
         return {} if not prev or self.state.table.logged_by_all(prev) else prev
@@ -387,7 +395,7 @@ class Coordinator:
     # --- the decision ---------------------------------------------------------------------------
 
     def _commit(self, txn: OpenTransaction, now: float) -> None:
-        """Give a record that all members have prepared its place in the stream, apply it, and reply."""
+        """Commit a record that all members have prepared: give it its sequence number, apply it, and reply."""
         assert self.context.serving, "nothing is committed while the view changes"
         assert txn.record is not None
         stream = self.context.commits
@@ -404,7 +412,10 @@ class Coordinator:
         self._end(txn, answer, now)
 
     def _compare(self, txn: OpenTransaction, now: float) -> None:
-        """Get the newest versions and test them. The keys are locked at every member, so no newer one can appear."""
+        """Fetch the newest versions of a transaction's keys, and then prepare its update or decide its reply.
+
+        The keys are locked at every member, so no newer version can appear.
+        """
         state, op = self.state, txn.op
         if by := state.executed.superseded(op.id, op.epoch):
             self._finish(txn, superseded(by), now)
@@ -416,12 +427,14 @@ class Coordinator:
         if op.id is not None and state.executed.expired(op.id):
             self._finish(txn, self._session_expired(txn), now)
             return
+
         bases = self._newest_of_all(txn, now)
         if bases is None:
             return
         if not covers(state.value_ts, op.after):
             state.fetcher.fetch(op.after, now)
             return
+
         if op.verb == "write" and self.context.cannot_meet(op.concern):
             self._finish(txn, unknown_outcome(), now)
             return
@@ -458,7 +471,10 @@ class Coordinator:
         return bases
 
     def _finish_known(self, txn: OpenTransaction, known: Reply, now: float) -> None:
-        """Repeat the reply to an update that was executed before. A write with a concern first waits for all."""
+        """Repeat the reply to an update that was executed before.
+
+        A write whose concern needs other members first waits until all members have it.
+        """
         if (
             txn.op.verb != "write"
             or txn.was_sent
@@ -481,8 +497,8 @@ class Coordinator:
     def _finish(self, txn: OpenTransaction, answer: Reply, now: float) -> None:
         """End a transaction without a commit: release its keys, and reply.
 
-        If members may have prepared its record, the reply waits until all have dropped that, because a view without
-        this node would commit it. After holding they have, since all have logged a newer version.
+        If members may have prepared its record, the reply waits until all have dropped it, because a view without this
+        node would commit it. After the `HOLDING` state they have, since all have logged a newer version.
         """
         if txn.state == RELEASING:
             return
@@ -532,7 +548,7 @@ class Coordinator:
     ) -> list[OpenTransaction]:
         """Answer the ready transactions that change nothing and need only the `locked` keys. Return the others.
 
-        If many clients update one record, each commit thus refuses all that have lost to it, without a round for each.
+        If many clients update one record, each commit thus refuses all the losers, without a round for each.
         """
         left = []
         room = MAX_TURN
@@ -555,9 +571,10 @@ class Coordinator:
         return left
 
     def _by_concern(self, waiting: PendingRequest, answer: Reply) -> Reply:
-        """Return the answer for one waiting request. Its write concern may ask for more members than there are.
+        """Adapt a transaction's `answer` to one waiting request.
 
-        A refusal for lack of room is not final if another copy of the request may be on its way.
+        It becomes `unknown-outcome` if the write concern needs more members than there are, or if storage is full but
+        another copy of the request may still succeed.
         """
         if isinstance(answer, Error) and answer.code == errors.STORAGE_FULL:
             return no_room(waiting, answer.words[0])
@@ -568,7 +585,7 @@ class Coordinator:
     # --- ending without a commit ----------------------------------------------------------------
 
     def _release(self, txn: OpenTransaction, answer: Reply | None) -> None:
-        """Unlock the key everywhere."""
+        """Unlock a transaction's keys here, and tell the other members to do so."""
         self.locks.unlock(txn.op.key, self.context.incarnation, txn.number)
         self._tell_end(txn, answer)
 
@@ -588,7 +605,7 @@ class Coordinator:
             self.context.send(member, Release(**self.context.stamp(), keys=tuple(some)))
 
     def on_released(self, peer: str, message: Release, arrived: bool, now: float) -> None:
-        """Process the reply to a `release`. A refusal that has waited for the last of those is given now."""
+        """Handle a member's reply to a `release`. Send any refusal that was waiting for all members to confirm it."""
         for ended in message.keys:
             if not self._releases.on_reply(peer, ended.txn, arrived):
                 continue
@@ -599,7 +616,7 @@ class Coordinator:
                 self._end(txn, txn.answer, now)
 
     def supersede(self, run: str, epoch: Epoch, now: float) -> None:
-        """End a run's open transactions from lower epochs, except those whose records have been sent."""
+        """Abort a run's open transactions from epochs below `epoch`, except those whose records have been sent."""
         # The oldest goes last, because its end would start the next one.
         for txn in [
             txn for txn in reversed(list(self._queues.open)) if not txn.was_sent and _is_below(txn, run, epoch)
@@ -678,9 +695,9 @@ class Coordinator:
                 self.context.answer(waiting.token, too_late(waiting))
 
     def give_back(self) -> list[PendingRequest]:
-        """Drop all transactions and locks, because the view has ended. Return the unanswered requests.
+        """Drop all transactions and locks because the membership view has ended, and return the unanswered requests.
 
-        They are tried again in the next view. If that has committed the record of one, its id finds the reply.
+        They are retried in the next view. If the view change has committed a request's record, its id finds the reply.
         """
         again: list[PendingRequest] = []
         for txn in self._queues.open:
@@ -701,7 +718,10 @@ class Coordinator:
 
 
 def _verdict(op: ReplicaRequest, store: Store, after: Timestamp) -> Reply | None:
-    """Return the answer to a read, or to an update that does not apply; None if its one key has no version at all."""
+    """Return the reply to a read, or to an update whose condition fails.
+
+    Return None if its single key has no version.
+    """
     if op.transaction is not None:
         return validate(op.transaction, store, after)
     newest = store.newest(op.key)

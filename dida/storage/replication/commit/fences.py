@@ -1,10 +1,11 @@
-"""Fences of runs: all members promise to execute nothing more of a run in lower epochs, and say what they know of it.
+"""Fences a run: all members promise to reject its updates from lower epochs (older executions), and report which of its
+updates they know.
 
-A run that is executed again first fences its older executions, which may only be paused. The node that a worker asks
-has all members of its view promise. A member that is the home of a key gives up the transactions of the run in lower
-epochs whose records are not out. Where such a record is prepared, whether it is committed is not known yet: the member
-is asked again until that is over. Then the node fetches what it lacks of the run's updates, and replies with their
-journals. A change of the view begins the fence again.
+A run that is executed again first fences its older executions, which may only be paused. The node that the worker asks
+collects promises from all members of its view. A key's home aborts the run's transactions from lower epochs whose
+records it has not sent yet. If such a record is already prepared, its outcome is unknown, so the member is asked again
+until it is decided. Then the node fetches the run's updates that it lacks, and replies with their journals. A view
+change restarts the fence.
 
 Source: the epochs of ZooKeeper's and Kafka's fenced producers; the rules are in docs/contributors/chains.md.
 """
@@ -36,7 +37,7 @@ MAX_UPDATES = 1000
 
 @define(eq=False)
 class _Fencing:
-    """A fence that a client waits for."""
+    """One fence request in progress."""
 
     waiting: PendingRequest
     run: str
@@ -45,14 +46,14 @@ class _Fencing:
     missing: set[str]
     """Members that have not promised yet."""
     asked: dict[str, FenceRun] = Factory(dict)
-    """Those of them that were asked, and with which message: the reply to that counts."""
+    """Maps each member whose promise is awaited to the message sent to it. Only the reply to that message counts."""
     after: Timestamp = Factory(dict)
     highest: int = 0
 
 
 @define
 class Fences:
-    """The fences of runs at one replica. `on_promise` is called with each promise that it makes."""
+    """Handles fence requests at one replica. `on_promise` is called with each promise that the replica makes."""
 
     context: ReplicaContext
     state: ReplicaState
@@ -102,8 +103,7 @@ class Fences:
                 self.context.send(member, message)
 
     def _known(self, run: str) -> tuple[Timestamp, int]:
-        """Return the timestamp of the run's updates that are known here, held-back ones included, and their highest
-        number."""
+        """Return the timestamp and the highest number of a run's updates that are known here, even if held back."""
         after, highest = self.state.executed.known_of(run)
         for record in self.state.held.records.values():
             if record.id is not None:
@@ -115,7 +115,7 @@ class Fences:
         return alive, highest
 
     def on_fenced(self, peer: str, message: FenceRun, reply: Reply | None, now: float) -> None:
-        """Process the reply of a member; None: none came, or it belongs to another view."""
+        """Handle a member's reply to a `FenceRun`. `reply` is None if none came, or if it belongs to another view."""
         known = grammar.structure(reply.object, RunFenced) if isinstance(reply, Ok) else None
         for fencing in [f for f in self._open if f.asked.get(peer) is message]:
             del fencing.asked[peer]
@@ -129,7 +129,7 @@ class Fences:
                 self._advance(fencing, now)
 
     def _advance(self, fencing: _Fencing, now: float) -> None:
-        """Reply if all members have promised, and all that they know of the run is applied here."""
+        """Answer the request once all members have promised, and the run's updates known to them are applied here."""
         if fencing.missing or self.commit.locks.has_prepared(fencing.run, fencing.epoch):
             return
         mine, highest = self._known(fencing.run)
@@ -143,6 +143,7 @@ class Fences:
         if by := self.state.executed.superseded(f"{fencing.run}:0", fencing.epoch):
             self._end(fencing, superseded(by))
             return
+
         updates: list[KnownUpdate] = []
         size, following = 0, None
         for update in islice(self.state.executed.updates_of(fencing.run, fencing.first), MAX_UPDATES + 1):
@@ -163,7 +164,10 @@ class Fences:
     # --- the other members ----------------------------------------------------------------------
 
     def on_fence_run(self, message: FenceRun, now: float) -> Reply:
-        """Promise, and say what is known of the run: the asker waits for that, and for what is prepared."""
+        """Fence a run at another member's request, and reply with the run's updates that are known here.
+
+        The reply also says whether an older update is still prepared. The asking node waits for both.
+        """
         if refusal := self._promise(message.run, message.epoch, now):
             return refusal
         after, highest = self._known(message.run)
@@ -173,13 +177,13 @@ class Fences:
     # --- time, and views ------------------------------------------------------------------------
 
     def observe(self, now: float) -> None:
-        """Go on with what waits for updates."""
+        """Advance the fences that have all promises, since the updates that they wait for may have arrived."""
         for fencing in list(self._open):
             if not fencing.missing:
                 self._advance(fencing, now)
 
     def tick(self, now: float) -> None:
-        """Send again what got no reply."""
+        """Ask again the members whose promises are missing, and advance the fences that have them all."""
         for fencing in self._open:
             self._ask(fencing)
         self.observe(now)
@@ -191,11 +195,11 @@ class Fences:
                 self._end(fencing, too_late(fencing.waiting))
 
     def waiting(self) -> list[PendingRequest]:
-        """Return the requests that wait."""
+        """Return the pending fence requests."""
         return [fencing.waiting for fencing in self._open]
 
     def give_back(self) -> list[PendingRequest]:
-        """Stop all, because another view begins: the requests are given back."""
+        """Drop all fences in progress because the membership has changed, and return their requests for a retry."""
         again = self.waiting()
         self._open.clear()
         return again

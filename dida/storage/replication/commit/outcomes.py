@@ -1,10 +1,11 @@
-"""The second phase of two-phase commit: how the participants find out how a transaction has ended.
+"""The second phase of two-phase commit: how a transaction's coordinator, its *home*, tells the other members the
+outcome.
 
 A commit is announced by its number in `Prepare.commits`. Every `prepare` to a member lists all commits that the member
 has not confirmed, and the member logs those before it takes any new lock. So under load an announcement costs no
 message. If no `prepare` is going out anyway, one is sent just for that:
 
-- at the end of the turn, if the commit has a user's key, since plain writes of that key are waiting at the member;
+- at the next flush, if the commit has a user's key, since plain writes of that key are waiting at the member;
 - a tick later for a commit of the ledger alone, which nobody waits for.
 
 A member that misses them all gets the record by gossip. A transaction that ends without a commit is announced by
@@ -25,10 +26,10 @@ from dida.storage.replication.gossip import TimestampTable
 
 
 class Notice(NamedTuple):
-    """One commit of this home."""
+    """One commit that this node has coordinated, and must announce to the other members."""
 
     seq: int
-    """Its place in the home's stream of commits."""
+    """The commit's sequence number among the commits of its home."""
     txn: int
 
 
@@ -44,11 +45,11 @@ class CommitNotices:
         self._table = table
         self._notices: deque[Notice] = deque()
         self._told: dict[str, int] = {}
-        """For each member, the last commit in a message to it that is not known to be lost."""
+        """For each member, the sequence number of the last commit announced to it in a message not known to be lost."""
         self._in_flight: dict[str, int] = {}
         """For each member, the number of unanswered messages that announce commits."""
         self._last_at_tick = 0
-        """The last commit at the previous tick."""
+        """The sequence number of the newest commit as of the previous tick."""
         self.pending: Sequence[Notice] = self._notices
 
     def add(self, seq: int, txn: int) -> None:
@@ -72,7 +73,10 @@ class CommitNotices:
         return bool(self._notices) and max(self._told.get(peer, 0), self.confirmed_by(peer)) < seq
 
     def needs_message(self, peer: str, urgent: int, is_tick: bool) -> bool:
-        """Return True if a member gets a `prepare` just for commits. `urgent` is the last one with a user's key."""
+        """Return True if a member needs a `prepare` message just to announce commits.
+
+        `urgent` is the sequence number of the last commit with a user's key.
+        """
         if is_tick:
             return self.is_untold(peer, max(self._last_at_tick, urgent))
         return self.is_untold(peer, urgent) and not self._in_flight.get(peer)
@@ -83,13 +87,13 @@ class CommitNotices:
             self._in_flight[peer] = self._in_flight.get(peer, 1) - 1
 
     def on_lost(self, peer: str, message: Prepare) -> None:
-        """Note that no reply has come, so that those commits are announced again."""
+        """Note that a `prepare` got no reply, so that its commits are announced again."""
         self.on_answered(peer, message)
         if message.commits:
             self._told.pop(peer, None)
 
     def on_tick(self) -> None:
-        """Make all commits so far due at the next tick."""
+        """Make all commits so far due to be announced at the next tick."""
         self._last_at_tick = self._notices[-1].seq if self._notices else 0
 
     def forget_confirmed(self) -> None:
@@ -113,7 +117,7 @@ class _Release:
 
 
 class Releases:
-    """The transactions that have ended without a commit, until every member has unlocked their keys.
+    """Tracks the transactions that ended without a commit, until every member has unlocked their keys.
 
     A new view drops all locks, and so clears this.
     """
@@ -121,14 +125,17 @@ class Releases:
     def __init__(self) -> None:
         self._releases: dict[int, _Release] = {}
         self.pending: Mapping[int, object] = self._releases
-        """Its keys are the numbers of those transactions."""
+        """The releases that some member has not confirmed, by transaction number."""
 
     def add(self, ended: Ended, peers: set[str]) -> None:
         """Note the end of a transaction, which these members must hear of."""
         self._releases[ended.txn] = _Release(ended, peers)
 
     def announce(self, peer: str) -> list[Ended]:
-        """Return what a member has not confirmed and is not being told, for a `release` that is about to be sent."""
+        """Return the releases to send to a member, and mark them as in flight.
+
+        It skips confirmed and in-flight ones.
+        """
         due = []
         for release in self._releases.values():
             if peer in release.unconfirmed and peer not in release.in_flight:

@@ -1,9 +1,10 @@
-"""Locks on keys: a participant's side of two-phase commit. `coordinator` has the other side.
+"""A participant's side of two-phase commit: the locks that a key's coordinator, its *home*, takes at every member.
+`coordinator` has the other side.
 
-The home of a key locks it at all members: they hold plain writes of the key back, and prepare the record of the update,
-unless they know a newer version than the one that it replaces. The lock ends when the record is applied, or released.
-One home per key: its next transaction supersedes the last, should a release be late. A transaction has one lock for all
-its keys, checked or written, which is taken and released as a whole.
+While a key is locked, a member holds back plain writes of it. It prepares the update's record, unless it knows a newer
+version than the one being replaced. The lock ends when the record is applied or released. A key has only one home, so
+if a release is late, the home's next transaction supersedes the last. A transaction has one lock for all the keys that
+it checks or writes, which is taken and released as a whole.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from dida.storage.replication.records.operations import PendingRequest, refused,
 from dida.storage.replication.state.replica_state import ReplicaState
 
 MAX_QUEUE = 1000
-"""Operations that may wait at one key: transactions at its home, plain writes at each member."""
+"""The limit on the operations that wait for one key: transactions at its home, or plain writes at each member."""
 
 _ENDED = {"ended": True}
 
@@ -38,7 +39,7 @@ class _KeyLock:
     round: int
     keys: Sequence[str]
     record: Record | None = None
-    """The one that was prepared in this round."""
+    """The record that was prepared under this lock in the current round, if any."""
     queue: list[PendingRequest] = Factory(list)
 
 
@@ -50,16 +51,16 @@ class Locks:
     state: ReplicaState
     keys: dict[str, _KeyLock] = Factory(dict)
     resumed: list[PendingRequest] = Factory(list)
-    """Writes that may go on now; the owner runs them."""
+    """The plain writes whose keys have been unlocked, for `Requests.run_resumed` to retry."""
     _held: dict[_KeyLock, None] = Factory(dict)
-    """Each lock once."""
+    """All current locks, as an ordered set. In `keys`, a lock appears once for each of its keys."""
     _oldest: dict[str, int] = Factory(dict)
-    """Home to the number below which all its transactions have ended."""
+    """For each home, the number below which all its transactions have finished."""
     _ended: dict[str, set[int]] = Factory(dict)
-    """Home to those from that number on that have ended here."""
+    """For each home, the transactions that are known here to have finished, with numbers from its `_oldest` on."""
 
     def lock(self, home: str, txn: int, round: int, keys: Sequence[str]) -> None:
-        """Lock for `home`; a later transaction of the same home supersedes earlier ones, and what they prepared."""
+        """Lock `keys` for a transaction of `home`, replacing earlier transactions' locks and prepared records."""
         held = self.keys.get(keys[0])
         if held is not None and (held.txn, held.round) >= (txn, round):
             return
@@ -81,8 +82,10 @@ class Locks:
         self.resumed += lock.queue
 
     def prepare(self, home: str, wanted: Wanted) -> int:
-        """Keep the record of a key that is locked for it, in place of an earlier round's; return the mark that it
-        waits for."""
+        """Store the prepared record of a transaction that holds its lock, replacing that of an earlier round.
+
+        Return the number of the log entry that must be synced before this node's vote counts.
+        """
         assert wanted.record is not None
         self.keys[wanted.key].record = wanted.record
         return self.state.prepare(Prepared(home, wanted.txn, wanted.round, wanted.record, wanted.base))
@@ -90,7 +93,7 @@ class Locks:
     # --- what the home sends --------------------------------------------------------------------
 
     def on_outcomes(self, message: Prepare, now: float) -> None:
-        """Log what is committed, and what the records that follow depend on."""
+        """Log the commits that a `prepare` announces, and the updates that it carries as dependencies."""
         if message.commits:
             self._commit(message.sender, message.base, message.commits, now)
         if message.ranges:
@@ -98,9 +101,9 @@ class Locks:
         self.state.confirm(message.sender, message.have)
 
     def on_prepare(self, message: Prepare) -> Reply:
-        """Lock the keys, prepare their records, or say what is newer than these; `on_outcomes` comes before.
+        """Vote on each transaction in a `prepare`: lock its keys, and prepare its record or report newer versions.
 
-        A transaction whose commit could not be logged here keeps its key.
+        Call `on_outcomes` first. A transaction whose commit could not be logged here retains its lock.
         """
         home, state = message.sender, self.state
         if not message.keys:
@@ -112,9 +115,9 @@ class Locks:
         return Ok((), {"grants": grants, "have": state.log.have})
 
     def _commit(self, home: str, base: int, commits: tuple[int, ...], now: float) -> None:
-        """Log the records of these transactions, as prepared: the commits of the home after `base`.
+        """Log the prepared records of the transactions in `commits`, as the home's commits after number `base`.
 
-        One that is missing, and those after it, come by gossip.
+        If a record is not prepared here, it and the later ones arrive by gossip.
         """
         stream = commit_stream(home)
         have = self.state.log.have.get(stream, 0)
@@ -158,7 +161,7 @@ class Locks:
         return later or (lock.txn in pending and lock.txn != wanted.txn)
 
     def on_committed(self, home: str, key: str, id: str | None, number: int, seq: int, now: float) -> None:
-        """Log a commit that the home has reported in another way, if its record is prepared here and the next one."""
+        """Log a commit that the home has reported in a reply, if its record is prepared here and comes next."""
         prepared, stream = self.state.prepared.by_key.get(key), commit_stream(home)
         if prepared is None or prepared.home != home or (prepared.record.id, prepared.record.number) != (id, number):
             return
@@ -166,7 +169,10 @@ class Locks:
             self.state.accept((Range(stream, seq - 1, (replace(prepared.record, seq=seq),)),), now)
 
     def on_release(self, message: Release, now: float) -> Reply:
-        """Unlock: no updates come. A `no` is remembered, so that a retry elsewhere hears it, too."""
+        """Unlock the keys of transactions that ended without a commit.
+
+        Cache each `no`, so that a retry here gets it too.
+        """
         for ended in message.keys:
             if ended.answer is not None and ended.id is not None:
                 self._note_refusal(ended.id, ended.key, ended.answer, ended.after, now)
@@ -174,7 +180,10 @@ class Locks:
         return Ok()
 
     def _note_refusal(self, id: str, key: str, words: tuple[str, ...], after: Timestamp, now: float) -> None:
-        """Remember a `no`, a long value as it is here; where that is gone by now, the home remembers it alone."""
+        """Cache the `no` that an update got, looking up its value locally if the message omitted it for its length.
+
+        If that version is gone here, nothing is cached, and only the home knows the reply.
+        """
         if len(words) == 1 and not is_commit_reply(words):
             value = self.state.value_of(key, Version.parse(words[0]))
             if value is None:
@@ -183,7 +192,7 @@ class Locks:
         self.state.refuse(id, 0, not_applied(words, after), now)
 
     def unlock(self, key: str, home: str, txn: int) -> None:
-        """End a transaction that changes nothing."""
+        """Release the lock and drop the prepared record of a transaction that ended without a commit."""
         self._note_ended(home, txn)
         lock = self.keys.get(key)
         if lock is not None and lock.home == home and lock.txn == txn:
@@ -191,9 +200,9 @@ class Locks:
             self._free(lock)
 
     def clear(self, home: str, oldest: int) -> None:
-        """Drop what an overtaken message of a transaction that has ended may have left here.
+        """Release the locks that delayed messages have left for finished transactions of `home`, those below `oldest`.
 
-        Not where a record is prepared, or its commit waits to be applied: that it has ended does not say how.
+        A lock with a prepared record stays, since its transaction may have committed.
         """
         self._forget_ended(home, oldest)
         for lock in list(self._held):
@@ -220,14 +229,14 @@ class Locks:
     # --- runs -----------------------------------------------------------------------------------
 
     def has_prepared(self, run: str, epoch: Epoch) -> bool:
-        """Return True if a record of the run in a lower epoch is prepared here."""
+        """Return True if an update from an execution of `run` older than `epoch` is prepared here."""
         records = (each.record for each in self.state.prepared.by_key.values())
         return any(r.epoch < epoch and r.id is not None and split(r.id)[0] == run for r in records)
 
     # --- plain writes that wait -----------------------------------------------------------------
 
     def homes(self) -> set[str]:
-        """Who has locked something here."""
+        """Return the members that hold a lock here."""
         return {lock.home for lock in self._held}
 
     def has_writes_waiting(self, keys: Sequence[str]) -> bool:
@@ -244,7 +253,7 @@ class Locks:
             lock.queue.append(waiting)
 
     def observe(self) -> None:
-        """Follow what replication did: a commit that was applied ends the lock of its transaction."""
+        """Release the locks of the transactions whose commits have been applied since the last call."""
         committed, self.state.committed = self.state.committed, []
         for record in committed:
             lock = self.keys.get(record.key)
@@ -264,7 +273,7 @@ class Locks:
                 self.context.answer(waiting.token, too_late(waiting))
 
     def give_back(self) -> list[PendingRequest]:
-        """Nothing is locked any more. The writes that wait are given back."""
+        """Drop all locks, and return the writes that waited for them, for a retry."""
         again = [*self.waiting(), *self.resumed]
         self.state.committed.clear()
         self.keys.clear()

@@ -1,4 +1,4 @@
-"""Decides whose turn it is among the transactions of one home."""
+"""Orders the transactions that one replica coordinates, so that only one runs for each key at a time."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ class TransactionQueues:
         return not behind
 
     def remove(self, txn: OpenTransaction) -> list[OpenTransaction]:
-        """Take a transaction out, and return those that can start now."""
+        """Remove a transaction from its queues, and return the transactions that can start as a result."""
         del self._behind[txn]
         if txn.op.id is not None and self._by_id.get(txn.op.id) is txn:
             del self._by_id[txn.op.id]

@@ -1,4 +1,4 @@
-"""One transaction at its home, and the states that it goes through."""
+"""The state of one two-phase commit at its coordinator, and the allowed transitions."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ class OpenTransaction:
     """The time from which its record may be sent. The gossip delay holds it back until then."""
     keys: tuple[str, ...]
     number: int = 0
-    """It is assigned when the transaction starts. A home's numbers only grow."""
+    """The transaction's number, which is assigned when it starts. A coordinator's numbers only grow."""
     round: int = 0
     state: str = QUEUED
     asked: set[str] = Factory(set)
@@ -70,19 +70,22 @@ class OpenTransaction:
     seen: dict[str, Timestamp] = Factory(dict)
     """What each member had logged when it voted."""
     record: Record | None = None
-    """The record of this round. It gets its place in the stream when it is committed."""
+    """The update proposed in this round. It gets its sequence number when it is committed."""
     base: Version | None = None
     """The version that the record replaces."""
     was_sent: bool = False
     """True once a record has been sent in any round, so that some members may have prepared it."""
     mark: int = 0
-    """The log position that must be synced before the coordinator's own vote counts."""
+    """The number of the log entry that must be synced before the coordinator's own vote counts."""
     answer: Reply | None = None
-    """The reply that waits while it is holding or releasing."""
+    """The reply that is withheld while the transaction is in state `HOLDING` or `RELEASING`."""
     holding: Timestamp = Factory(dict)
-    """What all members must have logged before that reply is given."""
+    """The timestamp of the updates that all members must have logged before `answer` is sent."""
     settled: bool = False
-    """True at its end if all members have the newest versions of its keys, so that those can answer the next ones."""
+    """True if the transaction ended with all members having the newest versions of its keys.
+
+    Transactions queued behind it can then be answered from those versions.
+    """
 
     @property
     def is_in_doubt(self) -> bool:
@@ -90,6 +93,6 @@ class OpenTransaction:
         return self.was_sent or self.mark > 0
 
     def become(self, state: str) -> None:
-        """Go on to a state that may follow the present one."""
+        """Move to `state`, asserting that `TRANSITIONS` allows it."""
         assert state in TRANSITIONS[self.state], f"a transaction that is {self.state} can't become {state}"
         self.state = state

@@ -1,4 +1,4 @@
-"""The largest set of nodes without a broken link among them. Its complement is a minimum vertex cover of the links."""
+"""Chooses the fewest nodes to remove so that no broken link remains among the rest: a minimum vertex cover."""
 
 from __future__ import annotations
 
@@ -6,20 +6,23 @@ from functools import lru_cache
 from itertools import chain
 
 Link = frozenset[int]
-"""The replica numbers of its two ends."""
+"""A broken link, as the replica numbers of the two nodes at its ends."""
 
 MAX_ENDS = 16
-"""The most ends of links that one choice considers, since the search is exponential. The next view has the rest."""
+"""The most nodes with broken links that one search considers, since it is exponential.
+
+The remaining links are handled after the next membership change.
+"""
 
 
 def left_out(links: frozenset[Link], hub: int | None = None) -> frozenset[int]:
-    """Return the fewest nodes without which no link remains. Lower numbers stay in a tie, and a hub always does."""
+    """Return the fewest nodes whose removal leaves no broken link. `hub` always stays, and ties spare lower numbers."""
     out = frozenset[int]() if hub is None else _partners(hub, links)
     return out | alternatives(_without(out, links))[0]
 
 
 def alternatives(links: frozenset[Link]) -> list[frozenset[int]]:
-    """Return sets of nodes without which no link remains, the best first. All minimal ones are among them."""
+    """Return sets of nodes whose removal leaves no broken link, smallest first. All minimal sets are included."""
     return sorted(_covers(_considered(links)), key=len)
 
 
@@ -33,7 +36,10 @@ def _considered(links: frozenset[Link]) -> frozenset[Link]:
 
 @lru_cache(maxsize=128)
 def _covers(links: frozenset[Link]) -> tuple[frozenset[int], ...]:
-    """Either the lowest node stays, and all its partners go, or it goes itself."""
+    """Return vertex covers of `links`, including all minimal ones.
+
+    It branches on the lowest node: either all its neighbours are removed, or it is.
+    """
     if not links:
         return (frozenset(),)
     lowest = min(chain(*links))

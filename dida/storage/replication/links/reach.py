@@ -1,11 +1,12 @@
-"""Which addresses answer this process, and which of the others belong to a node that is alive.
+"""Tracks which addresses do not answer this process, and which of those belong to a live node, so that the link is
+broken.
 
 An address is **unreached** once it has answered nothing for several timeouts. That alone does not tell a broken link
 from a node that has stopped. A link is **broken** if the node has also shown signs of life for a while: its own
-requests arrive here, or a third node reaches it. Decisions use the first kind of evidence, and people are told only
-the second.
+requests arrive here, or a third node reaches it. Decisions use the first kind of evidence, and only the second is
+reported to people.
 
-All this outlives views and incarnations. Otherwise a node that has left for a broken link would be taken in again.
+This state outlives views and incarnations. Otherwise a node that has left for a broken link would be readmitted.
 """
 
 from __future__ import annotations
@@ -18,14 +19,17 @@ from attrs import Factory, define
 from dida.storage.replication.base.context import ReplicaContext
 
 UNREACHED_TIMEOUTS = 3
-"""The timeouts from the first failed request until an address is unreached. A silent member is removed sooner."""
+"""How many reply timeouts after its first failed request an address counts as unreached.
+
+A silent member is removed sooner.
+"""
 RETRY_INTERVAL = 1.0
-"""The most seconds between two probes of a node outside the view, and also between two attempts to connect."""
+"""The maximum seconds between two probes of a node outside the group, or between two attempts to connect."""
 
 
 @define
 class _Outage:
-    """The time since an address has stopped answering."""
+    """An ongoing period in which an address does not answer, with any signs that its node is alive."""
 
     first_failure: float
     last_failure: float
@@ -33,12 +37,13 @@ class _Outage:
     """When the latest uninterrupted series of signs of life began."""
     alive_at: float = -inf
     longest_silence: float = 0.0
-    """The most seconds between two signs of that series. The node may have been down for that long."""
+    """The longest gap in seconds between signs of life since `alive_since`. The node may have been down for that
+    long."""
 
 
 @define
 class Reach:
-    """What one process has seen of its own requests, by the URL that they went to."""
+    """Tracks, by URL, whether this process's requests are answered."""
 
     context: ReplicaContext
     ids: dict[str, str] = Factory(dict)
@@ -99,22 +104,25 @@ class Reach:
         return now - self._answered_at.get(url, -inf) <= RETRY_INTERVAL / 2
 
     def is_untested(self, url: str, now: float) -> bool:
-        """Return True unless an address has been unreached for so long that other nodes have said if they reach it."""
+        """Return True until an address has failed long enough for other nodes to say whether they reach it."""
         outage = self._outages.get(url)
         return outage is None or now - outage.first_failure < (UNREACHED_TIMEOUTS + 1) * self.context.reply_time
 
     def reply_ages(self, urls: Iterable[str], now: float) -> dict[str, float]:
-        """Return for a node that does not reach these addresses how many seconds ago each has answered here."""
+        """Return how many seconds ago each of `urls` answered this node, for a peer that cannot reach them.
+
+        Addresses without a recent answer are omitted.
+        """
         ages = {url: now - self._answered_at.get(url, -inf) for url in urls}
         return {url: age for url, age in ages.items() if age <= self._longest_gap}
 
     def on_reply_ages(self, ages: Mapping[str, float], now: float) -> None:
-        """Take another node's `reply_ages`."""
+        """Record another node's `reply_ages` as signs of life from those addresses."""
         for url, age in ages.items():
             self.on_sign_of_life(url, now - age)
 
     def on_pause(self, now: float) -> None:
-        """Count no failure so far, because this process was not running. What was unreached before stays so."""
+        """Discount recent failures, because this process was paused. Addresses that were already unreached stay so."""
         self._outages = {url: outage for url, outage in self._outages.items() if url in self.unreached}
         for outage in self._outages.values():
             outage.last_failure = outage.alive_since = now
@@ -135,7 +143,7 @@ class Reach:
 
     @property
     def _longest_gap(self) -> float:
-        """The most seconds between two requests to a node that fail, or two signs of its life."""
+        """The longest expected gap in seconds between two failed requests to a node, or two signs that it is alive."""
         return 2 * (self.context.reply_time + self.context.config.ping_interval) + RETRY_INTERVAL
 
     def _end_outage(self, url: str) -> None:

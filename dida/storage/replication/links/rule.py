@@ -1,4 +1,5 @@
-"""Who leaves a view because of broken links.
+"""Decides which members must leave the *view*, the group's member list, because of broken links. Each member *reports*
+the addresses that it cannot reach.
 
 Invariant: **the members of a lasting view all answer each other.** Leases and commits need that.
 
@@ -24,19 +25,20 @@ from dida.storage.replication.links.choice import alternatives, left_out
 from dida.storage.replication.links.reach import UNREACHED_TIMEOUTS, Reach
 
 Report = tuple[str, ...] | None
-"""The URLs that a node does not reach. None if it knows of nobody who has any, or if its release has no such rule."""
+"""The URLs that a node cannot reach. None if it knows of no unreachable URL anywhere, or its release sends no
+reports."""
 
 
 @define
 class LinkRule:
-    """One replica's reports and its choice. Only this changes `context.cut_off`."""
+    """Collects the members' reports at one replica, and chooses who must leave. Only this changes `context.cut_off`."""
 
     context: ReplicaContext
     reach: Reach
     _reports: dict[str, tuple[str, ...]] = Factory(dict)
     """The latest report of each other member, by its incarnation."""
     _apart_until: dict[str, float] = Factory(dict)
-    """The URLs of members that have a view of their own, and until when they are therefore not reported."""
+    """Maps the URL of each member that serves in a separate view to the time until which it is left out of reports."""
     _choice: frozenset[str] = frozenset()
     """The members that will be cut off if nothing changes."""
     _chosen_at: float = 0.0
@@ -44,20 +46,26 @@ class LinkRule:
     # --- reports --------------------------------------------------------------------------------
 
     def report(self) -> Report:
-        """Return this node's report. An empty one tells the others that it follows the rule too."""
+        """Return the URLs that this node cannot reach, or None if it knows of no member that has any.
+
+        An empty report tells the others that this node takes part in the rule too.
+        """
         if not self.reach.unreached and not any(self._reports.values()):
             return None
         return tuple(sorted(self.reach.unreached.difference(self._apart_until)))
 
     def on_report(self, peer: str, report: Report) -> None:
-        """Take a member's report."""
+        """Store a member's latest report."""
         if report is None:
             self._reports.pop(peer, None)
         else:
             self._reports[peer] = report
 
     def on_apart(self, member: Member, now: float) -> None:
-        """Note that a member serves in a view without this node. Going on without it would make a second side."""
+        """Stop reporting a member for a while, because it serves in a view without this node.
+
+        Continuing without it would split the group in two.
+        """
         self._apart_until[member.url] = now + UNREACHED_TIMEOUTS * self.context.reply_time
 
     def _unreached_by(self, member: Member) -> Collection[str]:
@@ -100,7 +108,10 @@ class LinkRule:
         return [(one, by_url[url]) for one in members for url in self._unreached_by(one) if url in by_url]
 
     def _choose(self, members: Sequence[Member], hub: Member | None) -> frozenset[str]:
-        """In a large view only the hub has all reports, so it stays to act on them if a quorum permits that."""
+        """Return the members that should leave so that no broken link remains among `members`.
+
+        In a large view, only `hub` has all reports, so it stays to act on them if a quorum permits that.
+        """
         links = self._links_among(members)
         ends = frozenset(frozenset((one.replica, other.replica)) for one, other in links if one is not other)
         if not ends:
@@ -125,12 +136,12 @@ class LinkRule:
         return is_quorum(votes_of(staying), self.context.view.voters(self.context.complete))
 
     def _has_held(self, spoken_at: Iterable[float], now: float) -> bool:
-        """Return True once all have had time to take a report back, and none of them is merely paused."""
+        """Return True once the choice has stood long enough for members to retract reports, and all still speak."""
         timeout = self.context.config.ping_timeout
         return now - self._chosen_at >= timeout and all(at - self._chosen_at >= timeout / 2 for at in spoken_at)
 
     def on_pause(self, now: float) -> None:
-        """Wait for fresh reports, because this process was not running."""
+        """Restart the wait for fresh reports, because this process was paused."""
         self._chosen_at = now
 
     def forget(self) -> None:
@@ -142,13 +153,16 @@ class LinkRule:
     # --- what follows from it -------------------------------------------------------------------
 
     def shuns(self, member: Member) -> bool:
-        """Return True if a member must leave, but cannot be told. It gets no more lease here, and counts as silent."""
+        """Return True if a member must leave, but this node cannot reach it to say so.
+
+        This node then stops renewing that member's lease, and counts it as silent.
+        """
         cut_off = self.context.cut_off
         if member.component not in cut_off or self.context.incarnation in cut_off:
             return False
         return member.url in self._unreached_by(self.context.me)
 
     def bars(self, joiner: Member, report: Collection[str], heard: Iterable[Member]) -> bool:
-        """Return True if a link is reported between a joiner and a member that stays."""
+        """Return True if a broken link is reported between a joining node and a member that stays."""
         staying = (member for member in (self.context.me, *heard) if not self.context.rank(member.component))
         return any(member.url in report or joiner.url in self._unreached_by(member) for member in staying)

@@ -1,8 +1,9 @@
-"""Update ids and the replies to them, so that a retried update changes nothing.
+"""Caches the replies to updates by their ids, so that a retried update is not executed twice. An id is usually
+`SESSION:N`, and a run's updates form one session.
 
-An id is best `SESSION:N`; a session's ids below its lowest unanswered N are forgotten at once. A session that was idle
-for the ttl expires, and so does one that its client has ended (`forget`): further updates of it are refused, never
-executed. An id of another form is remembered for the ttl. The names of the newest expired sessions are kept.
+A session's ids below its lowest unanswered N are forgotten at once. A session expires when it has been idle for the
+TTL, or when its client closes it (`forget`). Its further updates are then refused, never executed. An id of another
+form is remembered for the TTL. The names of the newest expired sessions are retained.
 
 Source: the client table of Viewstamped Replication (Liskov and Cowling, 2012).
 """
@@ -28,30 +29,30 @@ from dida.protocols.wire.messages import DURABLE_TTL, FIRST, Epoch, Error, Journ
 from dida.storage.replication.base.batches import batches
 
 PROMISE = 500
-"""About the memory that the promise of a run takes, in bytes."""
+"""The approximate bytes of memory needed to record the epoch to which a run is fenced."""
 SINGLE = "\0"
-"""Begins the session of an id that belongs to no session: no other id has the same."""
+"""The prefix of the made-up session name for an id that is not `SESSION:N`. No other id gets the same name."""
 REMEMBERED = 100_000
-"""Names of expired sessions that are kept."""
+"""The maximum number of expired sessions whose names are retained."""
 MAX_IDS = 200_000
-"""Replies kept, over all sessions; beyond it new updates are refused, old ones are not forgotten."""
+"""The maximum number of cached replies in all sessions. At the limit, new updates are refused, and none is evicted."""
 TOO_MANY_ANSWERS = "too many update ids are remembered: end sessions (forget), or try again later"
 MAX_BYTES = 2**28
-"""Memory that the replies may take, about, in bytes; a `no` carries the value, which may be long."""
+"""The approximate limit on the memory of cached replies. A `no` includes the record's value, which may be long."""
 
 CROWDED_TTL = 300.0
-"""Time after which an idle session expires when the table is half full, in seconds."""
+"""The seconds after which an idle session expires once the cache is half full."""
 
 
 def whole(session: str, number: int) -> str:
-    """Return the id of which `split` has made this session and number."""
+    """Rebuild an update id from its session and number. This is the inverse of `split`."""
     return session.removeprefix(SINGLE) if session.startswith(SINGLE) else f"{session}:{number}"
 
 
 def reply_words(reply: Reply) -> tuple[str, ...]:
-    """Return the words in which the reply to an update is stored and replicated, beside its timestamp.
+    """Return an update's reply as the strings in which it is stored and replicated, without its timestamp.
 
-    The reply to a commit has no words of its own: it is one word, its versions or stale keys as a JSON object.
+    A commit's reply becomes a single string: its versions or stale keys, as a JSON object.
     """
     keys = _keys_of(reply)
     return reply.words if keys is None else (msgspec.json.encode(keys).decode(),)
@@ -67,14 +68,14 @@ def is_commit_reply(words: tuple[str, ...]) -> bool:
 
 
 def applied(words: tuple[str, ...], after: Timestamp) -> Ok:
-    """Return the `ok` of an update from its `reply_words`."""
+    """Rebuild the `ok` reply to an update from its stored form, the result of `reply_words`."""
     if is_commit_reply(words):
         return Ok((), {"versions": msgspec.json.decode(words[0]), "after": after})
     return answered(words, after)
 
 
 def not_applied(words: tuple[str, ...], after: Timestamp) -> No:
-    """Return the `no` of an update from its `reply_words`; `no` alone where there was no record."""
+    """Rebuild the `no` reply to an update from its stored form. `words` is empty if the record did not exist."""
     if is_commit_reply(words):
         return No((), {"stale": msgspec.json.decode(words[0]), "after": after})
     return No(words, {"after": after} if words or after else {})
@@ -89,16 +90,16 @@ class _Session:
     """The numbers of the replies, as a heap."""
     bytes: int = 0
     spared: float = 0.0
-    """Seconds of idleness before `used`, if the session was kept beyond its time."""
+    """The idle seconds accumulated before `used`, if the session has been retained beyond its TTL."""
     promised: Epoch = FIRST
-    """Nothing of the run is executed in a lower epoch."""
+    """The epoch to which the session's run is fenced. Its updates from lower epochs are rejected."""
     journals: dict[int, tuple[str, Journal]] = field(factory=dict)
-    """Number to the key and the journal of an update of a run."""
+    """Maps the number of each of a run's updates to its key and its journal."""
 
 
 @lru_cache(1024)  # an update's id is split about ten times on its way
 def split(id: str) -> tuple[str, int]:
-    """Return session and number of an id; an id of another form is a session on its own, with one number."""
+    """Split an update id into its session and number. An id that is not `SESSION:N` gets a session of its own."""
     session, colon, number = id.rpartition(":")
     if session.startswith(SINGLE):
         return SINGLE + id, 0
@@ -110,14 +111,17 @@ def split(id: str) -> tuple[str, int]:
 
 @define
 class ReplyCache:
-    """Session to its replies. Times are seconds of the caller's clock."""
+    """The replies to executed updates, by session. Times are in seconds on the caller's clock."""
 
     ttl: float = 3600.0
     _sessions: dict[str, _Session] = field(factory=dict)
     _expired: OrderedDict[str, bool] = field(factory=OrderedDict)
-    """Name to True if its client has ended it. A plain dict would search its deleted entries for the oldest one."""
+    """Maps each expired session's name to True if its client closed it.
+
+    A plain dict would have to scan deleted entries to find the oldest.
+    """
     _last_epochs: dict[str, int] = field(factory=dict)
-    """The number of the epoch to which each of those was fenced, unless that is 0."""
+    """Maps each expired session to the number of the epoch to which its run was fenced, unless that is 0."""
     size: int = 0
     bytes: int = 0
 
@@ -174,7 +178,7 @@ class ReplyCache:
     def note(
         self, id: str, lowest: int, answer: Reply, now: float, key: str = "", journal: Journal | None = None
     ) -> None:
-        """Remember the reply, and the journal of an update of a run; forget those of the session below `lowest`."""
+        """Cache an update's reply and any journal, and drop the session's replies with numbers below `lowest`."""
         name, number = split(id)
         if self._expired.get(name):
             return
@@ -216,7 +220,7 @@ class ReplyCache:
         return expired
 
     def forget(self, name: str, ended: bool = True) -> None:
-        """End a session: its client has, and does not retry its updates; or it was idle for too long."""
+        """Expire a session and drop its replies. `ended` is True if its client closed it, and False if it was idle."""
         session = self._sessions.pop(name, None)
         if session is not None:
             self.size -= len(session.answers) + (session.promised is not FIRST)
@@ -230,20 +234,26 @@ class ReplyCache:
             self._last_epochs.pop(oldest, None)
 
     def refusal(self, run: str) -> Error:
-        """Return the reply to the fence of a run that has expired. It tells which of its outcomes can be true."""
+        """Return the `session-expired` error for a request to fence an expired run.
+
+        It includes the run's last epoch, if known, which tells which of its outcomes can be true.
+        """
         return Error(errors.SESSION_EXPIRED, (run,), {"last": last} if (last := self._last_epochs.get(run)) else {})
 
     # --- runs -----------------------------------------------------------------------------------
 
     def superseded(self, id: str | None, epoch: Epoch) -> Epoch | None:
-        """Return the epoch to which the run of an update is fenced, if that is higher than the update's."""
+        """Return the newer epoch (execution) to which an update's run is fenced, or None if `epoch` is not outdated."""
         known = self._sessions.get(split(id)[0]) if id is not None else None
         if known is None or known.promised is FIRST:  # as for nearly all
             return None
         return known.promised if known.promised > epoch else None
 
     def promise(self, run: str, epoch: Epoch, now: float) -> Epoch | None:
-        """Execute nothing more of the run in a lower epoch. Return the epoch of its fence if that is higher."""
+        """Fence a run, so that its updates from epochs below `epoch` are rejected.
+
+        If it is already fenced to a higher epoch, return that epoch instead.
+        """
         session = self._sessions.pop(run, None) or _Session(now)
         self._sessions[run] = session
         session.used = now
@@ -285,9 +295,9 @@ class ReplyCache:
                     yield KnownUpdate(number, version, client_key(key), journal)
 
     def dump(self, now: float) -> Iterator[list[Any]]:
-        """Return everything as it is now, for a node that joins, a session in as many pieces as its replies need.
+        """Return a snapshot of all sessions for a joining node, splitting a session with many replies into pieces.
 
-        Times are given as ages. Replies that are noted meanwhile are not in it.
+        Times are given as ages. Replies that are cached during the iteration are not included.
         """
         sessions = [
             (
@@ -307,14 +317,15 @@ class ReplyCache:
 
     @property
     def expired_sessions(self) -> list[str]:
-        """The names of expired sessions, which a node that joins must know, too: it never executes their updates.
+        """The names of the expired sessions, which a joining node needs so that it never executes their updates.
 
-        Their last epochs follow as further names, NAME and NUMBER on two lines, which earlier releases just keep.
+        Their last epochs follow as further names, with NAME and NUMBER on two lines, which earlier releases store
+        unparsed.
         """
         return [*self._expired, *(f"{name}\n{number}" for name, number in self._last_epochs.items())]
 
     def load(self, dumped: list[Any], expired: list[str], now: float) -> None:
-        """Add a part of a dump."""
+        """Add sessions from `dump`, and names from `expired_sessions`, to the cache."""
         # A checkpoint lists a name after its epoch if that session was forgotten a second time.
         for text in sorted(expired, key=lambda text: "\n" in text):
             name, newline, last = text.rpartition("\n")
@@ -338,17 +349,17 @@ def _bytes(answer: Reply) -> int:
 
 
 def bytes_of_journal(journal: Journal) -> int:
-    """Return about the memory that a journal takes, in bytes."""
+    """Return the approximate bytes of memory that a run's journal uses."""
     return 200 + len(journal.entries)
 
 
 def bytes_of_dumped(answer: list[Any]) -> int:
-    """Return about the length of one reply of a dump, in bytes."""
+    """Return the approximate size in bytes of one reply from `ReplyCache.dump`."""
     return 100 + sum(map(len, answer[2])) + (len(answer[4]) + bytes_of_journal(answer[5]) if len(answer) > 4 else 0)
 
 
 def answered(words: tuple[str, ...] | list[str], after: Timestamp) -> Ok:
-    """Return the `ok` of an operation on the storage."""
+    """Build the `ok` reply to a storage operation, with the timestamp `after`."""
     return Ok(tuple(words), {"after": after})
 
 

@@ -30,19 +30,20 @@ class HoldBackQueue:
     def __init__(self) -> None:
         self._records: dict[Place, Record] = {}
         self._waiting: dict[str, list[tuple[int, Place]]] = {}
-        """For each stream, a heap of the records that wait for it, by the count that they need."""
+        """For each update stream, a heap of the records that wait for it, ordered by the sequence number that they
+        need."""
         self._ready: list[Place] = []
         """A heap of the records that can be applied. All replicas break ties alike, by stream and position."""
         self.records: Mapping[Place, Record] = self._records
 
     def add(self, records: Iterable[Record]) -> list[Place]:
-        """Hold records, and return their places, for `review`."""
+        """Hold records back, and return their (stream, sequence number) pairs, to be passed to `review`."""
         added = {(record.stream, record.seq): record for record in records}
         self._records.update(added)
         return list(added)
 
     def review(self, places: Iterable[Place], applied: Timestamp) -> None:
-        """Let each of these records wait for the first stream that it lacks, or else make it ready."""
+        """Mark each given record as ready if `applied` covers its dependencies, or else file it under a missing one."""
         for place in places:
             record = self._records.get(place)
             if record is None:
@@ -55,7 +56,7 @@ class HoldBackQueue:
                 heappush(self._ready, place)
 
     def review_all(self, applied: Timestamp) -> None:
-        """Find out afresh what each record waits for, after `applied` has changed in some other way."""
+        """Recompute what each held record waits for, after `applied` has changed without a call of `on_applied`."""
         self._waiting.clear()
         self.review(list(self._records), applied)
 
@@ -68,7 +69,7 @@ class HoldBackQueue:
         return None
 
     def on_applied(self, stream: str, applied: Timestamp) -> None:
-        """Review the records that have waited for this much of a stream."""
+        """Recheck the records that were waiting for updates of `stream` that are now applied."""
         waiting = self._waiting.get(stream)
         while waiting and waiting[0][0] <= applied.get(stream, 0):
             _, place = heappop(waiting)

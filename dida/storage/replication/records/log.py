@@ -1,4 +1,5 @@
-"""The log of a replica: per stream a gapless run of records, of which the stable head is truncated.
+"""A replica's in-memory log of updates. Each *stream*, one member's writes or commits, is a gapless sequence of
+records, whose start is truncated once all members have it.
 
 `have` is the replica timestamp: `have[s] = n` exactly when all records 1..n of stream s were received.
 """
@@ -18,7 +19,7 @@ from dida.storage.replication.base.streams import is_commit
 from dida.storage.replication.records.executed import bytes_of_journal
 
 Place = tuple[str, int]
-"""Stream and number of a record."""
+"""Identifies a log record by its stream and sequence number."""
 
 _key_of = attrgetter("key")
 _value_of = attrgetter("value")
@@ -32,7 +33,7 @@ class Log:
     _records: dict[str, deque[Record]] = field(factory=dict)
     size: int = 0
     bytes: int = 0
-    """Memory that the records take, about, counted as for messages."""
+    """The approximate size of the records in the log, estimated as for messages."""
 
     def append(self, record: Record) -> None:
         """Append the next record of its stream."""
@@ -44,10 +45,10 @@ class Log:
         self.bytes += bytes_of(record)
 
     def accept(self, given: Range) -> tuple[Record, ...]:
-        """Append the records of `given` that are new here and return them; none if it does not continue the log.
+        """Append and return the records of `given` that are new here. Nothing is appended if it would leave a gap.
 
-        It ends before a record that depends on a commit which is not here: so whoever has a version has the commits
-        that it follows.
+        It stops before a record that depends on a commit that is not logged here, so that a replica with a version also
+        has the commits that led to it.
         """
         have = self.have.get(given.stream, 0)
         if given.base > have:
@@ -65,10 +66,10 @@ class Log:
         return not any(is_commit(s) and s != own and self.have.get(s, 0) < n for s, n in record.prev.items())
 
     def since(self, known: Mapping[str, int], wanted: Mapping[str, int]) -> tuple[Range, ...]:
-        """Return ranges beyond `known`, up to `wanted`, as many as fit a message.
+        """Return the records after timestamp `known` and up to `wanted`, as many as fit into one message.
 
-        Nothing of a stream whose needed head is truncated: the caller then needs a snapshot. Commits come first, and
-        one of each stream at least, for no record is logged before those that it depends on.
+        A stream is skipped if the records needed first are truncated, and the receiver then needs a snapshot. Commits
+        come first, at least one of each stream, since no record is logged before the commits that it depends on.
         """
         ranges = []
         room = BATCH
@@ -90,7 +91,7 @@ class Log:
         return tuple(ranges)
 
     def truncated(self, stream: str) -> int:
-        """Return how many records of the stream's head are no longer here."""
+        """Return how many records have been truncated from the start of a stream."""
         return self.have.get(stream, 0) - len(self._records.get(stream, ()))
 
     def truncate(self, stream: str, upto: int) -> list[Record]:
@@ -108,7 +109,7 @@ class Log:
         return tuple(Range(s, self.truncated(s), tuple(records)) for s, records in self._records.items() if records)
 
     def load(self, dumped: Iterable[Range]) -> None:
-        """Add the records of a dump to a log that has those before them, truncated."""
+        """Append the records from `dump` to a log whose streams end just before them."""
         for given in dumped:
             for record in given.records:
                 self.append(record)
@@ -118,7 +119,7 @@ class Log:
         return [stream for stream, records in self._records.items() if records]
 
     def restart(self, base: Mapping[str, int]) -> None:
-        """Remove all records, which are applied everywhere, and all streams but those of `base`."""
+        """Empty the log, and continue from the timestamp `base`. Streams that it does not name are forgotten."""
         self._records.clear()
         self.size = self.bytes = 0
         self.have = dict(base)

@@ -1,4 +1,4 @@
-"""A client's request on its way through a replica, and the errors that it can end with."""
+"""A replica's internal form of client requests, and the errors with which it refuses them."""
 
 from __future__ import annotations
 
@@ -43,32 +43,32 @@ from dida.storage.replication.records.store import Entry
 
 Question = ListRecords | Versions | Home | Fence
 COMPARING = ("updateif", "replace", "create", "delete", "commit")
-"""The verbs of updates that depend on the newest version: the home of their key executes them."""
+"""The verbs of conditional updates, which depend on a key's newest version, and so run at its coordinator."""
 
 
 class ReplicaRequest(Struct, frozen=True, kw_only=True, gc=False):
-    """A request of a client, from the client or forwarded by another replica."""
+    """A client's request in normalized form, whether it came directly or was forwarded by another replica."""
 
     verb: str
     key: str
-    """As it is stored; of a commit, its first key."""
+    """The request's key in its stored form. For a commit, it is the first key."""
     version: Version | None = None
-    """What is to be read, replaced or deleted; None: the newest one."""
+    """The version to read, replace or delete, or None for the newest."""
     latest: bool = False
     value: str | None = ""
-    """What is written; None: a tombstone."""
+    """The value to write, or None to delete the record."""
     old: str = ""
     id: str | None = None
     lowest: int = 0
     retry: bool = False
     concern: Concern = 1
     early: bool = False
-    """True if another member is to have the write at once."""
+    """True if the write is to be sent to one other member at once, without the gossip delay."""
     after: Timestamp = {}
     forwarded: bool = False
     journal: Journal | None = None
     question: Question | None = None
-    """A question about the records that is not a read; then `verb` and `key` describe it."""
+    """The original message of a `list`, `versions`, `home` or `fence` request, and otherwise None."""
     transaction: Transaction | None = None
 
     @property
@@ -84,16 +84,16 @@ class ReplicaRequest(Struct, frozen=True, kw_only=True, gc=False):
 
     @property
     def epoch(self) -> Epoch:
-        """The execution that an update of a run belongs to."""
+        """The number of the run's execution that made this update, or `FIRST` if it has no journal."""
         return self.journal.epoch if self.journal is not None else FIRST
 
     @property
     def compares(self) -> bool:
-        """True if it is an update that depends on the newest version."""
+        """True for a conditional update, whose outcome depends on the newest version."""
         return self.verb in COMPARING
 
     def applies_to(self, newest: Entry | None) -> bool:
-        """Return True if it may replace this version, the newest one of all; None: there is none."""
+        """Return True if this update's condition holds for the key's `newest` version, which may be None."""
         value = newest.value if newest is not None else None
         if self.verb == "create":
             return value is None
@@ -114,9 +114,9 @@ class Obstacle(Enum):
     TOO_MANY_REPLIES = auto()
     """The reply cache is full."""
     TOO_FEW_MEMBERS = auto()
-    """Fewer than the write concern wants."""
+    """The group has fewer members than the write concern requires."""
     NO_ROOM = auto()
-    """No memory for another version."""
+    """The node has no room to store another version."""
 
 
 @define(eq=False)
@@ -127,15 +127,15 @@ class PendingRequest:
     op: ReplicaRequest
     deadline: float
     passed_on: bool = False
-    """True if it was forwarded to the key's home at least once: its outcome may be unknown."""
+    """True if the update may already have taken effect, because it was forwarded, or prepared before a view change."""
     repeated: bool = False
-    """True if it had been forwarded before it was forwarded last."""
+    """True if the request had already been passed on when it was last forwarded, so that an earlier copy may exist."""
     parked_at: float | None = None
-    """When it began to wait for what it lacks, if it does."""
+    """When the request began to wait for this replica to be able to answer it, or None if it is not waiting."""
 
 
 def operation(request: Request) -> ReplicaRequest | None:
-    """Return the request of a replica that a message stands for; None if it reads or changes no record."""
+    """Convert a client's message into a `ReplicaRequest`, or return None if it reads or changes no record."""
     match request:
         case Read():
             return ReplicaRequest(
@@ -212,9 +212,9 @@ def _update(
 
 
 def forwarded(message: Forward) -> ReplicaRequest:
-    """Return the request that another replica forwards to the home of its key.
+    """Convert another replica's `Forward` message into a `ReplicaRequest`.
 
-    DidaError if it is of a verb that is not forwarded.
+    Raises BadRequest if its verb cannot be forwarded.
     """
     if message.verb not in ("read", "write", *COMPARING):
         raise BadRequest(f"{message.verb} cannot be forwarded: expected read, write, {', '.join(COMPARING)}")
@@ -237,19 +237,19 @@ def forwarded(message: Forward) -> ReplicaRequest:
 
 
 def no_such_record(key: str, deleted: Entry, after: Timestamp) -> Error:
-    """Return the reply to a read of a deleted record; `after` shows the deletion."""
+    """Return the error for a read of a deleted record. The timestamp `after` covers the deletion."""
     return Error(errors.NO_SUCH_RECORD, (client_key(key),), {"deleted": str(deleted.version), "after": after})
 
 
 def too_late(waiting: PendingRequest) -> Error:
-    """Return the reply at the deadline."""
+    """Return the error for a request whose deadline has passed."""
     return refused(waiting, "not possible within the deadline; nothing was changed, try again")
 
 
 def refused(waiting: PendingRequest, why: str) -> Error:
-    """Return the error of a request that was not executed.
+    """Return the error for a request that this node did not execute.
 
-    It says that nothing was changed only where that is sure: an earlier try may take effect.
+    It is `unavailable` if it is certain that nothing changed, and `unknown-outcome` if an earlier try may take effect.
     """
     if waiting.passed_on or (waiting.op.id is not None and waiting.op.retry):
         return unknown_outcome()
@@ -257,13 +257,15 @@ def refused(waiting: PendingRequest, why: str) -> Error:
 
 
 def no_room(waiting: PendingRequest, why: str) -> Error:
-    """Return the error of an update for which there is no room: not if this node has passed it on before, as that copy
-    may find some. A client that sends an update again knows that itself."""
+    """Return `storage-full` for an update, or `unknown-outcome` if a copy that this node passed on may still succeed.
+
+    A client that resends an update knows by itself that an earlier try may succeed.
+    """
     return unknown_outcome() if waiting.passed_on else Error(errors.STORAGE_FULL, (why,))
 
 
 def superseded(by: Epoch) -> Error:
-    """Return the error of an update of a run that goes on in a higher epoch."""
+    """Return the error for an update whose run has been taken over by the newer execution `by`."""
     return Error(errors.SUPERSEDED, (str(by), "a newer execution has taken over the run"), {"epoch": by})
 
 

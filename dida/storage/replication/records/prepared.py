@@ -1,4 +1,4 @@
-"""The records that are prepared at one replica, but not committed.
+"""The records that one replica has prepared in the first phase of a two-phase commit, and that are not committed yet.
 
 A prepared record is in no stream, and no client can see it. It ends when its own commit is logged, when a newer version
 of one of its keys is logged, or when its transaction is released.
@@ -13,17 +13,18 @@ from dida.protocols.replication.records import Prepared, PreparedId, Record, Row
 
 
 class PreparedTable:
-    """Invariant: a key has at most one prepared record, since its home runs one transaction for it at a time.
+    """One replica's prepared records, indexed by key.
 
-    A new view commits or drops them all, unless this node has reported them to the leader of a higher ballot.
+    Invariant: a key has at most one, since its home runs one transaction for it at a time. A new view commits or drops
+    them all, unless this node has reported them to the leader of a higher ballot.
     """
 
     def __init__(self) -> None:
         self._by_first_key: dict[str, Prepared] = {}
         self._by_row: dict[str, tuple[Prepared, Row]] = {}
-        """The records with several keys, under each of those keys."""
+        """Maps every key of a multi-key prepared record to that record and the key's row."""
         self.by_key: Mapping[str, Prepared] = self._by_first_key
-        """Each record under its first key."""
+        """The prepared records, by the first key of each."""
 
     def ids(self) -> list[PreparedId]:
         """Return the ids of all prepared records, oldest first."""
@@ -41,7 +42,7 @@ class PreparedTable:
         return found[0] if found is not None else self._by_first_key.get(key)
 
     def add(self, prepared: Prepared) -> None:
-        """Keep a record, in place of all others that share a key with it."""
+        """Store a prepared record, and drop any others that share a key with it."""
         if self._by_first_key:
             for key in prepared.record.keys:
                 if (other := self.for_key(key)) is not None:
@@ -62,7 +63,7 @@ class PreparedTable:
         return prepared is not None
 
     def replace_all(self, records: Iterable[Prepared]) -> None:
-        """Keep only these records."""
+        """Replace the table's contents with `records`."""
         records = list(records)
         self._by_first_key.clear()
         self._by_row = {}
@@ -70,7 +71,7 @@ class PreparedTable:
             self.add(each)
 
     def on_logged(self, record: Record) -> None:
-        """Drop what a logged record ends: its own prepared copy, or those that were to replace an older version."""
+        """Drop the prepared copy of a newly logged record, or the prepared records based on an older version."""
         prepared = self._by_first_key.get(record.key)
         if prepared is not None and prepared.record.is_same(record):
             self.remove(record.key)

@@ -1,7 +1,7 @@
-"""The records of a replica: per key the newest versions, newest first.
+"""A replica's in-memory key-value store, which holds the newest versions of each key.
 
-What is kept is a pure function of the set of updates seen (the newest `max_versions` in the one total order), so
-putting is associative, commutative and idempotent.
+Its contents are a pure function of the set of updates seen (the newest `max_versions` in the one total order), so `put`
+is associative, commutative and idempotent.
 """
 
 from __future__ import annotations
@@ -19,25 +19,26 @@ from dida.protocols.replication.keys import AFTER_LEDGER, LEDGER, client_key, st
 from dida.storage.replication.base.batches import batches
 
 PAGE = 512 * 1024
-"""Characters of keys and values in one page, about; a single record may be larger."""
+"""The approximate limit on the characters of keys and values in one page of a listing. A single record may be
+larger."""
 
 STRING = 56
-"""Bytes that a string takes beside its characters."""
+"""The memory overhead of a string beyond its characters, in bytes."""
 VERSION = 72
-"""Bytes that a version takes beside its strings: the entry, and its place among the key's."""
+"""The memory overhead of a version beyond its strings, in bytes: the `Entry` and the reference to it."""
 KEY = 110
-"""Bytes that a key takes beside its characters and its versions."""
+"""The memory overhead of a key beyond its characters and versions, in bytes."""
 
 MANY = 64
-"""Versions of one key from which on another one is inserted in place."""
+"""The number of versions from which a key's entries are stored in a list and updated in place, instead of in a
+tuple."""
 
 
 class Entry(Struct, gc=False):
-    """A version of a record. `ts` is what it depends on, None once every member holds it; `encoded` is room for its
-    part of a reply, as bytes. A `value` that is None is a tombstone: the record is deleted.
+    """One version of a record. A `value` of None is a tombstone, which marks the record as deleted.
 
-    No entry refers back to itself, so Python's garbage collector, which would take seconds for a million of them, need
-    not track them.
+    `ts` is the timestamp of its update, or None once every member has it. `encoded` caches its part of a reply. Entries
+    form no cycles, so the garbage collector, which would take seconds for a million of them, need not track them.
     """
 
     number: int
@@ -49,7 +50,7 @@ class Entry(Struct, gc=False):
 
     @property
     def bytes(self) -> int:
-        """Memory that it takes, about."""
+        """The approximate bytes of memory that this entry uses."""
         encoded = len(self.encoded) + STRING if self.encoded is not None else 0
         return VERSION + bytes_of(self.value) + (0 if self.id is None else bytes_of(self.id)) + encoded
 
@@ -58,35 +59,39 @@ class Entry(Struct, gc=False):
         return Version(self.number, self.replica)
 
     def is_newer(self, than: Entry) -> bool:
-        """Return True if it is newer than the other, by the order of `Version`."""
+        """Return True if this entry is newer than `than`, in the order of `Version`."""
         return self.number > than.number or (self.number == than.number and self.replica < than.replica)
 
 
 def bytes_of(text: str | None) -> int:
-    """Return how much memory a string takes, about: all characters count as the widest, for it is not inspected."""
+    """Return the approximate bytes of memory that a string uses.
+
+    Every character counts as 4 bytes unless all are ASCII.
+    """
     if text is None:
         return 0
     return STRING + (len(text) if text.isascii() else 4 * len(text))
 
 
 class Store:
-    """Key to entries, newest first, at most `max_versions`; one of a ledger row. Its length counts users' records.
+    """Maps each key to its versions, newest first: up to `max_versions`, or one for a row of the scheduler's ledger.
 
-    They are a tuple, which a dump shares; more than `MANY` are a list, into which another one is inserted at once.
+    Its length counts only users' records. A key's versions are a tuple, which a dump can share. More than `MANY` are a
+    list, which is updated in place.
     """
 
     def __init__(self, max_versions: int = 10) -> None:
         self.max_versions = max_versions
         self.bytes = 0
-        """Memory that the records take, about."""
+        """The approximate bytes of memory that the records use."""
         self.deleted = 0
-        """Records whose newest version is a tombstone."""
+        """The number of users' records whose newest version is a tombstone."""
         self.deleted_lately: list[str] = []
-        """Keys of tombstones that the owner has not taken note of."""
+        """The newly deleted keys that `Tombstones` has not yet queued for collection."""
         self.ledger_rows = 0
-        """Keys of the ledger, deleted ones included."""
+        """The number of keys in the scheduler's ledger, including deleted ones."""
         self.ledger_tombstones: dict[str, None] = {}
-        """The deleted ones, oldest first."""
+        """The deleted keys of the scheduler's ledger, as an ordered set, oldest first."""
         self._records: dict[str, tuple[Entry, ...] | list[Entry]] = {}
         self._long: dict[str, list[Entry]] = {}
         self._keys: SortedList[str] = SortedList()
@@ -103,7 +108,7 @@ class Store:
         return entries[0] if entries else None
 
     def newest_of(self, keys: Iterable[str]) -> dict[str, Entry]:
-        """Return the same for each of these keys that has a version."""
+        """Return the newest version, possibly a tombstone, of each of these keys that has one."""
         records = self._records
         return {key: records[key][0] for key in keys if key in records}
 
@@ -120,7 +125,7 @@ class Store:
         return self._records.get(key, ())
 
     def put(self, key: str, entry: Entry) -> bool:
-        """Return True if the entry was stored, False if it is a duplicate or older than all of a full list."""
+        """Store a version of a key. Return False if it is a duplicate, or too old to be among the retained versions."""
         if key.startswith(LEDGER):
             return self.put_row(key, entry)
         entries = self._records.get(key)
@@ -151,7 +156,7 @@ class Store:
         return True
 
     def put_row(self, key: str, entry: Entry) -> bool:
-        """Do the same as `put` for a key of the ledger, which keeps one version."""
+        """Store a version of a ledger key, which retains only its newest. Return False if this one is not newer."""
         if key not in self._records:
             self._keys.add(key)
             self.ledger_rows += 1
@@ -167,7 +172,7 @@ class Store:
         return True
 
     def keep(self, most: int) -> None:
-        """Keep at most so many versions of each record from now on."""
+        """Limit each record to `most` versions from now on, and drop any older ones."""
         if most < self.max_versions:
             self._long.clear()
             for key, entries in self._records.items():
@@ -178,7 +183,7 @@ class Store:
         self.max_versions = most
 
     def _note_newest(self, key: str, before: Entry | None, entry: Entry) -> None:
-        """Count the records that are deleted."""
+        """Update the count and the list of deleted records when `entry` replaces `before` as a key's newest version."""
         if before is not None and before.value is None:
             self.deleted -= 1
         if entry.value is None:
@@ -211,22 +216,22 @@ class Store:
         return made
 
     def grows(self, key: str, value: str | None) -> bool:
-        """Return True if another version with that value takes more memory than the one that it pushes out, if any."""
+        """Return True if writing `value` to `key` adds a version, or evicts one with a smaller value."""
         entries = self._records.get(key, ())
         return len(entries) < self.max_versions or bytes_of(value) > bytes_of(entries[-1].value)
 
     def keep_encoded(self, entry: Entry, encoded: bytes) -> None:
-        """Keep the encoded form of an entry that is here."""
+        """Cache the encoded form of a stored entry, and count its memory."""
         entry.encoded = encoded
         self.bytes += len(encoded) + STRING
 
     def page(
         self, start: str, limit: int, prefix: str = "", ledger: bool = False
     ) -> tuple[dict[str, list[list[str]]], str | None]:
-        """Return up to `limit` records from key `start` on, as many as fit a reply, and the key to go on with.
+        """Return up to `limit` records from key `start` on, as many as fit a reply, and the next page's start or None.
 
-        All have keys that begin with `prefix`. Where many are deleted the page may be short, and even empty. Keys are
-        given and returned as clients know them.
+        Only keys with `prefix` are listed. If many are deleted, the page may be short or even empty. Keys are given and
+        returned as clients know them.
         """
         found: dict[str, list[list[str]]] = {}
         room = PAGE
@@ -246,10 +251,9 @@ class Store:
         return found, None
 
     def dump(self, keys: Iterable[str] | None = None) -> Iterator[list[Any]]:
-        """Return everything as it is now, for a node that joins, a key in as many pieces as its versions need; or only
-        what is here of some `keys`.
+        """Return a snapshot of all records, or only of `keys`, splitting a key with many versions into pieces.
 
-        Entries that are put meanwhile are not in it.
+        Entries that are stored during the iteration are not included.
         """
         if keys is None:
             records = self._records.copy()
@@ -263,7 +267,7 @@ class Store:
         )
 
     def fill(self, rows: Iterable[tuple[str, int, int, str | None, str | None]]) -> None:
-        """Fill an empty store: a row for each version, those of a key together, the newest first.
+        """Bulk-load an empty store from one row for each version, grouped by key and newest first.
 
         For many keys this takes half the time of `put`.
         """
@@ -292,7 +296,7 @@ class Store:
         self._keys.update(self._records)
 
     def load(self, dumped: list[Any]) -> None:
-        """Add a part of a dump."""
+        """Store the versions in a list of items from `dump`."""
         for key, entries in dumped:
             for number, replica, value, id in entries:
                 self.put(key, Entry(number, replica, value, id, None))
@@ -304,5 +308,5 @@ def _place(entries: Sequence[Entry], entry: Entry) -> int:
 
 
 def shown(entries: Sequence[Entry]) -> list[list[str]]:
-    """Return versions as replies show them: `[[VERSION, VALUE], …]`, newest first; those since the last deletion."""
+    """Return a key's versions since its last deletion as replies show them: `[[VERSION, VALUE], …]`, newest first."""
     return [[str(entry.version), entry.value] for entry in takewhile(lambda entry: entry.value is not None, entries)]  # type: ignore[list-item]

@@ -1,4 +1,5 @@
-"""How each stream ends, which is what two sides compare after a partition (`dida.storage.replication.views.sides`).
+"""Records how each *stream*, one member's numbered sequence of updates, ends. After a partition, the two sides compare
+these facts (`dida.storage.replication.views.sides`).
 
 A new view removes the streams of dead incarnations from all timestamps, so that those stay short. Only their final
 lengths are kept here. They also tell a client whether an update that it has seen was lost.
@@ -22,7 +23,10 @@ KEPT_FINAL_COUNTS = 4096
 
 @define
 class StreamEnds:
-    """All of it survives a new view. Checkpoints have only `final_counts`."""
+    """The final lengths and last commits of streams.
+
+    It survives view changes, but checkpoints store only `final_counts`.
+    """
 
     final_counts: dict[str, int] = Factory(dict)
     """For each stream of a removed incarnation, how many of its updates have survived. The oldest stream is first."""
@@ -34,7 +38,7 @@ class StreamEnds:
     """The id of each stream's last commit that is no heartbeat."""
 
     def counts(self, have: Timestamp) -> Counts:
-        """Return a copy of all this, together with the living streams in `have`."""
+        """Return these facts as `Counts`, with the current members' streams from `have` added to the totals."""
         total = merged(self.final_counts, have)
         return Counts(total, dict(self.before_heartbeats), dict(self.certain), dict(self.last_ids))
 
@@ -48,7 +52,7 @@ class StreamEnds:
             del self.before_heartbeats[record.stream]
 
     def on_found(self, stream: str, seq: int) -> None:
-        """Note that a change of the view has committed the record at this place, because all had prepared it."""
+        """Note that a view change has decided commit `seq` of a stream, because all members had prepared it."""
         self.certain.setdefault(stream, seq - 1)
 
     def on_new_view(self, base: Timestamp, alive: Collection[str]) -> None:

@@ -22,7 +22,7 @@ from dida.storage.replication.records.store import Store
 COLLECTED = 1000
 """The most tombstones that are collected at once."""
 SHORT_RETENTION = 1.0
-"""For so many seconds beyond the gossip delay, a tombstone is kept while memory is short."""
+"""The seconds, on top of the gossip delay, for which a tombstone is retained while memory is short."""
 
 
 class Tombstones:
@@ -30,19 +30,26 @@ class Tombstones:
 
     def __init__(self) -> None:
         self.highest_deleted = 0
-        """The highest number of a collected tombstone among users' keys."""
+        """The highest version number of any collected tombstone of a user's key."""
         self.highest_deleted_row = 0
-        """The same for the ledger's keys, whose deletions must not show in users' version numbers."""
+        """The highest version number of any collected tombstone in the scheduler's ledger.
+
+        It is separate so that the ledger's deletions do not show in users' version numbers.
+        """
         self.version_floor = 0
-        """New versions of users' keys have higher numbers. Only a recovery sets it, to skip those of lost updates."""
+        """The number that new versions of users' keys must exceed. Only a recovery raises it, to skip lost updates'
+        numbers."""
         self.memory_short_until = -inf
-        """Until this time, tombstones are collected early."""
+        """The time until which tombstones are collected early, because memory is short."""
         self._deleted: deque[tuple[float, str]] = deque()
         """The keys whose retention is running, each with the time at which it began."""
         self._candidates: dict[str, Version] = {}
         """The tombstones whose retention is over."""
         self._awaited: Timestamp = {}
-        """What the members had when those were chosen. It may include older versions, so it must be applied first."""
+        """The timestamp of all that the members had when the candidates were chosen.
+
+        It may include older versions of their keys, so it must be applied before they are collected.
+        """
 
     def copy(self) -> Tombstones:
         """Return an independent copy, for a copy of the store."""
@@ -61,13 +68,13 @@ class Tombstones:
         return number + 1
 
     def skip_numbers(self, deleted: int = 0, deleted_row: int = 0, floor: int = 0) -> None:
-        """Raise the three limits to those of a snapshot, a checkpoint or a recovery."""
+        """Raise `highest_deleted`, `highest_deleted_row` and `version_floor` to at least the given values."""
         self.highest_deleted = max(self.highest_deleted, deleted)
         self.highest_deleted_row = max(self.highest_deleted_row, deleted_row)
         self.version_floor = max(self.version_floor, floor)
 
     def on_memory_short(self, until: float) -> None:
-        """Collect early until that time."""
+        """Shorten the retention of tombstones until the time `until`, to free memory."""
         self.memory_short_until = until
 
     def retention(self, session_ttl: float, gossip_delay: float, now: float) -> float:
@@ -81,7 +88,10 @@ class Tombstones:
         return bool(self._deleted) and now >= self._deleted[0][0] + retention
 
     def choose(self, store: Store, members_have: Iterable[Timestamp], retention: float, now: float) -> None:
-        """Make candidates of the users' tombstones that are due and that all members have, unless there are some."""
+        """Choose the next users' tombstones to collect: those past their retention that all members have.
+
+        None are chosen while earlier candidates are pending.
+        """
         if store.deleted_lately:
             self._deleted.extend((now, key) for key in store.deleted_lately)
             store.deleted_lately.clear()
@@ -102,7 +112,7 @@ class Tombstones:
                 self._deleted.append((now, key))
 
     def take_safe(self, store: Store, prepared: PreparedTable, applied: Timestamp, now: float) -> tuple[str, ...]:
-        """Return the candidates that can be collected, once no older version of them can be on its way here."""
+        """Remove and return the chosen tombstones' keys, once no older version of them can still arrive."""
         if not self._candidates or not covers(applied, self._awaited):
             return ()
 
@@ -128,7 +138,7 @@ class Tombstones:
             store.remove(key)
 
     def on_new_view(self, due_since: float) -> None:
-        """Have the candidates chosen again, since what they waited for may name streams that have ended."""
+        """Requeue the candidates after a membership change, since they may await updates of removed members."""
         self._deleted.extendleft((due_since, key) for key in self._candidates)
         self._candidates = {}
 

@@ -1,4 +1,4 @@
-"""What a `commit` request means for the records: which checks fail, which rows it writes, and its reply.
+"""Evaluates a `commit` request against the store: which checks fail, which rows it writes, and what its reply is.
 
 `dida.storage.replication.commit.coordinator` calls these while it holds the locks of all the keys.
 """
@@ -34,7 +34,7 @@ def validate(transaction: Transaction, store: Store, after: Timestamp) -> Ok | N
 
 
 def in_the_way(keys: Iterable[str]) -> No:
-    """Return the refusal of a ledger commit that has these users' keys, and must not wait or fail because of them."""
+    """Return a `no` that refuses a scheduler's commit at once, naming the users' keys that would block it."""
     return No((), {"stale": dict.fromkeys(map(client_key, keys))})
 
 
@@ -44,7 +44,10 @@ def rows_of(
     bases: Mapping[str, Version],
     tombstones: Tombstones,
 ) -> tuple[Row, ...]:
-    """Return a row for each key; `bases` has the newest version of those that have one, tombstones included."""
+    """Build the rows of a commit's record, at least one for each key that it checks or writes.
+
+    `bases` has the newest version of each key that has one, including tombstones.
+    """
     rows: list[Row] = []
     checks, writes, ledger = transaction.checks, transaction.writes, transaction.ledger
     for key in transaction.keys:

@@ -1,8 +1,9 @@
-"""The state that a replica recovers from its disk.
+"""Rebuilds a restarted replica's state by replaying its on-disk log, including its last *view* (the group's agreed
+member list).
 
 The entries are replayed by the same state machine that made them. A restarted node is a new incarnation, which asks to
-join. Until it is in a view, it uses the recovered state to vote in changes of the view that it was in last. So a group
-that has stopped as a whole goes on from its disks, and a member that was away gets only what it missed.
+join. Until it is in a view, it uses the recovered state to vote in changes of its last view. So a group that has
+stopped as a whole resumes from its disks, and a member that was away gets only what it missed.
 """
 
 from __future__ import annotations
@@ -43,28 +44,31 @@ from dida.storage.replication.state.snapshot import Snapshot
 
 @define
 class Recovered:
-    """What a restarted node has of its former life."""
+    """The state and membership that a restarted node has recovered from its disk."""
 
     state: ReplicaState
     component: str = ""
-    """Its incarnation in that view; empty if it was in none."""
+    """The node's incarnation name in its last view, or empty if it was in none."""
     view: View | None = None
-    """The view that it was in last; None if it was in none."""
+    """The last view that the node was in, or None if it was in none."""
     base: Timestamp = Factory(dict)
-    """The state with which that view began."""
+    """The vector timestamp of the updates with which the node's last view began."""
     complete: bool = False
-    """True if all members of that view are known to have entered it."""
+    """True if all members of the node's last view are known to have entered it."""
     promised: Ballot = NO_BALLOT
     noted: View | None = None
-    """The view that went on without it when it shut down gracefully, or while a broken link kept it out."""
+    """The view that continued without this node, after its graceful shutdown or while a broken link kept it out."""
     copy: ReplicaState | None = None
-    """The state of others, with which a view may have begun that this node did not hear of."""
+    """A snapshot from another member that this node has not entered a view with.
+
+    Such a view may have begun without this node learning of it.
+    """
     copied: str = ""
-    """The view whose state that is."""
+    """The name of the view in which the snapshot in `copy` was taken."""
 
 
 class Recovery:
-    """A former life, as its entries are replayed one by one; ages begin at 0 again."""
+    """Replays log entries one by one into a `Recovered`. Ages, such as those of sessions, restart at 0."""
 
     def __init__(self, config: Config, me: Member, now: float) -> None:
         self._config = config
@@ -75,26 +79,26 @@ class Recovery:
         self.life = ""
         """The incarnation that wrote the latest entries, if that is known."""
         self._coming: Snapshot | None = None
-        """A snapshot of others of which parts are missing yet."""
+        """A snapshot from another member whose last part has not been replayed yet."""
         self._copy: ReplicaState | None = None
-        """Their state, which a view may begin with: it replaces the recovered state when that view is entered."""
+        """The state from a complete snapshot. It replaces the recovered state if a view is entered with it."""
         self._whole = False
-        """True if that has all records, not only those that had changed."""
+        """True if the last snapshot had all records, and not only the changed ones."""
         self.replaced = False
         """True if the recovered records were replaced as a whole."""
 
     @property
     def copying(self) -> bool:
-        """True while there is a copy of others' state, or a part of it, that no view has begun with."""
+        """True while there is a partial or complete snapshot with which no view has been entered yet."""
         return self._coming is not None or self._copy is not None or self.recovered.copy is not None
 
     @property
     def has_unfinished_copy(self) -> bool:
-        """True if the latest life has logged a snapshot without its last part."""
+        """True if the log has a snapshot without its last part since the node's latest start."""
         return self._coming is not None
 
     def go_on(self) -> None:
-        """Go on in the recovered view."""
+        """Make the recovered view, if there is one, the current view for the entries that follow."""
         view = self.recovered.view
         if view is not None:
             self._context.me = view.member(self.recovered.component) or self._me
@@ -149,7 +153,7 @@ class Recovery:
         state.committed.clear()
 
     def end(self) -> Recovered:
-        """End this life, and return what it has left; there may be another one."""
+        """Finish replaying one incarnation's entries, and return the state so far. Those of a later one may follow."""
         if self._copy is not None:
             self.recovered.copy = self._copy
         self._coming = self._copy = None
@@ -175,7 +179,7 @@ class Recovery:
 
 
 def replay(entries: Iterable[Entry], config: Config, me: Member, now: float) -> Recovered:
-    """Return the former life that wrote these entries."""
+    """Replay log entries, and return the state that they rebuild."""
     recovery = Recovery(config, me, now)
     for entry in entries:
         recovery.take(entry)

@@ -1,8 +1,9 @@
-"""The replicated state of one replica: it logs, persists and applies every update, always in that order.
+"""The replicated state of one replica: it logs, persists and applies every update, always in that order. A *view* is
+the group's agreed member list, and a *stream* is a numbered sequence of one member's updates.
 
-An update is a record in the stream of the replica that made it, and its `prev` says what it depends on. It is applied
-once `value_ts` covers `prev`, and is held back until then. Once every member has it on disk, it is truncated from the
-log. A new view is a barrier: all its members begin with exactly the same updates applied.
+An update's `prev` says what it depends on. It is applied once `value_ts` covers `prev`, and is held back until then.
+Once every member has it on disk, it is truncated from the log. A new view is a barrier: all its members begin with
+exactly the same updates applied.
 
 This class owns that order, and the entries on disk that record it. Its parts each keep one invariant, and never call
 back: `records` has the store, the log and the tables, and `gossip` decides what is sent.
@@ -50,9 +51,12 @@ from dida.storage.replication.records.transactions import committed_versions
 MAX_CHANGED = 100_000
 """The most changed keys that are remembered for a former member. Beyond that, it gets a whole snapshot."""
 TRUNCATED = 100
-"""After so many truncated records, an entry on disk says so. A restart then need not keep them in the log."""
+"""The number of truncated records after which a `Truncated` entry is written, so that a restart can drop them too."""
 TRUNCATED_BYTES = 2**20
-"""Truncated records of this total size get that entry too, since every checkpoint rewrites them until then."""
+"""The total size of truncated records after which a `Truncated` entry is written.
+
+Until then, every checkpoint rewrites those records.
+"""
 
 _is_ledger_key = methodcaller("startswith", LEDGER)
 
@@ -76,11 +80,14 @@ class ReplicaState:
     fetcher: Fetcher = field(init=False)
 
     value_ts: Timestamp = field(factory=dict)
-    """The updates that are applied to the store."""
+    """The vector timestamp of the updates that are applied to the store."""
     unsettled: dict[Place, Sequence[Entry]] = field(factory=dict)
-    """The entries of the store that some member may lack, by the place of their record."""
+    """The stored versions that some member may still lack, by the stream and sequence number of their update."""
     checked: dict[str, Timestamp] = field(factory=dict)
-    """For each key, the last commit that only checked it, while some member may lack that. Its writes depend on it."""
+    """Maps a key to the last commit that checked it without writing it, while some member may lack that commit.
+
+    Later writes of the key depend on that commit.
+    """
     away: dict[str, tuple[str, set[str]]] = field(factory=dict)
     """For each former member's data directory, its last view and the keys that have changed since."""
     transactions: bool = False
@@ -89,15 +96,15 @@ class ReplicaState:
     """True once the log on disk has a `Committed` entry."""
 
     committed: list[Record] = field(factory=list)
-    """The commits that were applied since the owner last looked. They end the locks of their transactions."""
+    """The commits that were applied since `Locks.observe` last emptied this list to release their locks."""
     applied: list[Record] | None = None
-    """While the owner has put a list here, each record that is applied is added to it. No rule reads it."""
+    """An optional list to which each applied record is appended, for observers. Replication never reads it."""
     changed: bool = False
-    """True if something has happened that a waiting request may need. The owner resets it."""
+    """True if the state has changed in a way that may unblock a waiting request. `Replica` resets it."""
     _truncated: int = 0
-    """The records that were truncated since the last `Truncated` entry."""
+    """The number of records that were truncated since the last `Truncated` entry."""
     _truncated_bytes: int = 0
-    """The approximate size of those records."""
+    """The approximate size of the records that were truncated since the last `Truncated` entry."""
 
     def __attrs_post_init__(self) -> None:
         self.table = TimestampTable(self.context, self.log)
@@ -105,7 +112,7 @@ class ReplicaState:
         self.fetcher = Fetcher(self.context, self.log, self.table)
 
     def use_context(self, context: ReplicaContext) -> None:
-        """Hand a state that was recovered from a disk to the replica that goes on with it."""
+        """Attach a state that was recovered from disk to the context of the running replica."""
         self.context = self.table.context = self.sender.context = self.fetcher.context = context
 
     @property
@@ -169,7 +176,10 @@ class ReplicaState:
         return self.held.add(records)
 
     def _persist(self, *records: Record) -> None:
-        """Write records to the log on disk. One that is prepared here is there already, and needs only its place."""
+        """Write records to the on-disk log.
+
+        Ledger commits that are already there as prepared records are written only as references.
+        """
         assert self.context.disk is not None
         if records[0].rows and all(map(self._is_prepared_batch, records)):
             self.has_references = True
@@ -180,7 +190,7 @@ class ReplicaState:
         self.context.disk.put(Logged(records), (key for record in new for key in record.keys))
 
     def _is_prepared_batch(self, record: Record) -> bool:
-        """Return True for a commit of the ledger that was made from the very record that is prepared here."""
+        """Return True if `record` commits rows of the scheduler's ledger, and is already prepared here."""
         prepared = self.prepared.by_key.get(record.key)
         return prepared is not None and prepared.record.rows is record.rows and record.key.startswith(LEDGER)
 
@@ -221,7 +231,7 @@ class ReplicaState:
             self.applied.append(record)
 
     def _apply_rows(self, record: Record) -> bool:
-        """Store the rows of a multi-key commit. Return its `is_heartbeat`, which this loop finds at no extra cost."""
+        """Store the rows of a multi-key commit. Return True if it touches only the scheduler's heartbeat rows."""
         ts, entries, stored = record.ts, [], []
         is_heartbeat = True
         for row in record.rows:
@@ -254,7 +264,10 @@ class ReplicaState:
     # --- other changes that must survive a restart ----------------------------------------------
 
     def prepare(self, prepared: Prepared) -> int:
-        """Keep a prepared record. Return the log position that must be synced before this node's vote counts."""
+        """Store a prepared record.
+
+        Return the number of the log entry that must be synced before this node's vote counts.
+        """
         self.prepared.add(prepared)
         return self.context.disk.put(Held(prepared)) if self.context.disk is not None else 0
 
@@ -265,7 +278,10 @@ class ReplicaState:
             self.context.disk.put(Dropped(dropped))
 
     def fence(self, run: str, epoch: Epoch, now: float) -> Epoch | None:
-        """Refuse a run's updates from lower epochs from now on. Return its present fence if that is higher."""
+        """Reject a run's updates from epochs below `epoch` from now on.
+
+        If the run is already fenced to a higher epoch, return that epoch instead.
+        """
         higher = self.executed.promise(run, epoch, now)
         if higher is None and self.context.disk is not None:
             self.context.disk.put(FencedRun(run, epoch))
@@ -335,13 +351,13 @@ class ReplicaState:
     # --- messages -------------------------------------------------------------------------------
 
     def confirm(self, peer: str, have: Mapping[str, int]) -> bool:
-        """Note what a peer has reported to have, which a request may be waiting for. Return True if it is news."""
+        """Record which updates a peer reports having, since a request may wait for that. Return True if any are new."""
         has_grown = self.table.confirm(peer, have)
         self.changed |= has_grown
         return has_grown
 
     def on_gossip(self, message: Gossip, now: float) -> Ok:
-        """Take a peer's updates, and reply with all that is logged here now."""
+        """Accept a peer's updates, and reply with the timestamp of all that is now logged here."""
         self.accept(message.ranges, now)
         self.confirm(message.sender, message.have)
         return Ok((), {"have": self.log.have})
@@ -415,7 +431,10 @@ class ReplicaState:
             self._truncate(stream, count)
 
     def _truncate(self, stream: str, upto: int) -> None:
-        """Every member has these records, so later updates need not name them as dependencies."""
+        """Drop a stream's records up to `upto` from the log.
+
+        Every member has them, so later updates need not name them as dependencies.
+        """
         bytes_before = self.log.bytes
         records = self.log.truncate(stream, upto)
         self._truncated_bytes += bytes_before - self.log.bytes
@@ -429,7 +448,7 @@ class ReplicaState:
                     del self.checked[row.key]
 
     def forget_dependencies(self) -> None:
-        """Note that all members have everything that is applied here."""
+        """Stop tracking the dependencies of applied updates, because all members have those updates."""
         for entries in self.unsettled.values():
             for entry in entries:
                 entry.ts = None
@@ -439,11 +458,11 @@ class ReplicaState:
     # --- a new view -----------------------------------------------------------------------------
 
     def stands_at(self, base: Timestamp, found: Collection[PreparedId]) -> bool:
-        """Return True if the log, together with the prepared records that are `found`, has exactly `base`.
+        """Return True if the log would have exactly the updates of `base` once the prepared records in `found` commit.
 
         Two simultaneous changes of one view may both be installed. The first, which nobody serves, may have ended
-        streams that are still alive in the second. Their records are here nevertheless, so they count. Once the
-        second is installed, such a stream grows again, so the log has its true length.
+        streams that are still alive in the second. Their records are here nevertheless, so they count. Once the second
+        is installed, such a stream grows again, so the log has its true length.
         """
         if not set(self.prepared.ids()).issuperset(found):
             return False
@@ -499,7 +518,10 @@ class ReplicaState:
         self.changed = True
 
     def _apply_all_held(self, base: Timestamp, now: float) -> None:
-        """Empty the hold-back queue. What a record still lacks has died with its incarnation, and will never come."""
+        """Apply the held-back records, even if their dependencies were lost with a dead member.
+
+        A run's update whose dependencies were lost is dropped instead.
+        """
         self.apply_held(now)
         for record in self.held.take_all():
             # An update of a run must not outlive what the run has seen and done before it, so it is dropped.
@@ -507,7 +529,7 @@ class ReplicaState:
                 self._apply(record, now)
 
     def _commit_found(self, base: Timestamp, found: Sequence[PreparedId], keep: bool, now: float) -> None:
-        """Apply the found records, which take the last places of their homes' streams in `base`."""
+        """Commit the prepared records in `found`, which get their streams' last sequence numbers in `base`."""
         prepared = {each.name: each for each in self.prepared.by_key.values()}
         self.prepared.replace_all(each for name, each in prepared.items() if keep and name not in found)
         for count, name in enumerate(found):
@@ -518,7 +540,7 @@ class ReplicaState:
 
 
 def with_found(have: Mapping[str, int], found: Iterable[PreparedId]) -> Timestamp:
-    """Return `have` after these prepared records are committed, each at the next place of its home's stream."""
+    """Return the timestamp `have`, advanced by one commit for each prepared record in `found`."""
     counted = dict(have)
     for each in found:
         stream = commit_stream(each.home)
