@@ -20,13 +20,13 @@ _Class = TypeVar("_Class", bound=type)
 
 @cache
 def moved() -> dict[str, str]:
-    """Return the rest of each line in `dida.moved`, by the former module."""
+    """Parse the table in `dida.moved`, and map each old module's name to the text after the colon on its line."""
     lines = (line.partition(":") for line in TABLE.splitlines())
     return {f"dida.{name}": words for name, _, words in lines}
 
 
 class MovedModules:
-    """An import hook that serves the paths in `dida.moved`. Their names are the very objects of the new modules."""
+    """An import hook for the old module paths in `dida.moved`. They expose the same objects as the new modules."""
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
         if not name.startswith("dida.") or name not in moved():
@@ -35,7 +35,7 @@ class MovedModules:
         return ModuleSpec(name, loader, origin=name, is_package=any(each.startswith(f"{name}.") for each in moved()))
 
     def create_module(self, spec: ModuleSpec) -> None:
-        """Use a plain module."""
+        """Return None, so that Python creates a default module."""
 
     def exec_module(self, module: ModuleType) -> None:
         words = moved()[module.__name__].split()
@@ -55,7 +55,10 @@ class MovedModules:
             names["__getattr__"] = partial(former_module, module.__name__)
 
     def get_code(self, name: str) -> CodeType:
-        """Return the program for `python -m`. A system that was started before an upgrade runs old names so."""
+        """Return code for `python -m OLD_NAME` that runs the new module.
+
+        A system that was started before an upgrade still launches processes by their old module names.
+        """
         new = f"dida.{moved()[name].split()[0]}"
         return compile(f"import runpy; runpy.run_module({new!r}, run_name='__main__', alter_sys=True)", name, "exec")
 
@@ -68,7 +71,10 @@ def former_module(package: str, name: str) -> ModuleType:
 
 
 def stored_as(module: str) -> Callable[[_Class], _Class]:
-    """Keep a class's former module in pickles and stored errors, so that earlier releases can read them."""
+    """Return a class decorator that sets `__module__` to the class's former module.
+
+    Pickles and stored errors then use the old name, so earlier releases can read them.
+    """
 
     def rename(kind: _Class) -> _Class:
         sys.modules.setdefault(module, sys.modules[kind.__module__])  # annotations and source are looked up there
@@ -85,7 +91,7 @@ def attrs_compatible(struct: _Class) -> _Class:
 
 
 class _AttrsFields:
-    """Computed on first use, so that clients start without importing attrs."""
+    """A descriptor that computes `__attrs_attrs__` on first use, so that clients start without importing attrs."""
 
     def __get__(self, instance: object, owner: Any) -> Any:
         return _attrs_fields(owner.__struct_fields__)

@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 E = TypeVar("E", bound="DidaError")
 
 SHOWN = 60
-"""The most characters of a faulty word in an error."""
+"""The maximum number of characters of an invalid value that an error message quotes."""
 
 BAD_REQUEST = "bad-request"
 UNKNOWN_VERB = "unknown-verb"
@@ -59,7 +59,7 @@ STATUS = {
     SUPERSEDED: (409, 1),
     TIMED_OUT: (504, 4),
 }
-"""Code to the status of its HTTP response, and the exit status of `dida`."""
+"""Maps each error code to its HTTP status and to the exit status of the `dida` command."""
 
 
 def exit_status(code: str) -> int:
@@ -82,13 +82,13 @@ _CLASSES: dict[str, type[DidaError]] = {}
 
 
 class DidaError(Error):
-    """An expected failure; `words` are the rest of its `error` line, `object` its members.
+    """An expected failure, with a stable `code`, a message in `words`, and JSON details in `object`.
 
     Like `OSError`, `DidaError(code, ...)` creates an instance of the subclass for that code.
     """
 
     from_code = False
-    """True if it was created from a code, as a node's error reply is, and not by a broken connection."""
+    """True if the error was created from a code, as a node's error reply is, and not by a broken connection."""
 
     def __init__(self, code: str, *words: str, object: Mapping[str, Any] | None = None) -> None:
         super().__init__(code, *words)
@@ -103,19 +103,22 @@ class DidaError(Error):
 
 
 def advised(kind: Callable[..., E], reason: str, advice: str, **members: Any) -> E:
-    """Return an error that says what is wrong and what to do. `reason_of` gives the first part alone, on any node."""
+    """Create an error of class `kind` with the message "reason: advice".
+
+    The reason is also stored in the error's details, so `reason_of` can extract it on any node.
+    """
     problem = kind(f"{reason}: {advice}")
     problem.object = {**members, "why": reason}
     return problem
 
 
 def reason_of(problem: DidaError) -> str:
-    """Return what is wrong, for a caller to whom the error's own advice does not apply."""
+    """Return an error's reason without the advice that `advised` has added, or else its whole message."""
     return str(problem.object.get("why") or plain(problem))
 
 
 def plain(problem: DidaError) -> str:
-    """Return a problem in one line, without the code where the words alone say it."""
+    """Format an error as one line. The codes `unavailable` and `bad-request` are left out if there is a message."""
     text = ""
     for word in problem.words:
         text += (": " if " " in word else " ") + word if text else word
@@ -136,7 +139,7 @@ class _Coded(DidaError):
 
 
 class _Named(_Coded):
-    """An error whose words are a name, then a separate remark about it."""
+    """An error whose `words` are a name, such as a run's id, followed by a remark about that name."""
 
     def __str__(self) -> str:
         return plain(self)
@@ -147,7 +150,7 @@ class BadRequest(_Coded, code=BAD_REQUEST):
 
 
 class UnknownVerb(_Coded, code=UNKNOWN_VERB):
-    """This node does not have the verb."""
+    """The node does not support this type of request."""
 
     def __init__(self, verb: str) -> None:
         super().__init__(verb)
@@ -186,7 +189,7 @@ class NotHere(_Coded, code=NOT_HERE):
 
 
 class Unavailable(_Coded, code=UNAVAILABLE):
-    """It could not be done now, and nothing was changed: retry."""
+    """The request cannot be served right now. Nothing was changed, so it is safe to retry."""
 
 
 class UnknownOutcome(_Coded, code=UNKNOWN_OUTCOME):
@@ -194,7 +197,7 @@ class UnknownOutcome(_Coded, code=UNKNOWN_OUTCOME):
 
 
 class Fenced(_Coded, code=FENCED):
-    """The storage node was removed from its group."""
+    """The storage node was removed from its replica group."""
 
 
 class LostUpdate(_Coded, code=LOST_UPDATE):
@@ -202,7 +205,7 @@ class LostUpdate(_Coded, code=LOST_UPDATE):
 
 
 class SessionExpired(_Coded, code=SESSION_EXPIRED):
-    """The storage has forgotten the session's update ids."""
+    """The storage has forgotten the ids of this client session's updates, by which it detects duplicates."""
 
 
 class TimedOut(_Coded, code=TIMED_OUT):
@@ -241,11 +244,11 @@ class Unconfirmed(UnknownOutcome):
 
 
 class UnconfirmedUnavailable(Unconfirmed, Unavailable):
-    """The last attempt at such a request has found the system unavailable."""
+    """A request may have been applied, and the last attempt to send it found the system unavailable."""
 
 
 class UnconfirmedTimedOut(Unconfirmed, TimedOut):
-    """The last attempt at such a request has had no reply."""
+    """A request may have been applied, and the last attempt to send it got no reply."""
 
 
 class Unreachable(Unavailable):
@@ -279,9 +282,9 @@ class NonRetryable(Error):
 
 
 class Damaged(UserError):
-    """A data folder or a backup is not as it was written."""
+    """Stored data, such as a data folder or a backup, is corrupt or incomplete."""
 
 
 def shown(word: str) -> str:
-    """Return a faulty word as an error shows it."""
+    """Quote an invalid value for an error message, truncated to `SHOWN` characters."""
     return repr(word if len(word) <= SHOWN else word[:SHOWN] + "…")

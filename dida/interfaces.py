@@ -9,14 +9,14 @@ from dida.base.records import Access, Change, Record
 __all__ = ["ENGINES", "Access", "Change", "IOperator", "IStorage", "Record"]
 
 ENGINES = ("dask", "ray")
-"""What an operator's class may name as its `engine`."""
+"""The valid values of an operator class's `engine` attribute."""
 
 
 class IOperator(Interface):
     """One step of a chain. The class takes no arguments; each execution creates a new object."""
 
     def configure_storage(storage):  # type: ignore[no-untyped-def] # noqa: N805
-        """Keep `storage`, an `IStorage`, for `process_record`."""
+        """Receive the `IStorage` that `process_record` will use."""
 
     def process_record(meta, input, previous_output):  # type: ignore[no-untyped-def] # noqa: N805
         """Return the operator's output, a string.

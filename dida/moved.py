@@ -1,4 +1,4 @@
-"""The import paths of earlier releases, which `dida.compat` serves.
+"""The table of earlier releases' import paths, which `dida.compat` keeps importable.
 
 Each line has a former module of dida, the modules that hold its names now in the order in which they are searched, and
 then any OldName=NewName. The table is a module, because PyInstaller and its like leave data files out of a program.

@@ -16,7 +16,7 @@ class Adapter(NamedTuple):
     """What the core knows about an adapter before importing it."""
 
     setting: str
-    """The key of `[app]` that enables it. The value is `MODULE` or `MODULE:NAME`."""
+    """The key in the `[app]` section of dida.toml that enables the adapter. Its value is `MODULE` or `MODULE:NAME`."""
     package: str
     task_attributes: tuple[str, ...]
     """The attributes by which the framework's tasks are recognized."""
@@ -25,7 +25,10 @@ class Adapter(NamedTuple):
     has_commit_hooks: bool = False
     """True if the framework itself can postpone a task until Django commits."""
     entry_submodule: str = ""
-    """Set if the framework's own worker imports the named module first. It also tries this submodule of a package."""
+    """The submodule in which the framework also looks for the application if the setting names a package.
+
+    It is set only if the framework's own worker imports the configured module before anything else.
+    """
 
     def is_task(self, value: object) -> bool:
         """Return True if the value is one of the framework's tasks."""
@@ -37,7 +40,7 @@ class Adapter(NamedTuple):
 
 
 def install_outbox_hooks() -> None:
-    """Let the outbox and `dida.task_options` reach the tasks that the installed frameworks send from commit hooks."""
+    """Patch the installed frameworks so that the outbox and `dida.task_options` apply to tasks sent on commit."""
     for adapter in ADAPTERS:
         if adapter.has_commit_hooks and find_spec(adapter.setting):
             import_module(f"{adapter.package}.outbox").install()
@@ -47,16 +50,16 @@ ADAPTERS = (
     Adapter("django", "dida.django", ("aenqueue", "name"), variable="DJANGO_SETTINGS_MODULE"),
     Adapter("celery", "dida.celery", ("apply_async", "request_stack"), has_commit_hooks=True, entry_submodule="celery"),
 )
-"""They are set up in this order, because a Celery application may read Django's settings."""
+"""All adapters, in the order of their setup. Django is first, since a Celery application may read its settings."""
 
 CALLING_MODULES = (*(adapter.package for adapter in ADAPTERS), "celery.app")
-"""Their frames lie between a runner and a framework's task."""
+"""The packages whose stack frames lie between DIDA's runner and the code of a framework's task."""
 
 RESERVED_PREFIXES = ("dida.", "celery.")
-"""The names of built-in tasks begin like this."""
+"""The name prefixes of built-in tasks."""
 
 PERIODIC_SENDER = "dida.celery.beat."
-"""How the name of an operator begins that sends periodic tasks. Even a reserved worker runs it."""
+"""The name prefix of the operators that send periodic Celery tasks. Any worker runs them, even a reserved one."""
 
 RELAY_MODULE = "dida.sql.relay_process"
 """The main module of the process that relays an application's SQL outboxes."""
@@ -69,5 +72,5 @@ def declared_databases() -> list[Any]:
 
 
 def database_library_warnings() -> list[str]:
-    """Return the warnings about the versions of the libraries that those databases use."""
+    """Return warnings about the versions of the libraries that this process's `dida.sql` databases use."""
     return import_module("dida.sql.private_names").warnings() if declared_databases() else []

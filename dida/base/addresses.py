@@ -1,4 +1,4 @@
-"""Addresses of nodes, in the forms of command lines and scripts.
+"""Parses and formats the addresses of nodes, as they are written on command lines and in scripts.
 
 `http://localhost:3333`, `tcp://localhost:3333` and `localhost:3333` are the same address.
 """
@@ -18,13 +18,13 @@ from dida.errors import UserError, shown
 
 LOOPBACK = ("localhost", "127.0.0.1", "::1")
 HERE = "localhost"
-"""The name of this machine, whichever of its names a URL has."""
+"""The canonical host name for all the loopback names in `LOOPBACK`."""
 
 SERVER_PORT = 10_000
-"""The port that a server's bare name stands for, which is that of its PCS."""
+"""The default port for a server that is named without one. Its process-creation service (PCS) listens there."""
 
 MAX_ID = 200
-"""The most characters of a node's id."""
+"""The maximum length of a node's id, in characters."""
 
 _URL = re.compile(r"(?:(?:http|tcp)://)?(\[[0-9a-f:.]+\]|[a-z0-9._-]+):([0-9]{1,9})/?", re.IGNORECASE)
 _LISTEN = re.compile(r"(\[[0-9a-f:.]+\]|[a-z0-9._-]+)(?::([0-9]{1,5}))?", re.IGNORECASE)
@@ -34,19 +34,19 @@ _TRANSIENT_ID = re.compile(r"worker\.[0-9a-f]{16}")
 
 
 def node_id(text: str) -> str:
-    """Return the id in a word; the UserError says what an id looks like."""
+    """Validate a node id and return it. Raises UserError unless it is one printable word of a valid length."""
     if not 0 < len(text) <= MAX_ID or not text.isprintable() or " " in text:
         raise UserError(f"invalid id {shown(text)}: give one word of at most {MAX_ID} printable characters")
     return text
 
 
 def transient_id(key_hash: str) -> str:
-    """Return the id that a server gives to the `dida worker` with that key."""
+    """Return the node id that a server assigns to a `dida worker`, derived from the hash of the worker's key."""
     return f"worker.{key_hash[:16]}"
 
 
 def is_transient(id: str) -> bool:
-    """Return True for the id of a `dida worker`, which no later process will have."""
+    """Return True if the id is one that a server assigns to a `dida worker` process. Such ids are never reused."""
     return _TRANSIENT_ID.fullmatch(id) is not None
 
 
@@ -59,12 +59,12 @@ class Address(Struct, frozen=True):
 
     @classmethod
     def parse(cls, text: str) -> Address:
-        """Return the address in a URL; the UserError says what a URL looks like."""
+        """Parse a URL or `HOST:PORT`. Raises UserError if it is invalid."""
         return _parsed(text)
 
     @property
     def machine(self) -> str:
-        """The host, with one name for all names of this machine."""
+        """The host, with all loopback names normalized to `localhost`."""
         return HERE if self.host in LOOPBACK else self.host
 
     def __str__(self) -> str:
@@ -72,15 +72,16 @@ class Address(Struct, frozen=True):
 
 
 class ProxiedAddress(Address, frozen=True):
-    """A gateway under a sub-path of a reverse proxy."""
+    """The address of an HTTP gateway that a reverse proxy serves under a sub-path."""
 
     path: str
 
 
 def split_urls(texts: Iterable[str], bare_names: bool = False) -> list[str]:
-    """Split lists such as `a,b,c`, and add a server's port to their bare names.
+    """Split comma-separated lists of URLs, and add `SERVER_PORT` to the host names that have no port.
 
-    A single name gets it only with `bare_names`, since outside a cluster a missing port is a mistake.
+    A name that is not in a list gets the port only with `bare_names`, since outside a cluster a missing port is a
+    mistake.
     """
     urls = []
     for text in texts:
@@ -108,7 +109,7 @@ def without_password(url: str) -> str:
 
 @lru_cache(maxsize=1024)
 def _parsed(text: str) -> Address:
-    """Cached: the same few texts come again with each request of a chain."""
+    """Parse a URL, or raise UserError. The result is cached, since the same few URLs recur in each request."""
     match = _URL.fullmatch(text.strip())
     if match is None and (safe := without_password(text)) != text:
         raise UserError(f"invalid URL {safe!r}: it takes no password or query; write HOST:PORT, and set DIDA_TOKEN")
@@ -120,7 +121,7 @@ def _parsed(text: str) -> Address:
 
 
 def host_and_port(text: str) -> tuple[str, int | None]:
-    """`HOST` or `HOST:PORT` on which to listen; the UserError says what it looks like."""
+    """Parse a listening address, `HOST` or `HOST:PORT`. Raises UserError if it is invalid."""
     match = _LISTEN.fullmatch(text.strip())
     if match is None or not (match[2] is None or 0 < int(match[2]) < 65536):
         raise UserError(f"invalid HOST[:PORT] {text!r}: write a host, as in 0.0.0.0 or 0.0.0.0:5001")
@@ -136,7 +137,7 @@ class NodeAddress(Struct, frozen=True):
 
     @classmethod
     def parse(cls, text: str) -> NodeAddress:
-        """`ID=URL`"""
+        """Parse `ID=URL`. Raises UserError if it is invalid."""
         id, equals, url = text.rpartition("=")
         if not equals or not id or " " in id:
             raise UserError(f"invalid node {text!r}: write ID=URL, as in w1=http://localhost:4001")
@@ -156,7 +157,7 @@ class StorageAddress(Struct, frozen=True):
 
     @classmethod
     def parse(cls, text: str) -> StorageAddress:
-        """`R=ID@URL`"""
+        """Parse `R=ID@URL`, where R is the replica number. Raises UserError if it is invalid."""
         number, equals, rest = text.partition("=")
         id, at, url = rest.rpartition("@")
         if not (equals and at and id and " " not in id and _NUMBER.fullmatch(number)) or int(number) > MAX_REPLICA:

@@ -6,18 +6,18 @@ import json
 from collections.abc import Iterable, Mapping
 
 MAX_ARGUMENTS = 2000
-"""The most characters of formatted arguments."""
+"""The maximum length of a formatted argument list, in characters."""
 
 
 def shortened(text: str, limit: int) -> str:
-    """Return at most `limit` characters, without those that UTF-8 cannot encode."""
+    """Truncate a text to `limit` characters with an ellipsis, and replace characters that UTF-8 cannot encode."""
     if len(text) > limit:
         text = f"{text[: limit - 1]}…"
     return text.encode(errors="replace").decode()
 
 
 def join_arguments(parts: Iterable[str]) -> str:
-    """Return the parts that are not empty, in parentheses."""
+    """Join the non-empty parts with commas, in parentheses, and truncate the result to `MAX_ARGUMENTS`."""
     return shortened(f"({', '.join(filter(None, parts))})", MAX_ARGUMENTS)
 
 
@@ -27,7 +27,10 @@ def format_arguments(args: Iterable[object], kwargs: Mapping[str, object]) -> st
 
 
 def arguments_in(input: str, form: str) -> str:
-    """Format an input whose form (`dida.functions.signature`) is known. The result is empty for any other input."""
+    """Format a run's encoded input as call arguments. `form` names the encoding (`dida.functions.signature`).
+
+    The result is empty if there is no form, or if the input is too long or malformed.
+    """
     kind = form.partition(":")[0]
     if not kind or len(input) > MAX_ARGUMENTS:
         return ""

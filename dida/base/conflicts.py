@@ -1,7 +1,8 @@
-"""How a worker reports that a durable atomic step has met a conflict (`dida.scheduler.ledger.steps.record_lines`).
+"""How a worker reports that the transaction of a durable atomic step conflicted with another one.
 
-The step ends as if it had raised `Wait` after reading an outdated version of each contended record. A leader that knows
-no lines therefore runs it again, whether it gets the report or finds the stored run.
+The step ends as if it had raised `Wait` after reading an outdated version of each contended record. The scheduler then
+queues it for those records (`dida.scheduler.ledger.steps.record_lines`). A leader without these queues simply runs it
+again, whether it gets the report or finds the stored run.
 """
 
 from __future__ import annotations
@@ -12,20 +13,20 @@ from itertools import islice
 from dida.base.versions import MAX_REPLICA, Version
 
 OUTDATED = Version(1, MAX_REPLICA)
-"""It is older than the version of any record."""
+"""A sentinel version that marks a conflict. It is older than the version of any record."""
 IN_LINE = "in-line"
-"""The code of the error with which a worker ends such an attempt. The step's code never sees it."""
+"""The error code with which a worker aborts an attempt that must queue for records. User code never sees it."""
 MAX_KEYS, MAX_CHARACTERS = 64, 4000
-"""The limits of a list of keys that travels with a step."""
+"""The maximum number and total length of the contended keys that are sent with a step."""
 
 
 def is_conflict(awaited: Mapping[str, Version | None]) -> bool:
-    """Return True if a step waits for its turn on these records, and not for a change."""
+    """Return True if a step awaits these records because of a conflict, as opposed to awaiting a change."""
     return OUTDATED in awaited.values()
 
 
 def fitting_keys(keys: Iterable[str]) -> tuple[str, ...]:
-    """Return the first keys, as far as they are within the limits."""
+    """Return the first keys, without duplicates, that fit within `MAX_KEYS` and `MAX_CHARACTERS`."""
     found: dict[str, None] = {}
     room = MAX_CHARACTERS
     for key in islice(keys, MAX_KEYS):

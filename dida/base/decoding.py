@@ -1,4 +1,4 @@
-"""Typed decoding with msgspec that any thread may do.
+"""Thread-safe wrappers for msgspec's typed decoding.
 
 When msgspec first meets a class, it caches a description of the fields on that class before the description is
 complete. A second thread that decodes the same class at that moment follows a null pointer, and the process dies. So
@@ -25,7 +25,7 @@ if hasattr(os, "register_at_fork"):
 
 @lru_cache(maxsize=1024)
 def prepare(shape: Any) -> None:
-    """Have msgspec describe a type and all that it contains."""
+    """Make msgspec build and cache its description of a type, including nested types, under the lock."""
     with _describing:
         msgspec.msgpack.Decoder(shape)
 

@@ -1,4 +1,4 @@
-"""When a disk counts as nearly full."""
+"""Decides whether a disk is nearly full."""
 
 LOW_SPACE = 5 * 2**30
 

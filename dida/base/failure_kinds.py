@@ -1,10 +1,13 @@
-"""The kinds of failure that name no exception. They are part of the id of a cause, so they never change."""
+"""The kinds of failure that have no exception class.
+
+They are part of the ids by which failures are grouped into causes, so their values must never change.
+"""
 
 from enum import StrEnum
 
 
 class FailureKind(StrEnum):
-    """Any other failure has the name of its exception, or the code of its DidaError, as its kind."""
+    """The kind of a failure without an exception. Other failures use their exception's name or DidaError code."""
 
     IMPORT = "import failure"
     INVALID_OUTPUT = "invalid output"

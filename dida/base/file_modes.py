@@ -18,7 +18,7 @@ PRIVATE_DIRECTORY = 0o700
 
 
 def private(path: str, flags: int) -> int:
-    """Open a file, which is private if this creates it. Pass this function to `open` as its `opener`."""
+    """Open a file, and make it owner-only if this call creates it. Pass this function to `open` as its `opener`."""
     return open_file(path, flags, PRIVATE_FILE)
 
 
@@ -35,7 +35,7 @@ def is_regular_file(path: str) -> bool:
 
 
 def is_open_at(descriptor: int, file: os.stat_result) -> bool:
-    """Return True if that file is open at the descriptor."""
+    """Return True if the descriptor is open and refers to the file with the given `stat` result."""
     try:
         return os.path.samestat(os.fstat(descriptor), file)
     except OSError:
@@ -43,7 +43,10 @@ def is_open_at(descriptor: int, file: os.stat_result) -> bool:
 
 
 def open_missing_streams() -> None:
-    """Open the null device for closed standard streams, or a file would take the place of one and be replaced."""
+    """Open the null device in place of any closed stdin, stdout or stderr.
+
+    Otherwise the next file to be opened would get that descriptor, and be replaced when the stream is redirected.
+    """
     while (descriptor := os.open(os.devnull, os.O_RDWR)) <= 2:
         os.set_inheritable(descriptor, True)
     os.close(descriptor)

@@ -11,7 +11,7 @@ if not WINDOWS:
     import fcntl
 
 _CANNOT_SYNC = (errno.EACCES, errno.EPERM, errno.EROFS, errno.EINVAL, errno.ENOTSUP)
-"""The errors of a directory that is unreadable or read-only, as opposed to those of a failing disk."""
+"""The errno values that mean that a directory cannot be synced, say because it is read-only, not that a disk fails."""
 
 
 def sync_file(descriptor: int, data_only: bool = False) -> None:

@@ -1,6 +1,6 @@
-"""One object for values that recur in many messages, such as names. Decoding makes a new one each time.
+"""Interns values that recur in many messages, such as names, since decoding creates a new object each time.
 
-This is not `sys.intern`, because Python 3.12 never frees what that has seen.
+This is not `sys.intern`, because Python 3.12 never frees interned strings.
 """
 
 from __future__ import annotations
@@ -19,4 +19,4 @@ def _same(value: T) -> T:
 
 
 interned = cast("Callable[[T], T]", lru_cache(MAX_INTERNED)(_same))
-"""Returns an equal value that it has seen lately, or else this one. It is meant for strings and tuples of them."""
+"""Returns a recently seen object equal to the argument, or else the argument. For strings and tuples of them."""

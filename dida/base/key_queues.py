@@ -1,6 +1,6 @@
-"""The order in which transactions use the records on which they conflict, on a worker and in the ledger.
+"""Queues in which conflicting transactions wait for exclusive use of record keys. Workers and the scheduler use them.
 
-A turn only avoids wasted work. The storage still checks every commit, so a turn may end at any time.
+Holding a key only avoids wasted work. The storage still checks every commit, so a key may be taken away at any time.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 
 class Ticket(NamedTuple):
-    """A transaction's request for a turn on some keys. Tickets sort oldest first, and `number` makes them unique."""
+    """A transaction's request to hold some keys. Tickets sort oldest first, and `number` makes them unique."""
 
     start: float
     number: int
@@ -19,7 +19,7 @@ class Ticket(NamedTuple):
 
 
 class KeyQueues:
-    """A queue for each contended key. A ticket gets all of its keys at once, so turns cannot deadlock."""
+    """A queue for each contended key. A ticket gets all of its keys at once, so tickets cannot deadlock."""
 
     def __init__(self) -> None:
         self._queues: dict[str, list[Ticket]] = {}
@@ -27,11 +27,11 @@ class KeyQueues:
         self._holders: dict[str, Ticket] = {}
 
     def __iter__(self) -> Iterator[str]:
-        """Yield the contended keys, first those that have been so for the longest."""
+        """Iterate over the contended keys, starting with the one that has been contended for the longest."""
         return iter(self._queues)
 
     def contended(self, keys: Iterable[str]) -> list[str]:
-        """Return those of the keys that a ticket holds or waits for."""
+        """Return the given keys that some ticket holds or waits for."""
         return [key for key in keys if key in self._queues]
 
     def ahead(self, key: str) -> Ticket | None:
@@ -39,7 +39,7 @@ class KeyQueues:
         return self._holders.get(key) or next(iter(self._queues.get(key, ())), None)
 
     def exchange(self, old: Ticket | None, new: Ticket | None) -> list[Ticket]:
-        """Remove one ticket and add another, and return the tickets whose turn begins."""
+        """Remove the ticket `old`, add the ticket `new`, and return the tickets that get their keys as a result."""
         changed: set[str] = set()
         if old is not None:
             changed |= old.keys

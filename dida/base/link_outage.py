@@ -1,7 +1,5 @@
-"""Tells a broken link of a scheduler or a worker from a node that has stopped, is paused or is slow.
-
-A node that has got no reply examines the address in rounds. In each round it pings the address, and asks other nodes,
-the witnesses, to try it too.
+"""Distinguishes a broken network link from a peer that has stopped, is paused or is slow. A scheduler or worker that
+gets no reply probes the address in rounds: it pings it, and asks other nodes, the witnesses, to try it too.
 
 **A link is broken only if, in several rounds in a row, a witness got an answer and this node did not.** A witness
 begins later and waits less, so a node that is merely slow fails the witness first. A restart or the end of a pause can
@@ -18,22 +16,26 @@ from math import inf
 from msgspec import Struct
 
 PING_TIMEOUT = 2.0
+"""How many seconds a node waits for the reply to its own ping."""
 WITNESS_TIMEOUT = 1.0
-"""The seconds for which the node itself and a witness wait for the address."""
+"""How many seconds a witness waits for the probed address to answer."""
 ROUND_PAUSE = 2.0
-"""The seconds before each round."""
+"""The pause before each round of probes, in seconds."""
 ROUNDS = 3
-"""The rounds in a row that make a link broken, and those without a witness after which its node counts as stopped."""
+"""How many consecutive rounds decide an outage.
+
+The link is broken if a witness reached the peer in each of them. The peer counts as stopped if none did in any.
+"""
 MAX_WITNESSES = 3
-"""The most nodes that are asked in one round."""
+"""The maximum number of witnesses that are asked in one round."""
 DELAY_WINDOW = 10.0
-"""The seconds for which a link counts as delaying work after it last did."""
+"""For how many seconds a link is reported as delaying work after work last had to wait for it."""
 FORGET_AFTER = 30.0
-"""The seconds after its last use for which an address is examined that nobody reaches."""
+"""For how many seconds after the last failed request a node keeps probing an address that no witness reaches."""
 
 
 class LinkOutage(Struct):
-    """What is known of one address since it has stopped answering. Its first answer ends the outage."""
+    """The results of probing one address that has stopped answering. Its first answer ends the outage."""
 
     failed_at: float
     """When a request other than a round's ping last failed."""
@@ -43,10 +45,10 @@ class LinkOutage(Struct):
     """The node that has reached the address in the last round, if any."""
     rounds: int = 0
     streak: int = 0
-    """The rounds in a row that all had a witness, or all had none."""
+    """The number of consecutive rounds with the same result: a witness reached the address, or none did."""
 
     def choose_witnesses(self, candidates: Sequence[str]) -> list[str]:
-        """Return the last witness, or else the candidates whose turn it is."""
+        """Return the nodes to ask in the next round: the last successful witness, or else candidates in rotation."""
         if self.witness:
             return [self.witness]
         first = self.rounds * MAX_WITNESSES
@@ -54,7 +56,7 @@ class LinkOutage(Struct):
         return [candidates[(first + n) % len(candidates)] for n in range(count)]
 
     def on_round(self, witness: str) -> None:
-        """Take a round in which the ping has failed. `witness` is empty if no other node has got an answer either."""
+        """Record a round in which this node's ping failed. `witness` is a node that got an answer, or empty."""
         if bool(witness) != bool(self.witness):
             self.streak = 0
         self.witness = witness
@@ -68,5 +70,5 @@ class LinkOutage(Struct):
         return now < self.delayed_at + DELAY_WINDOW
 
     def is_stale(self, now: float) -> bool:
-        """Return True if the node has stopped, and is no longer asked for."""
+        """Return True if probing can stop: the peer seems to be down, and no request to it has failed lately."""
         return not (self.witness or self.is_broken) and now >= self.failed_at + FORGET_AFTER

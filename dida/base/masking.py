@@ -10,11 +10,11 @@ import re
 
 MASK = "***"
 MAX_SEARCHED = 4000
-"""The most characters in which `masked_to_fit` looks for the end of a secret."""
+"""The maximum number of characters that `masked_to_fit` scans for the end of a secret."""
 
 _SECRET_PART = re.compile("passw|passphrase|secret|token|signature|credential|cookie|authorization|apikey")
 _SECRET_WORDS = frozenset({"api", "auth", "key", "keys", "pass", "pwd"})
-"""These count only as whole words, so that `author` and `passenger` stay readable."""
+"""Words that make a name look secret, but only as whole words, so that `author` and `passenger` stay readable."""
 _WORD = re.compile("[A-Z]?[a-z]+|[A-Z]+(?![a-z])")
 _KEY = r"""["'](?P<key>[\w .-]{1,100})["']\s*:\s*"""
 _KEYS = re.compile(_KEY)
@@ -29,7 +29,10 @@ def looks_secret(name: str) -> bool:
 
 
 def masked(text: str, keywords: bool = True) -> str:
-    """Return the text with MASK for each such value. Without `keywords`, `name=value` stays, as source code needs."""
+    """Return the text with MASK in place of each value whose name looks secret.
+
+    If `keywords` is false, `name=value` is left alone, which suits source code.
+    """
     pattern = _KEYS_AND_KEYWORDS if keywords else _KEYS
     parts = []
     copied = 0

@@ -1,4 +1,4 @@
-"""What a node counts for those who watch it: plain integers, at which nobody looks until they are asked for."""
+"""The counters, gauges and histograms of a node. They are plain numbers that are read only on request."""
 
 from __future__ import annotations
 
@@ -7,30 +7,30 @@ from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
 BOUNDS = (0.001, 0.005, 0.025, 0.1, 0.5, 2.5, 10.0, 60.0)
-"""Upper bounds of the classes of durations, in seconds; the last class has none."""
+"""The default upper bounds of a histogram's buckets, in seconds. One more bucket has no bound."""
 LONG_BOUNDS = tuple(sorted((*BOUNDS, 30.0, 300.0, 900.0, 3600.0, 21_600.0, 86_400.0)))
-"""The same for runs and steps."""
+"""The upper bounds of the histogram buckets for the durations of runs and steps, in seconds."""
 
 
 class Durations:
-    """How often something took how long."""
+    """A histogram that counts durations in Prometheus buckets."""
 
     __slots__ = ("bounds", "counts", "total")
 
     def __init__(self, bounds: tuple[float, ...] = BOUNDS) -> None:
         self.bounds = bounds
         self.counts = [0] * (len(bounds) + 1)
-        """By class."""
+        """The number of durations in each bucket."""
         self.total = 0.0
-        """All of them together, in seconds."""
+        """The sum of all durations, in seconds."""
 
     def add(self, seconds: float) -> None:
-        """Count one more."""
+        """Record one duration."""
         self.counts[bisect_left(self.bounds, seconds)] += 1
         self.total += seconds
 
     def with_short(self, number: int) -> Durations:
-        """Return the same with so many more that took no time worth measuring."""
+        """Return a copy with `number` more durations in the first bucket, for events too short to measure."""
         other = Durations(self.bounds)
         other.counts = [self.counts[0] + number, *self.counts[1:]]
         other.total = self.total
@@ -41,13 +41,13 @@ Labels = Mapping[str, str]
 
 
 class Metric(NamedTuple):
-    """One metric with its values, by their labels; `name` as Prometheus has it, without `dida_`."""
+    """A Prometheus metric, with a value for each set of labels. `name` lacks the prefix `dida_`."""
 
     name: str
     about: str
     values: Iterable[tuple[Labels, float | Durations]]
     counter: bool = False
-    """True if it never falls."""
+    """True for a counter, whose value never decreases."""
 
 
 def gauge(name: str, about: str, value: float) -> Metric:

@@ -1,7 +1,7 @@
-"""Creates files and directories so that root leaves nothing that their account cannot use.
+"""Creates files and directories with the right owner when root works in another account's directory.
 
-What root creates in another account's directory is given to that account. For other users, these functions are the
-plain system calls.
+What root creates there is given to that account, so that the account can still use it. For other users, these functions
+are the plain system calls.
 
 The account can rename entries and plant links while root works. So an owner is changed only through the descriptor of
 an entry that was just created, and is taken from the descriptor of the directory that holds the entry.
@@ -48,7 +48,10 @@ def owner_of(path: AnyPath) -> Owner | None:
 
 
 def open_file(path: AnyPath, flags: int, mode: int = 0o666, owner: Owner | None = None) -> int:
-    """Work like `os.open`, also as the `opener` of `open`. Root gives a new file to `owner`, or to its directory's."""
+    """Open a file like `os.open`. This also works as the `opener` of `open`.
+
+    As root, give a new file to `owner`, or by default to the owner of its directory.
+    """
     if not flags & os.O_CREAT or not is_for_another_account(path, owner):
         return os.open(path, flags, mode)
 
@@ -66,7 +69,10 @@ def make_empty_file(path: AnyPath, mode: int = 0o666) -> None:
 
 
 def open_source(path: str, flags: int) -> int:
-    """Open a file whose content another account will get. That account's links must not lead to root's secrets."""
+    """Open a file that is to be copied for another account, and return its descriptor.
+
+    Raises PermissionError if a symbolic link that another account controls leads to a file of root's.
+    """
     parent, is_redirected = _open_directory(Path(path).parent)
     try:
         descriptor = _open_existing(parent, Path(path).name, flags, 0)
@@ -79,7 +85,7 @@ def open_source(path: str, flags: int) -> int:
 
 
 def make_directory(path: AnyPath, mode: int = 0o777, *, parents: bool = False, owner: Owner | None = None) -> None:
-    """Create a directory unless it exists. Root gives a new one to `owner`, or to its parent's."""
+    """Create a directory unless it exists. As root, give a new one to `owner`, or else to its parent's owner."""
     parent = Path(path).parent
     if parents and parent != Path(path) and not os.path.lexists(parent):
         make_directory(parent, parents=True, owner=owner)
@@ -91,7 +97,7 @@ def make_directory(path: AnyPath, mode: int = 0o777, *, parents: bool = False, o
 
 
 def make_new_directory(path: AnyPath, mode: int, owner: Owner | None = None) -> None:
-    """Work like `os.mkdir`. Root gives the directory to `owner`, or to its parent's."""
+    """Create a directory like `os.mkdir`. As root, give it to `owner`, or else to its parent's owner."""
     if not is_for_another_account(path, owner):
         os.mkdir(path, mode)
         return
@@ -119,7 +125,7 @@ def staging_directory(target: Path) -> Iterator[Path]:
 
 
 def is_for_another_account(path: AnyPath, owner: Owner | None = None) -> bool:
-    """Return True if this is root, and would give away a new entry at that path."""
+    """Return True if this process is root, and a new file at `path` should belong to another account."""
     if not is_root():
         return False
     if owner is not None and owner.uid != 0:
@@ -152,7 +158,7 @@ def _parent_of(path: AnyPath, wanted: Owner | None) -> Iterator[tuple[int, Owner
 
 
 def _open_directory(path: Path) -> tuple[int, bool]:
-    """Return a descriptor, and whether the path leads through a link that another account controls."""
+    """Open a directory. Return its descriptor, and whether the path has a link that another account controls."""
     flags = getattr(os, "O_PATH", os.O_RDONLY) | os.O_DIRECTORY | os.O_NOFOLLOW
     names = list(path.parts)
     links = 0
@@ -193,7 +199,10 @@ def _open_or_create(parent: int, name: str, flags: int, mode: int, owner: Owner 
 
 
 def _open_link_within_account(link: AnyPath, flags: int, mode: int) -> int | None:
-    """Open or create a link's target if it is in a directory of the link's owner, who controls every entry there."""
+    """Open or create a symbolic link's target if the link's owner also owns the target's directory.
+
+    That is safe, since the owner controls every entry there. Otherwise return None.
+    """
     account = os.lstat(link).st_uid
     if account == 0 or (os.path.exists(link) and not os.path.isfile(link)):
         return None
@@ -205,7 +214,8 @@ def _open_link_within_account(link: AnyPath, flags: int, mode: int) -> int | Non
 
 
 def _open_existing(parent: int, name: str, flags: int, mode: int) -> int:
-    """Open an entry. Another account's link must lead to that account's own file, or to a stream."""
+    """Open an existing file. Another account's symbolic link must lead to its own file, a FIFO or a character
+    device."""
     entry = os.lstat(name, dir_fd=parent)
     if not stat.S_ISLNK(entry.st_mode):
         return os.open(name, flags | os.O_NOFOLLOW, mode, dir_fd=parent)
@@ -225,7 +235,10 @@ def _open_existing(parent: int, name: str, flags: int, mode: int) -> int:
 
 
 def _give(descriptor: int, owner: Owner | None, parent: int, name: str) -> None:
-    """Give a new entry away, unless that locks out a root without CAP_DAC_OVERRIDE or CAP_FOWNER."""
+    """Change the owner of a new file or directory, if possible.
+
+    The change is undone if it locks out a root that lacks CAP_DAC_OVERRIDE or CAP_FOWNER.
+    """
     if owner is None or owner.uid == 0:
         return
     created = os.fstat(descriptor)

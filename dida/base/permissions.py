@@ -1,4 +1,4 @@
-"""Who may do what: the class of each verb names the least permission that it takes."""
+"""The permissions of clients and nodes. Each request class declares the lowest permission that it requires."""
 
 from __future__ import annotations
 
@@ -6,10 +6,10 @@ from enum import StrEnum
 
 
 class Permission(StrEnum):
-    """What a client must be allowed to do for a verb."""
+    """A level of access that a request can require of its sender."""
 
     NONE = "none"
-    """Everybody may, also before the client has shown who it is."""
+    """Allowed to everybody, even before authentication."""
     VIEWER = "viewer"
     """Read records, runs and the state of nodes."""
     RUNNER = "runner"
@@ -17,21 +17,21 @@ class Permission(StrEnum):
     ADMIN = "admin"
     """Start, stop and disturb nodes."""
     NODE = "node"
-    """Speak as a node of the system. Unknown members of such a line belong to a later version: they are ignored."""
+    """Send the requests that nodes use among themselves. Unknown fields in them, from later versions, are ignored."""
 
 
 EVERYTHING = frozenset(Permission)
 NOTHING = frozenset({Permission.NONE})
-"""What a client may do that has not shown who it is."""
+"""The permissions of an unauthenticated client."""
 UNKNOWN_TOKEN = "unknown token: it may have been revoked, or have expired"  # noqa: S105 - a message
 
 
 OF_PEOPLE = (Permission.ADMIN, Permission.RUNNER, Permission.VIEWER)
-"""Those that a person or a program can have; the others are for nodes."""
+"""The roles that a user or a client program can have. The other permissions are for nodes."""
 
 
 def granted(permission: Permission) -> frozenset[Permission]:
-    """Return all that somebody with this permission may do: nodes also read, run and write, but start no nodes."""
+    """Return a permission and all that it implies. NODE implies VIEWER and RUNNER, but not ADMIN."""
     below = {Permission.NONE, Permission.VIEWER, Permission.RUNNER}
     if permission in below:
         return frozenset(each for each in below if list(Permission).index(each) <= list(Permission).index(permission))
@@ -39,15 +39,21 @@ def granted(permission: Permission) -> frozenset[Permission]:
 
 
 ACCESS = "DIDA_ACCESS"
-"""The variable by which `dida up` closes the ports of its nodes. It has the role of each uid, as JSON."""
+"""The environment variable by which `dida up` restricts its nodes' ports to certain local accounts.
+
+Its value is JSON that maps each uid to a role.
+"""
 OPEN_ACCESS = "DIDA_OPEN_ACCESS"
-"""The variable by which `dida up` tells its PCS that it could not close them."""
+"""The environment variable by which `dida up` tells its process-creation service that any account can connect.
+
+It is set if the ports could not be restricted.
+"""
 CANNOT_IDENTIFY = (
     "this system cannot tell which account opens a connection, so DIDA is open to every local account: if you share"
     " the machine, set tls = true, or on Linux allow AF_NETLINK"
 )
 EVERYBODY = "*"
-"""Stands for every local connection, also one whose account is unknown."""
+"""The wildcard account, which matches every local connection, even one whose account is unknown."""
 
 
 def account_refusal(account: str, needed: Permission) -> str:

@@ -20,7 +20,7 @@ from itertools import chain
 import mmh3
 
 POINTS = 1024
-"""Points per name: enough for the shares of 4 names to differ by a few per cent only."""
+"""The number of virtual nodes for each name on a ring. With it, the shares of 4 names differ by a few per cent."""
 
 
 def _position(text: str) -> int:
@@ -29,19 +29,22 @@ def _position(text: str) -> int:
 
 @lru_cache(maxsize=128)
 def _placed(names: tuple[str, ...], points: int) -> tuple[list[int], list[str]]:
-    """The circle: sorted positions and their owners. Cached: views come again, and hashing takes milliseconds."""
+    """Return the sorted positions on a ring, and the name that owns each.
+
+    The result is cached, since the same sets of names recur and hashing takes milliseconds.
+    """
     placed = sorted((_position(f"{name}/{point}"), name) for name in names for point in range(points))
     return [position for position, _ in placed], [name for _, name in placed]
 
 
 class Ring:
-    """Names (of nodes, or of groups of nodes) on the circle; immutable."""
+    """An immutable consistent-hash ring over the names of nodes, or of groups of nodes."""
 
     def __init__(self, names: Iterable[str], points: int = POINTS) -> None:
         self.names = tuple(sorted(set(names)))
         self._positions, self._owners = _placed(self.names, points)
         self._orders: dict[int, tuple[str, ...]] = {}
-        """By the place of the first owner: keys come again, and so do their places."""
+        """A cache of the results of `order`, by the index of the key's first point on the ring."""
 
     def owner(self, key: str) -> str:
         """Return the name to which `key` belongs; LookupError on an empty ring."""
@@ -50,7 +53,7 @@ class Ring:
         return self._owners[bisect_left(self._positions, _position(key)) % len(self._owners)]
 
     def order(self, key: str) -> tuple[str, ...]:
-        """Return all names: the owner first, then its successors in order."""
+        """Return all names in a key's order of preference: its owner first, then the next ones around the ring."""
         start = bisect_left(self._positions, _position(key)) % len(self._owners) if self._owners else 0
         order = self._orders.get(start)
         if order is None:
@@ -68,7 +71,7 @@ class Ring:
 
 
 class Shards:
-    """Replica numbers in groups of `factor`; one group of all if it is None."""
+    """Splits replica numbers into groups of `factor`, and maps keys to groups. If it is None, there is one group."""
 
     def __init__(self, named: Iterable[int], factor: int | None) -> None:
         self._named = sorted(set(named))
@@ -78,7 +81,7 @@ class Shards:
 
     @classmethod
     def told(cls, groups: Sequence[Sequence[int]]) -> Shards:
-        """The groups as a storage node sends them."""
+        """Create an instance from the lists of replica numbers, one for each group, that a storage node sends."""
         named = [replica for group in groups for replica in group]
         return cls(named, len(groups[0]) if len(groups) > 1 else None)
 
@@ -86,13 +89,13 @@ class Shards:
         return self._count
 
     def of_replica(self, replica: int) -> int:
-        """Return the group of a replica, from 0."""
+        """Return the zero-based index of a replica's group."""
         if not self.factor:
             return 0
         return min(bisect_left(self._named, replica) // self.factor, self._count - 1)
 
     def label(self, replica: int) -> str:
-        """Return the group of a replica as data folders and backups name it."""
+        """Return the label of a replica's group, such as "1 of 3", which data folders and backups store."""
         return f"{self.of_replica(replica) + 1} of {self._count}"
 
     def of_key(self, key: str) -> int:
@@ -100,5 +103,5 @@ class Shards:
         return int(self._ring.owner(key)) if self._count > 1 else 0
 
     def replicas(self, group: int) -> list[int]:
-        """Return the named replicas of a group."""
+        """Return the numbers of a group's replicas, among those that were passed to the constructor."""
         return [replica for replica in self._named if self.of_replica(replica) == group]

@@ -1,4 +1,4 @@
-"""What differs on Windows, where only clients and tests run, on free-threaded Python, and in DIDA's image."""
+"""Handles the differences of Windows (for clients and tests only), free-threaded Python and DIDA's Docker image."""
 
 from __future__ import annotations
 
@@ -17,19 +17,22 @@ else:
 
 INHERIT_CONTEXT = "PYTHON_THREAD_INHERIT_CONTEXT"
 EMPTY_THREAD_CONTEXTS = {INHERIT_CONTEXT: "0"}
-"""The environment of every process that runs tasks. Free-threaded Python otherwise copies the current context into each
-new thread, so a pool's thread would belong for ever to the task that happened to start it."""
+"""Environment variables that make new threads start with an empty context, for every process that runs tasks.
+
+Free-threaded Python otherwise copies the current context into each new thread, so a pool's thread would belong for ever
+to the task that happened to start it.
+"""
 _GIVEN_INHERIT_CONTEXT = "_DIDA_GIVEN_INHERIT_CONTEXT"
-"""Tells a node what its PCS has overridden."""
+"""The environment variable that tells a node that the user had set `INHERIT_CONTEXT` before DIDA overrode it."""
 
 
 def asks_to_inherit_contexts(variables: Mapping[str, str]) -> bool:
-    """Return True if the user has turned on what `EMPTY_THREAD_CONTEXTS` turns off."""
+    """Return True if the user's environment asks for new threads to inherit the current context."""
     return "1" in (variables.get(INHERIT_CONTEXT), variables.get(_GIVEN_INHERIT_CONTEXT))
 
 
 def node_environment(variables: Mapping[str, str]) -> dict[str, str]:
-    """Return the environment for a node of a PCS that has these variables."""
+    """Return the environment for a new node, given that of the process-creation service which starts it."""
     environment = {**variables, **EMPTY_THREAD_CONTEXTS}  # a worker without [app] runs tasks itself
     if asks_to_inherit_contexts(variables):
         environment[_GIVEN_INHERIT_CONTEXT] = "1"

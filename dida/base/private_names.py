@@ -21,21 +21,21 @@ TESTED = {
     "django_tasks": ((0, 12), (0, 12)),
     "sqlalchemy": ((2, 0), (2, 1)),
 }
-"""The oldest and the newest minor version of each library."""
+"""The oldest and the newest minor version of each library that DIDA is tested with."""
 
 
 class PrivateName(NamedTuple):
-    """A name that its library does not promise to keep."""
+    """A private name in a library that DIDA relies on, and that a later version may remove."""
 
     module: str
     name: str
-    """Its path within the module, such as `Request._context`."""
+    """The dotted path within the module, such as `Request._context`."""
     purpose: str
-    """What may stop working without it."""
+    """The feature of DIDA that may stop working if the name is missing."""
     is_assigned: bool = False
-    """True if it exists only while the library runs, like an instance's attribute. The module's code must use it."""
+    """True if the name exists only at run time, like an instance attribute. It is then sought in the module's code."""
     since: tuple[int, ...] = ()
-    """The first version of the library that has it."""
+    """The first version of the library that has the name."""
 
     @property
     def library(self) -> str:
@@ -43,7 +43,7 @@ class PrivateName(NamedTuple):
         return self.module.partition(".")[0]
 
     def exists(self) -> bool:
-        """Return True if the installed library has it."""
+        """Return True if the installed version of the library has the name."""
         try:
             if self.is_assigned:
                 return _is_used_in(self.module, self.name.rpartition(".")[2])
@@ -88,7 +88,10 @@ def _version(library: str) -> tuple[int, ...]:
 
 
 def _is_used_in(module: str, name: str) -> bool:
-    """Read the compiled module, since its functions may have been patched, and importing it may need a driver."""
+    """Return True if a module's compiled code mentions the name, or if that code is not available.
+
+    The module is not imported, since its functions may have been patched, and importing it may need a driver.
+    """
     spec = find_spec(module)
     if spec is None:
         return False

@@ -1,4 +1,7 @@
-"""Records and operators, as all parts of the system see them. Clients do without the interfaces, which take longer."""
+"""The types for stored records, and the rules for the names of operators, which all parts of the system share.
+
+They are separate from `dida.interfaces`, which is slower to import and which clients do not need.
+"""
 
 from __future__ import annotations
 
@@ -11,12 +14,12 @@ from dida.base.versions import Version
 from dida.compat import attrs_compatible, stored_as
 
 MAX_OPERATORS = 1000
-"""The most operators of one chain."""
+"""The maximum number of operators in one chain."""
 _TASK_NAME = re.compile(r"(?=.{1,200}$)[\w<][\w<>]*([.:-]+[\w<>]+)+")
 
 
 def is_child(run: str) -> bool:
-    """Return True for the id under which one step of a durable run is executed."""
+    """Return True if the id is that of a child: the one-step run that executes a step of a durable run."""
     return "~" in run
 
 
@@ -62,8 +65,11 @@ class Access(Struct, frozen=True):
     """One access of a step to a record."""
 
     how: str
-    """`read`, `written`, `updated` (by `update_if_value_is`, `replace` or `create`), `deleted`, or `refused` (one of
-    these found another version). `stale`: a refused update found this version deleted or replaced."""
+    """The kind of access: `read`, `written`, `updated`, `deleted`, `refused` or `stale`.
+
+    `updated` is by `update_if_value_is`, `replace` or `create`. `refused` means that a conditional update or deletion
+    found another version. `stale` means that a refused update found this version deleted or replaced.
+    """
     key: str
     version: Version
 
@@ -83,7 +89,10 @@ class Committed(Struct, frozen=True):
 
 @stored_as("dida.records")
 class Page(Struct, frozen=True):
-    """Some records: key to (version, value), newest first. `next` is the key of the next page, or None."""
+    """One page of a listing of records.
+
+    `records` maps each key to its (version, value) pairs, newest first. `next` is the key of the next page, or None.
+    """
 
     records: dict[str, list[tuple[Version, str]]]
     next: str | None

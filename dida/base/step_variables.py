@@ -1,4 +1,4 @@
-"""The context variables that an attempt passes on to the threads that work for it.
+"""Context variables that an attempt to run a step passes on to the threads that it starts or submits work to.
 
 Python gives a new thread an empty context. A copy of the whole context would also hand it the application's variables,
 such as a database session, and would outlive the attempt. So a thread gets only these, and only while the attempt
@@ -20,7 +20,7 @@ class Lifetime(Protocol):
 
     is_closed: bool
     is_interrupted: bool
-    """True once its outcome no longer counts, although its thread may go on."""
+    """True once the attempt's outcome no longer counts, although its thread may still be running."""
 
 
 current_attempt: ContextVar[Lifetime | None] = ContextVar("current_attempt", default=None)
@@ -29,7 +29,7 @@ _variables: list[StepVariable[Any]] = []
 
 
 class StepVariable(Generic[T]):
-    """Works like a `ContextVar`. Where it has not been set, it has the value that the thread has inherited."""
+    """A `ContextVar` that, where it is not set, falls back to the value that the thread inherited from an attempt."""
 
     def __init__(self, name: str, default: T) -> None:
         self._own: ContextVar[T] = ContextVar(name)
@@ -52,21 +52,21 @@ class StepVariable(Generic[T]):
 
 
 class Inheritance(NamedTuple):
-    """The values that an attempt had when it gave work to another thread."""
+    """A snapshot of an attempt's step variables, taken when it hands work to another thread."""
 
     attempt: Lifetime
     values: Mapping[StepVariable[Any], Any]
 
     @staticmethod
     def capture() -> Inheritance | None:
-        """Return what the caller passes on, or None if it works for no running attempt."""
+        """Take a snapshot of the current step variables, or return None if the caller is not in a running attempt."""
         attempt = current_attempt.get()
         if attempt is None or attempt.is_closed:
             return None
         return Inheritance(attempt, {variable: variable.get() for variable in _variables})
 
     def call(self, function: Callable[..., R], /, *args: Any, **kwargs: Any) -> R:
-        """Call a function with these values."""
+        """Call a function so that it inherits the snapshot's values."""
         inherited, attempt = _inherited.set(self), current_attempt.set(self.attempt)
         try:
             return function(*args, **kwargs)

@@ -1,4 +1,4 @@
-"""Text on its way in and out: reading and decoding a project's files, and making users' strings safe to display."""
+"""Reads and decodes a project's text files, and makes users' strings safe to display."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _CONTROLS = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]
 
 
 class Unreadable(UserError):
-    """This account may not read one of the files in which DIDA records a project's system."""
+    """This account has no permission to read one of the state files in a project's `.dida` directory."""
 
 
 def read_own(file: Path) -> bytes:
@@ -46,7 +46,7 @@ def decode_text(data: bytes, name: str) -> str:
 
 
 def escape_controls(text: str) -> str:
-    """Replace what a terminal would act on with visible escapes: control characters, and overrides of the direction.
+    """Replace control characters and text-direction overrides with visible escapes, so a terminal ignores them.
 
     Tabs and newlines stay.
     """

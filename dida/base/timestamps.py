@@ -1,4 +1,4 @@
-"""Timestamps: maps from the stream of an incarnation to a counter; a missing entry is 0.
+"""Timestamps are vector clocks: each maps the names of replicas' update streams to counters. A missing entry is 0.
 
 A client only merges timestamps and sends them back. For a replica a timestamp names the updates that a state includes.
 Source: Ladin, Liskov et al., "Providing High Availability Using Lazy Replication" (1992).
@@ -35,5 +35,5 @@ def merged(first: Mapping[str, int], *others: Mapping[str, int]) -> Timestamp:
 
 
 def lacking(have: Mapping[str, int], wanted: Mapping[str, int]) -> list[str]:
-    """Return the streams of which `have` knows less than `wanted`, sorted."""
+    """Return the sorted names of the streams whose counter is lower in `have` than in `wanted`."""
     return sorted(name for name, count in wanted.items() if have.get(name, 0) < count)

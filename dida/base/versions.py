@@ -12,7 +12,10 @@ from functools import lru_cache
 from dida.compat import stored_as
 
 MAX_NUMBER = 2**53 - 1
-"""Higher numbers are refused: not every JSON reader keeps them exact, and a version of 2^63 would win for ever."""
+"""The highest valid version number.
+
+Not every JSON reader keeps higher numbers exact, and a version of 2^63 would stay the newest for ever.
+"""
 MAX_REPLICA = 2**31 - 1
 
 _FORM = re.compile(r"([0-9]{1,16})\.([0-9]{1,10})")

@@ -1,4 +1,4 @@
-"""Large values and files, kept outside the replicas under the hashes of their contents.
+"""The blob store, which holds large values and files outside the storage replicas, named by their content's hash.
 
 Read `store` first.
 """

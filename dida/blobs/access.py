@@ -11,15 +11,18 @@ if TYPE_CHECKING:
 
 NO_CLIENT = "no client knows this blob's system: keep the client open, and call its blobs.open(blob)"
 BLOB_GATEWAY = "DIDA_BLOB_GATEWAY"
-"""The variable by which `dida up` tells its scheduler where to send the clients that may not use the directory."""
+"""The environment variable that names the gateway for clients which may not access the blob directory.
+
+`dida up` sets it for its scheduler.
+"""
 
 
 class StoreAccess:
-    """How a client gets at its system's store, for the handles that are opened outside steps."""
+    """One client's way to find its system's blob store, for a `dida.Blob` that is opened outside a step."""
 
     find: Callable[[], BlobStore] | None = None
     is_known = False
-    """True once `find` returns the store without asking the system."""
+    """True once `find` can return the store without sending a request."""
 
 
 accesses: WeakSet[StoreAccess] = WeakSet()

@@ -13,7 +13,7 @@ T = TypeVar("T")
 
 
 class FallbackStore(BlobStore):
-    """Uses the directory, and turns to the gateway for each call that the directory denies."""
+    """A blob store that uses the directory, and falls back to the HTTP gateway whenever access is denied."""
 
     def __init__(self, directory: BlobStore, gateway: Callable[[], BlobStore]) -> None:
         self.where = directory.where

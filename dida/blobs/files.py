@@ -1,4 +1,4 @@
-"""What a blob store needs of the place that holds it, and a directory as such a place. All calls block."""
+"""The interface of a blob store's backend (`Files`), and its implementation for a directory. All calls block."""
 
 from __future__ import annotations
 
@@ -19,58 +19,67 @@ from dida.blobs.stalls import stalls
 from dida.errors import StorageFull, Unavailable
 
 PARTIAL = "partial-"
-"""The prefix of files that are being written."""
+"""The name prefix of files that are still being written."""
 MARKER = "dida-blobs"
-"""The file with a directory's random id, by which a process knows that it sees the same one as the scheduler."""
+"""The name of the file with a blob directory's random id.
+
+A process compares the id to verify that it sees the same directory as the scheduler.
+"""
 LAST_STORE = "blob-store"
-"""The file in a scheduler's data directory with the path of the store that it has used last."""
+"""The name of the file in a scheduler's data directory that holds the path of the blob store it last used."""
 HEADROOM = 256 * 2**20
-"""The bytes that blobs leave free, or a quarter of a small disk. Records and logs are often on the same one."""
+"""The bytes of disk space that blobs must leave free, since records and logs often share the disk.
+
+On a small disk, a quarter of its size applies instead.
+"""
 SPARE_INODES = 10_000
-"""The same for inodes, which small blobs use up first. The sweep needs one to delete a blob."""
+"""The number of inodes that blobs must leave free. Small blobs use up inodes first, and a deletion needs one."""
 PIECE = 4 * 2**20
-"""The most bytes that are written between two looks at the free space."""
+"""The maximum number of bytes in one read or write. Free space is checked before each write."""
 RESOLUTION = 1.0
-"""The most seconds by which the time of a file is rounded down."""
+"""The maximum number of seconds by which a backend rounds a file's modification time down."""
 
 
 class AccessDenied(Unavailable):
-    """This account may not use the directory in that way."""
+    """This account lacks the permission for an operation on the directory, or the directory is read-only."""
 
 
 class Draft(Protocol):
-    """A file that has no name yet."""
+    """A file that is being written, and gets its name only when it is committed."""
 
     def write(self, data: bytes, /) -> object:
-        """Append."""
+        """Append data to the file."""
 
     def commit(self, name: str) -> None:
-        """Give it a name, in one step and durably."""
+        """Publish the file under `name`, atomically and durably."""
 
 
 class Files(Protocol):
-    """Files by name, without folders. A write is visible to all once it returns. Methods raise DidaError."""
+    """A flat collection of named files, such as a directory or an S3 bucket.
+
+    A write is visible to all readers once it returns. Methods raise DidaError.
+    """
 
     where: str
-    """The place, as users have named it."""
+    """The path or URL, as the user has given it."""
 
     def draft(self) -> AbstractContextManager[Draft]:
         """Begin a file, which is discarded unless it is committed."""
 
     def write(self, name: str, data: bytes) -> None:
-        """Create or replace a file, in one step and durably."""
+        """Create or replace a file, atomically and durably."""
 
     def touch(self, name: str) -> None:
         """Create a file, or set its time to now. That need not survive a power loss."""
 
     def refresh(self, name: str) -> None:
-        """Like `touch`, where that is optional: it tries only once, and may skip a file that was just touched."""
+        """Do a best-effort `touch`, which tries only once, and may skip a file that was just touched."""
 
     def touched(self, name: str) -> float:
-        """Return the time of the last `touch`, not rounded down, and by the writer's clock if possible; else 0."""
+        """Return the exact time of a file's last `touch`, by the writer's clock if possible, or 0 if it is missing."""
 
     def sync(self) -> None:
-        """Make the files durable that others have just committed."""
+        """Make sure that files which other writers have just committed are durable."""
 
     def open(self, name: str) -> BinaryIO | None:
         """Return a seekable stream, whose reads may raise OSError; None if there is no such file."""
@@ -79,7 +88,7 @@ class Files(Protocol):
         """Return a file's time by the store's clock, in seconds since 1970; None if there is no such file."""
 
     def listing(self) -> dict[str, float]:
-        """Return the time of each file."""
+        """Return the modification time of each file, by name."""
 
     def sizes(self) -> Iterator[tuple[str, int]]:
         """Yield the name and size of each file, without holding them all in memory."""
@@ -89,7 +98,7 @@ class Files(Protocol):
 
 
 def prepare_directory(path: str) -> str:
-    """Make a directory a blob store unless it is one, and return its id. Raises DidaError."""
+    """Initialize a directory as a blob store if it is not one yet, and return its id. Raises DidaError."""
     directory = Directory(path, "")
     with directory.errors():
         make_directory(path, parents=True)
@@ -108,7 +117,7 @@ def prepare_directory(path: str) -> str:
 
 
 def check_mounted(path: str) -> None:
-    """Raise Unavailable unless a directory that has been a blob store still is one."""
+    """Raise Unavailable if a former blob directory has lost its marker file, for example by being unmounted."""
     marker = os.path.join(path, MARKER)
     if not os.path.exists(marker):
         raise Unavailable(
@@ -118,40 +127,43 @@ def check_mounted(path: str) -> None:
 
 
 def check_same_store(data: str, place: str) -> None:
-    """Call `check_mounted` if the scheduler with that data directory has used the place before."""
+    """Check that the blob directory `place` is still mounted, if the scheduler used it last time.
+
+    `data` is the scheduler's data directory. Raises Unavailable.
+    """
     with suppress(OSError), open(os.path.join(data, LAST_STORE), "rb") as last:
         if "://" not in place and os.fsdecode(last.read()) == os.path.abspath(place):
             check_mounted(place)
 
 
 def _headroom(space: os.statvfs_result) -> int:
-    """Return the bytes that blobs leave free. That is 0 if the file system reports no size."""
+    """Return how many bytes blobs must leave free on a file system, or 0 if it reports no size."""
     return min(HEADROOM, space.f_blocks * space.f_frsize // 4)
 
 
 class Directory:
-    """The files in a directory whose marker has that id."""
+    """Implements `Files` for a directory, and checks that its marker file holds `id`, unless that is empty."""
 
     def __init__(self, path: str, id: str, what: str = "blob store", is_private: bool = False) -> None:
-        """`what` names it in errors. Only their owner can read the files of a private one."""
+        """`what` describes the directory in error messages. With `is_private`, only their owner can read its files."""
         self.where = path
         self._what = what
         self._opener = private if is_private else None
         self._id = id
 
     def found_id(self) -> str:
-        """Return the id in the marker; empty if there is none."""
+        """Return the id in the directory's marker file, or an empty string if there is none."""
         with suppress(FileNotFoundError, NotADirectoryError), open(self._path(MARKER), errors="replace") as marker:
             return marker.read(100).strip()
         return ""
 
     def noted(self, size: int = 0) -> AbstractContextManager[None]:
-        """Note a call that moves so many bytes, so that the status can say if it hangs."""
+        """Track a blocking call that transfers `size` bytes, so that the node's status can report it if it hangs."""
         return stalls.call(f"the {self._what} {self.where}", size)
 
     @contextmanager
     def errors(self) -> Iterator[None]:
-        """Note a call, check that it is the right directory, and turn an OSError into a DidaError."""
+        """Guard a file operation: track it for hangs, check the directory's id, and turn OSError into DidaError."""
         with self.noted(), self._translated():
             self._check_id()
             yield
@@ -176,7 +188,7 @@ class Directory:
             raise kind(f"cannot use the {self._what} {self.where}: {why}") from None
 
     def room(self) -> float:
-        """Return the bytes that blobs may still take, which is infinite if the file system reports no size."""
+        """Return how many more bytes blobs may use, or infinity if the file system reports no size."""
         with self.errors():
             space = os.statvfs(self.where)
         return max(0, space.f_bavail * space.f_frsize - _headroom(space)) if space.f_blocks else inf
@@ -188,7 +200,7 @@ class Directory:
         return is_nearly_full(self.room(), space.f_blocks * space.f_frsize)
 
     def check_room(self, size: int) -> None:
-        """Raise StorageFull if so many more bytes would use up the headroom."""
+        """Raise StorageFull if writing `size` more bytes would leave too little free space, or if inodes are low."""
         if not hasattr(os, "statvfs"):  # Windows, where no node needs the headroom
             return
         space = os.statvfs(self.where)
@@ -223,7 +235,7 @@ class Directory:
                     os.unlink(file.name)
 
     def _hand_over(self, file: BinaryIO) -> None:
-        """Give a blob of root to the account that has created the store, from which root's umask could hide it."""
+        """As root, give a new blob to the account that created the store, since root's umask could hide it."""
         if self._id and is_root():
             with suppress(OSError):  # root may lack that right, as on NFS
                 os.fchown(file.fileno(), os.lstat(self._path(MARKER)).st_uid, -1)
@@ -288,7 +300,7 @@ class Directory:
 
 
 class _NotedFile(io.FileIO):
-    """A file whose reads are noted."""
+    """A file whose reads are tracked, so that a hanging one is reported."""
 
     def __init__(self, path: str, directory: Directory) -> None:
         super().__init__(path)

@@ -1,4 +1,4 @@
-"""Keeps obstore's threads out of a process whose forks must be able to use S3.
+"""Keeps S3 usable after a fork, by making the parent process send its S3 requests from short-lived children.
 
 obstore starts its threads once, at the first request. A later fork lacks them, and cannot start them again.
 """
@@ -22,12 +22,15 @@ _parents: set[int] = set()
 
 
 def keep_s3_usable_in_forks() -> None:
-    """Make this process send its own requests from short-lived children."""
+    """Make this process send its own S3 requests from short-lived child processes."""
     _parents.add(os.getpid())
 
 
 def outside_parent(request: Callable[P, T]) -> Callable[P, T]:
-    """Decorate a function that uses obstore. It must have a deadline, and a result that MessagePack can hold."""
+    """Decorate a function that uses obstore, so that it runs in a fork after `keep_s3_usable_in_forks`.
+
+    The function must have a deadline, and a result that MessagePack can encode.
+    """
 
     @wraps(request)
     def call(*arguments: P.args, **keywords: P.kwargs) -> T:

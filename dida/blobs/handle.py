@@ -22,7 +22,7 @@ _EXPIRING = f'"reference":"{PREFIX}file:'
 _KEPT = re.compile(f'"reference":"({PREFIX}kept:[0-9a-f:]+)"')
 
 current_store: StepVariable[Callable[[], BlobStore] | None] = StepVariable("current_store", None)
-"""Set while a step or a flow runs."""
+"""A function that returns the blob store of the running step or flow. It is None outside them."""
 
 
 @dataclass(frozen=True)
@@ -58,28 +58,28 @@ class Blob:
 
 
 def reference_of(blob: Blob) -> Reference:
-    """Return the parts of a handle. Raises InvalidValue if it is none."""
+    """Return a blob's parsed reference. Raises InvalidValue if the argument is not a `Blob`."""
     if not (isinstance(blob, Blob) and (found := parse(blob.reference))):
         raise InvalidValue(f"expected a dida.Blob, got {type(blob).__name__}")
     return found
 
 
 def kept_reference(blob: Blob) -> Reference:
-    """Do the same for a blob that was stored with `keep=True`."""
+    """Return a blob's parsed reference. Raises InvalidValue unless it was stored with `keep=True`."""
     if (found := reference_of(blob)).kind != "kept":
         raise InvalidValue("only a blob that was stored with keep=True can be deleted: others expire by themselves")
     return found
 
 
 def for_record(text: str, key: str) -> str:
-    """Return the text of a record's value. Raises InvalidValue if it has a blob that would expire."""
+    """Return a record's encoded value unchanged. Raises InvalidValue if it refers to a blob that would expire."""
     if _EXPIRING in text:
         raise InvalidValue(f"the value for {key!r} has a blob that would expire: store it with keep=True")
     return text
 
 
 def newly_kept(text: str, old: str | None) -> list[str]:
-    """Return the references of the kept blobs that a record's value has, and that its old value did not have."""
+    """Return the references to `keep=True` blobs that are in a record's new value, but not in its `old` one."""
     if PREFIX not in text:
         return []
     return sorted(set(_KEPT.findall(text)) - set(_KEPT.findall(old or "")))

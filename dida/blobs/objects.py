@@ -1,4 +1,4 @@
-"""An S3 bucket as the place of a blob store, through obstore. All calls block.
+"""The S3 backend of the blob store, which uses the obstore library. All calls block.
 
 An object's name is the hash of its content, and S3 cannot rename. So a draft is a temporary file on this machine.
 
@@ -39,19 +39,22 @@ if TYPE_CHECKING:
 
 CONNECT_TIMEOUT = timedelta(seconds=5)
 REQUEST_TIMEOUT = timedelta(seconds=60)
-"""The time for one request, besides the time for its bytes."""
+"""The timeout of one request. A large transfer gets extra time for its size."""
 RETRY_TIMEOUT = timedelta(seconds=10)
 """How long a request is repeated while the server is overloaded or cannot be reached."""
 PART_RETRY_TIMEOUT = timedelta(minutes=4)
-"""The same for a part of an upload, whose first attempt may be slow. MAX_RETRIES ends quick attempts sooner."""
+"""How long one part of a multipart upload is retried, which allows for a slow first attempt.
+
+If attempts fail quickly, MAX_RETRIES ends them sooner.
+"""
 MAX_RETRIES = 20
 FIRST_PAUSE = 0.25
 MAX_PAUSE = 2.0
-"""The most seconds between two attempts."""
+"""The longest pause between two attempts at a request, in seconds."""
 RECENT = 2.0
-"""Seconds after a `touch` in which `refresh` writes nothing."""
+"""For how many seconds after a file was touched `refresh` skips touching it again."""
 PART = 8 * 2**20
-"""The bytes of one request of an upload, unless that would take more than MAX_PARTS."""
+"""The size in bytes of one part of an upload. Parts are larger if there would be more than MAX_PARTS."""
 MAX_PARTS = 10_000
 CONCURRENT_PARTS = 2
 CREDENTIALS = (
@@ -61,7 +64,10 @@ CREDENTIALS = (
     ("AWS_CONTAINER_CREDENTIALS_FULL_URI", "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE"),
     ("AWS_METADATA_ENDPOINT",),
 )
-"""The variables of each source of credentials. Without any, obstore would ask an address that nobody has named."""
+"""The environment variables that each source of AWS credentials needs.
+
+One source must be set, or obstore would contact an address that the user has not configured.
+"""
 ENDPOINTS = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT")
 
 _URL = re.compile(r"s3://([a-z0-9][a-z0-9._-]{1,61}[a-z0-9])((?:/(?!\.\.?(?:/|$))[\w.=+-]+)*)/?", re.ASCII)
@@ -69,10 +75,13 @@ _SERVER = re.compile(r"https?://([\w.-]+|\[[0-9a-f:]+\])(:[0-9]{1,5})?(/[\w./-]*
 
 
 class Bucket:
-    """The objects under `s3://BUCKET/PREFIX`. Making one sends no request, and raises UserError if it cannot work."""
+    """Implements `Files` for the objects under `s3://BUCKET/PREFIX`.
+
+    The constructor sends no request. It raises UserError if the URL is invalid or obstore is not installed.
+    """
 
     def __init__(self, url: str, what: str = "blob store") -> None:
-        """`what` names it in errors."""
+        """`what` describes the bucket's purpose in error messages."""
         self._what = what
         if (found := _URL.fullmatch(url)) is None:
             shown = escape_controls(re.sub(r"//.*@", "//…@", url))
@@ -83,7 +92,7 @@ class Bucket:
         self._bucket, self._prefix = found[1], found[2].lstrip("/")
         self._sends_checksums = False
         self._stores: dict[tuple[timedelta, timedelta | None, bool, bool], S3Store] = {}
-        """A client for each timeout and retry timeout, which obstore cannot set for a single request."""
+        """Cached obstore clients by their settings, since obstore cannot set timeouts for a single request."""
 
     def _connect(
         self, timeout: timedelta, retry_timeout: timedelta | None, is_upload: bool, checksums: bool
@@ -124,7 +133,10 @@ class Bucket:
 
     @contextmanager
     def _client(self, retry_timeout: timedelta | None, sent: int = 0, received: int = 0) -> Iterator[S3Store]:
-        """Yield a client for requests that move so many bytes at once. Without `retry_timeout` it tries only once."""
+        """Yield an obstore client whose timeout allows for `sent` and `received` bytes. Errors become Unavailable.
+
+        Without `retry_timeout`, the client tries each request only once.
+        """
         from obstore.exceptions import BaseError
 
         if _first_process() != os.getpid():
@@ -177,7 +189,10 @@ class Bucket:
         self._put_parts(name, source, part)
 
     def _put(self, name: str, content: Callable[[], bytes]) -> None:
-        """Write an object in one request. Repeat that until it succeeds, or until another writer has succeeded."""
+        """Write an object in one request, and retry transient errors for up to `RETRY_TIMEOUT`.
+
+        The write also counts as done if another writer writes the object meanwhile.
+        """
         from obstore.exceptions import BaseError
 
         ends = inf
@@ -279,7 +294,10 @@ def _first_process() -> int:
 
 
 def _timeout(size: int) -> timedelta:
-    """Return the time for a request with so many bytes. It is rounded up to a power of two, so few clients are made."""
+    """Return the timeout for a request of `size` bytes.
+
+    The size is rounded up to a power of two, because each distinct timeout needs its own client.
+    """
     if size <= SLOWEST:
         return REQUEST_TIMEOUT
     return REQUEST_TIMEOUT + timedelta(seconds=2 ** (size - 1).bit_length() / SLOWEST)

@@ -7,15 +7,16 @@ from collections.abc import Callable
 from typing import Any
 
 RANGE = 4 * 2**20
-"""The most bytes of one request, and so of the stream's memory."""
+"""The maximum number of bytes that one request fetches, which is also the size of the stream's buffer."""
 SLOWEST = 16 * 1024
-"""The bytes per second of the slowest link to a server that a transfer's timeout allows for."""
+"""The lowest transfer rate that timeouts allow for, in bytes per second."""
 
 
 class RangeReader(io.RawIOBase):
-    """`fetch` returns the bytes from a start up to an end. `first` is the beginning, if that is here already.
+    """A seekable stream that gets its bytes by calling `fetch(start, end)`.
 
-    No connection stays open between reads, so the reader may take its time.
+    `first` is the beginning of the file, if the caller has it already. No connection stays open between reads, so the
+    reader may take its time.
     """
 
     def __init__(self, fetch: Callable[[int, int], bytes], size: int, first: bytes = b"") -> None:

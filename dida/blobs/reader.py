@@ -23,7 +23,10 @@ def unreadable(where: str, problem: OSError) -> Unavailable:
 
 
 class VerifyingReader(io.RawIOBase):
-    """Raises Damaged instead of returning the last bytes of a damaged blob. Reading out of order checks all first."""
+    """A stream that checks a blob's hash, and raises Damaged instead of returning a corrupt blob's last bytes.
+
+    A read that is not sequential first verifies the whole blob.
+    """
 
     def __init__(self, source: BinaryIO, reference: Reference, where: str) -> None:
         self._source = source

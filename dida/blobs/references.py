@@ -1,4 +1,5 @@
-"""The short texts that stand for blobs in lines, in the ledger and in histories. Nothing here does I/O.
+"""References: short strings that stand for blobs in protocol messages and stored runs. To pack a large value is to
+replace it with a reference that carries the content in memory. Nothing here does I/O.
 
 A reference is `dida-blob:KIND:SHA256:SIZE`. The kind `text` stands for the content as UTF-8, and `bytes` for the JSON
 of the content, which is a base64 string. `file` is a `dida.Blob`, and `kept` one that lasts until it is deleted.
@@ -16,13 +17,13 @@ from dida.errors import InvalidValue
 
 PREFIX = "dida-blob:"
 MAX_INLINE = 512 * 1024
-"""The most bytes of an input or output that travels in lines."""
+"""The maximum size in bytes of an input or output that is sent inline, and not as a blob."""
 MAX_ON_LINE = 960 * 1024
-"""The most bytes that inputs and outputs may take on one line, where they are escaped."""
+"""The maximum total size in bytes of the inputs and outputs in one protocol message, after JSON escaping."""
 MAX_VALUE = 256 * 2**20
-"""The most bytes of an input or output. It is held in memory, unlike a `dida.Blob`."""
+"""The maximum size in bytes of an input or output, which is held in memory, unlike a `dida.Blob`."""
 ESCAPED = 6
-"""The most bytes that a character takes on a line."""
+"""The maximum number of bytes that one character takes after JSON escaping."""
 SETTING = "set blobs in dida.toml (--blobs of a scheduler)"
 NO_STORE = f"this system has no blob store: {SETTING}, and upgrade any older node"
 
@@ -30,7 +31,7 @@ _REFERENCE = re.compile(PREFIX + r"(text|bytes|file|kept):([0-9a-f]{64}):(0|[1-9
 
 
 class Reference(NamedTuple):
-    """Names a blob. `token` tells apart the holders of one kept content."""
+    """A parsed reference to a blob. `token` distinguishes the holders of equal content stored with `keep=True`."""
 
     kind: str
     digest: str
@@ -42,7 +43,7 @@ class Reference(NamedTuple):
 
 
 def parse(text: str) -> Reference | None:
-    """Return the reference that a whole text is, if it is one."""
+    """Parse a string that consists of exactly one reference, or return None."""
     found = _REFERENCE.fullmatch(text) if text.startswith(PREFIX) else None
     if found is None or (found[1] == "kept") != bool(found[4]):
         return None
@@ -50,24 +51,24 @@ def parse(text: str) -> Reference | None:
 
 
 def value_reference(text: str) -> Reference | None:
-    """Return the reference that a text is, if it stands for an input or output."""
+    """Parse a reference to a large input or output. Return None for any other string, including file references."""
     found = parse(text) if text.startswith(PREFIX) else None
     return found if found and found.kind in ("text", "bytes") else None
 
 
 def digests_in(text: str) -> set[str]:
-    """Return the hashes of all blobs that a text names."""
+    """Return the hashes of all blobs that a text refers to."""
     return {found[2] for found in _REFERENCE.finditer(text)} if PREFIX in text else set()
 
 
 class Packed(str):
-    """A text that is or has references, with the contents that they stand for."""
+    """A string that is or contains references, and carries the contents of those blobs in `contents`."""
 
     contents: Mapping[Reference, bytes]
 
 
 def packed(text: str, contents: Mapping[Reference, bytes]) -> str:
-    """Return a text with those contents, if there are any."""
+    """Attach blob contents to a text, as a `Packed`. Return the text unchanged if there are none."""
     if not contents:
         return text
     made = Packed(text)
@@ -76,7 +77,7 @@ def packed(text: str, contents: Mapping[Reference, bytes]) -> str:
 
 
 def contents_of(text: str) -> Mapping[Reference, bytes]:
-    """Return the contents that a text carries."""
+    """Return the blob contents that are attached to a `Packed` text. A plain string has none."""
     return text.contents if isinstance(text, Packed) else {}
 
 
@@ -103,9 +104,9 @@ def pack_bytes(value: object, what: str, limit: int = MAX_INLINE) -> str | None:
 
 
 def pack(text: str, what: str, limit: int = MAX_INLINE, room: int = MAX_ON_LINE) -> str:
-    """Return a text as it is, or a reference if it is too long or could be taken for one. Raises InvalidValue.
+    """Replace a text with a packed reference if it is too long or looks like one. Otherwise return it unchanged.
 
-    It may have `limit` bytes, and take `room` bytes on a line, where it is escaped.
+    Too long means over `limit` bytes, or over `room` bytes after JSON escaping. Raises InvalidValue above `MAX_VALUE`.
     """
     if len(text) <= min(limit, room) // ESCAPED and not text.startswith(PREFIX):
         return text
@@ -121,19 +122,22 @@ def pack(text: str, what: str, limit: int = MAX_INLINE, room: int = MAX_ON_LINE)
 
 
 def size_on_line(text: str) -> int:
-    """Return the bytes of a text once it is escaped."""
+    """Return the size of a text in bytes after JSON escaping, without the quotes."""
     return len(msgspec.json.encode(str.__str__(text))) - 2
 
 
 def raw_bytes(text: str) -> bytes | None:
-    """Return the bytes that a packed reference stands for, if it is of that kind."""
+    """Return the content of a packed reference of the kind `bytes`, or None for any other text."""
     if isinstance(text, Packed) and (found := value_reference(text)) and found.kind == "bytes":
         return text.contents.get(found)
     return None
 
 
 def opened(text: str) -> str:
-    """Return the text that a packed reference stands for. Bytes stay packed, so that they need not be encoded."""
+    """Return the content of a packed reference of the kind `text`, or any other text unchanged.
+
+    References to bytes stay packed, so that the bytes need not be encoded.
+    """
     if not (isinstance(text, Packed) and (found := value_reference(text)) and found.kind == "text"):
         return text
     inner = {reference: content for reference, content in text.contents.items() if reference != found}
@@ -144,7 +148,7 @@ def opened(text: str) -> str:
 
 
 def expanded(text: str) -> str:
-    """Return a text as it would be without blobs."""
+    """Return a packed text as a plain string, with its references replaced by the contents that it carries."""
     if not isinstance(text, Packed):
         return text
     if (content := raw_bytes(text := opened(text))) is not None:

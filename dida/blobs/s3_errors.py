@@ -1,4 +1,4 @@
-"""What the errors of obstore mean. It has few classes for them, so their text has to be read."""
+"""Interprets the S3 errors of the obstore library by parsing their text, since it has few exception classes."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def needs_checksum(problem: Exception) -> bool:
 
 
 def reason(problem: Exception) -> str:
-    """Return one line for an error, which has dozens."""
+    """Summarize a many-line obstore error in one line, with advice where possible."""
     text = str(problem)
     status = _status(text)
     reply = _reply(text)

@@ -16,7 +16,10 @@ if TYPE_CHECKING:
 
 
 def open_in_any(accesses: Sequence[StoreAccess], reference: Reference) -> BinaryIO:
-    """Return the stream of the first store that has the blob. No system is asked if a known store has it."""
+    """Open a blob in the first of the clients' stores that has it.
+
+    Stores whose location is known are tried first, so that no system is asked for its location needlessly.
+    """
     known: list[Callable[[], BlobStore]] = []
     unknown: list[Callable[[], BlobStore]] = []
     for access in accesses:
@@ -38,7 +41,10 @@ def open_in_any(accesses: Sequence[StoreAccess], reference: Reference) -> Binary
 
 
 def _try_all(finders: Sequence[Callable[[], BlobStore]], reference: Reference) -> Iterator[BinaryIO | Exception]:
-    """Try the stores at once, and yield the outcomes as they arrive. A stream that nobody takes closes itself."""
+    """Open a blob in all the stores concurrently, and yield each stream or exception as it arrives.
+
+    A stream that the caller does not consume closes itself.
+    """
     outcomes: SimpleQueue[BinaryIO | Exception] = SimpleQueue()
 
     def attempt(find: Callable[[], BlobStore]) -> None:

@@ -1,4 +1,4 @@
-"""Notes this process's blocking calls on the blob directory and the history, and names a store that makes no progress.
+"""Tracks this process's blocking calls on the blob directory and the run history, and reports stores that hang.
 
 A call on a hung mount cannot be interrupted, and it succeeds after the repair. So nothing is probed, failed or
 restarted here. Only single calls are timed, never a whole transfer.
@@ -14,16 +14,19 @@ from threading import Event, Thread, get_ident
 from time import monotonic
 
 STALL_SECONDS = 20.0
-"""How long a call may take without progress, besides the time for its bytes."""
+"""How long a call may make no progress before it counts as stalled. It gets extra time for the bytes it moves."""
 SLOWEST = 2**20
-"""The bytes per second that a call is expected to move at least."""
+"""The lowest transfer rate that is expected of a call, in bytes per second."""
 LINGER_SECONDS = 30.0
-"""How long the report of a child process outlasts it. A timeout ends a stuck one, and the next is reported by then."""
+"""How long a child process's stalls are still reported after it has exited.
+
+That bridges the gap between a timeout ending one stuck child and the next child reporting the stall.
+"""
 LOOK_INTERVAL = 1.0
 
 
 class Stalls:
-    """The calls of all threads of one process, and what its child processes have reported."""
+    """Tracks the blocking calls of all threads in this process, and the stalls that its child processes report."""
 
     def __init__(self) -> None:
         self.clear()
@@ -31,14 +34,14 @@ class Stalls:
     def clear(self) -> None:
         """Forget everything, as a forked child must."""
         self._calls: dict[int, tuple[str, float]] = {}
-        """For each thread in a call, its store and when it counts as stalled."""
+        """For each thread that is in a call: the store, and the time from which the call counts as stalled."""
         self._of_children: dict[int, tuple[list[str], float]] = {}
-        """For each child, its stalled stores and until when that holds."""
+        """For each child process: the stores that it has reported as stalled, and when that report expires."""
         self._report: Callable[[list[str]], None] | None = None
 
     @contextmanager
     def call(self, store: str, size: int = 0) -> Iterator[None]:
-        """Note a blocking call that moves so many bytes. `store` is a description such as "the history /data"."""
+        """Track a blocking call that transfers `size` bytes. `store` is a description such as "the history /data"."""
         if self._report is not None:
             self._start_reporting()
         thread = get_ident()
@@ -52,7 +55,7 @@ class Stalls:
                 self._calls[thread] = outer[0], monotonic() + STALL_SECONDS
 
     def on_progress(self, size: int = 0) -> None:
-        """Note that this thread's call has got further, and moves so many bytes next."""
+        """Restart the stall timer of this thread's call, allowing for the `size` bytes that it transfers next."""
         if (call := self._calls.get(thread := get_ident())) is not None:
             self._calls[thread] = call[0], monotonic() + STALL_SECONDS + size / SLOWEST
 
@@ -64,7 +67,7 @@ class Stalls:
         return sorted(stores.union(*(each for each, _ in self._of_children.values())))
 
     def problems(self) -> list[str]:
-        """Return the lines for a node's status."""
+        """Return a message about each stalled store, for the node's status."""
         return [
             f"{store} has not answered for over {STALL_SECONDS:g} s: check its disk or mount"
             for store in self.stalled()
@@ -73,7 +76,10 @@ class Stalls:
     # --- between processes ----------------------------------------------------------------------
 
     def report_to(self, report: Callable[[list[str]], None]) -> None:
-        """In a child: have `report` called whenever the stalled stores change. The first call starts its thread."""
+        """In a child process, have `report` called whenever the list of stalled stores changes.
+
+        The reporting thread starts with the first tracked call.
+        """
         self._report = report
 
     def _start_reporting(self) -> None:
@@ -90,7 +96,7 @@ class Stalls:
                 report(reported := stores)
 
     def on_report(self, child: int, stores: Iterable[str]) -> None:
-        """Take the report of a child, which any number identifies."""
+        """Record the stalled stores that a child process has reported. `child` is any number that identifies it."""
         self._of_children[child] = list(stores), inf
 
     def on_child_ended(self, child: int) -> None:

@@ -1,4 +1,4 @@
-"""Puts blobs into a place and gets them out. All calls block, and raise DidaError.
+"""Stores and loads blobs in a directory or an object store. All calls block, and raise DidaError.
 
 A blob is the file named by its hash. Beside it may be these, each after the hash and a dot:
 
@@ -40,12 +40,15 @@ from dida.errors import Damaged, DidaError, InvalidValue
 
 LEASE, PARTS, KEPT, DOOMED = ".lease", ".parts", ".kept.", ".doomed"
 DOOMED_SECONDS = 60.0
-"""The age from which a `doomed` marker counts as left behind. Until then, writers wait for the sweep."""
+"""The age at which a `doomed` file, which announces a blob's deletion, counts as abandoned.
+
+Until then, writers of that blob wait for the sweep.
+"""
 POLL = 0.25
 HOLD = "dida-backup-"
-"""The prefix of the file by which a running backup keeps every blob from being deleted."""
+"""The name prefix of the file by which a running backup prevents all deletions of blobs."""
 HOLD_SECONDS = 180.0
-"""The age from which such a file counts as left behind."""
+"""The age at which a backup's `HOLD` file counts as abandoned."""
 
 Source = bytes | bytearray | memoryview | BinaryIO
 
@@ -60,32 +63,32 @@ class MissingBlob(Damaged):
 
 
 class BlobStore(ABC):
-    """A system's blobs. `where` names the place in errors."""
+    """The interface of a system's blob store. `where` is its path or URL, for error messages."""
 
     where: str
 
     @abstractmethod
     def put_value(self, reference: Reference, content: bytes) -> None:
-        """Store an input or output."""
+        """Store the content of a large input or output under its reference."""
 
     @abstractmethod
     def put_file(self, chunks: Iterable[bytes], token: str) -> Reference:
-        """Store a file; with a `token`, until it is released."""
+        """Store a file, and return its reference. With a `token`, the blob does not expire until it is released."""
 
     @abstractmethod
     def release(self, reference: Reference) -> None:
-        """Stop keeping a kept blob."""
+        """Release a blob that was stored with `keep=True`, so that it can expire."""
 
     @abstractmethod
     def is_kept(self, reference: Reference) -> bool:
-        """Return True unless a kept blob has been released."""
+        """Return True if a blob that was stored with `keep=True` has not been released yet."""
 
     @abstractmethod
     def stream(self, reference: Reference) -> BinaryIO | None:
-        """Return a blob's content, unchecked; None if it is missing."""
+        """Open a blob without verifying its hash. Return None if it is missing."""
 
     def open(self, reference: Reference) -> BinaryIO:
-        """Return a seekable stream that checks the content."""
+        """Open a blob as a seekable stream that verifies its hash. Raises MissingBlob if it is missing."""
         if (source := self.stream(reference)) is None:
             raise MissingBlob(
                 f"the blob {reference.digest} is not in {self.where}: if it has expired, raise --blob-grace"
@@ -94,16 +97,19 @@ class BlobStore(ABC):
         return io.BufferedReader(VerifyingReader(source, reference, self.where), CHUNK // 16)
 
     def any_deleted(self, references: Iterable[str]) -> bool:
-        """Return True if any of those kept blobs has been released."""
+        """Return True if any of the given references to `keep=True` blobs has been released."""
         return not all(map(self.is_kept, filter(None, map(parse, references))))
 
     def save(self, contents: Mapping[Reference, bytes]) -> None:
-        """Store the contents of a packed text."""
+        """Store several large values, given as a mapping from reference to content."""
         for reference, content in contents.items():
             self.put_value(reference, content)
 
     def load(self, text: str, members: Callable[[str], Iterable[Reference]] = lambda text: ()) -> str:
-        """Return a text, packed with what it stands for. `members` finds further references in the text itself."""
+        """Read the large values that a text refers to, and return the text with them attached, as a `Packed`.
+
+        The text may itself be a reference. `members` finds the references that are nested in the value.
+        """
         whole = value_reference(text)
         contents = {whole: self._read(whole)} if whole else {}
         if not whole or whole.kind == "text" and PREFIX.encode() in contents[whole]:
@@ -125,7 +131,7 @@ class FileStore(BlobStore):
         self.where = files.where
 
     def _claim(self, digest: str) -> None:
-        """Renew a blob's lease, and wait for any sweep that may not have seen that."""
+        """Protect a blob from deletion: renew its lease, and wait for any sweep that is about to delete it."""
         self.files.touch(digest + LEASE)
         doomed = self.files.modified(digest + DOOMED)
         if doomed is None:
@@ -187,7 +193,7 @@ class FileStore(BlobStore):
 
 
 def chunks_of(source: Source) -> Iterator[bytes]:
-    """Return the pieces of bytes, or of the rest of a binary file. Raises InvalidValue for anything else."""
+    """Return an iterator over chunks of bytes or of a binary file's rest. Raises InvalidValue for other sources."""
     if isinstance(source, bytes | bytearray | memoryview):
         source = io.BytesIO(source)
     if iscoroutinefunction(getattr(source, "read", None)):
@@ -221,14 +227,14 @@ def _bucket(url: str) -> Files:
 
 
 def prepare(place: str) -> str:
-    """Return the location by which nodes and clients find the store in a directory or at a URL. Raises DidaError."""
+    """Initialize the blob store at a path or URL, and return its location for `store_at`. Raises DidaError."""
     if "://" in place:
         return _bucket(place).where
     return f"{prepare_directory(place)}@{place}"
 
 
 substitutes: dict[str, FileStore] = {}
-"""The stores that exist only in this process, by their locations."""
+"""Test stores that exist only in this process, by location. `store_at` returns them instead of real ones."""
 
 
 @lru_cache(maxsize=16)

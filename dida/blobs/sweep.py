@@ -1,7 +1,7 @@
-"""Deletes the blobs that nothing names, and what crashes have left behind.
+"""The garbage collection of blobs: deletes those that nothing refers to, and the files that crashes leave behind.
 
-Every scheduler renews the leases of the blobs that its runs name. So a blob outlasts its last use by the grace period,
-whichever scheduler deletes it.
+Every scheduler renews the leases of the blobs that its runs refer to. So a blob outlasts its last use by the grace
+period, whichever scheduler deletes it.
 """
 
 from __future__ import annotations
@@ -16,17 +16,17 @@ from dida.blobs.store import DOOMED, DOOMED_SECONDS, HOLD, HOLD_SECONDS, KEPT, L
 from dida.errors import DidaError
 
 RENEWAL = 0.25
-"""The part of the grace period after which a lease is renewed."""
+"""The fraction of the grace period after which the lease of a blob in use is renewed."""
 MIN_PARTIAL_AGE = 60.0
-"""Seconds without progress for which an upload is left alone, however short the grace period is."""
+"""The minimum number of seconds without progress before an unfinished upload is deleted, whatever the grace period."""
 MAX_PROBLEMS = 20
-"""Failures after which a sweep gives up, because the whole store is probably down."""
+"""The number of errors after which a sweep gives up, because the whole store is probably down."""
 
 _OF_BLOB = re.compile(r"[0-9a-f]{64}(?=$|\.lease$|\.parts$|\.doomed$|\.kept\.)")
 
 
 class _Problems:
-    """Lets a sweep go on past a file that it cannot change."""
+    """Collects a sweep's errors, so that it can continue past a file that it cannot change."""
 
     def __init__(self) -> None:
         self._found: list[DidaError] = []
@@ -48,9 +48,10 @@ class _Problems:
 def sweep(
     files: Files, named: Collection[str], now: float, grace: float, delete: bool = True, spared: Collection[str] = ()
 ) -> int:
-    """Renew the leases of the `named` blobs, delete the expired ones, and return their number. Raises DidaError.
+    """Renew the leases of the blobs in use (`named`), delete expired blobs, and return how many were deleted.
 
-    The `spared` blobs stay without a new lease, which `erase` would take for a use by another run.
+    The `spared` blobs are not deleted either, but get no new lease, which `erase` would mistake for a use by another
+    run. Raises DidaError.
     """
     times, problems = files.listing(), _Problems()
     for digest in (live := _with_parts(files, named, times)):
@@ -90,10 +91,11 @@ def clock_lead(files: Files, wall: Callable[[], float]) -> float:
 
 
 def erase(files: Files, used: Mapping[str, float], named: Collection[str], lead: float = 0.0) -> int:
-    """Delete blobs at once, unless they are kept, `named`, or were stored again after the time of their last use.
+    """Delete the blobs in `used`, which maps hashes to their time of last use, without a grace period.
 
-    The store's clock, whose `clock_lead` is given, is coarse, and a writer's clock may be wrong. So a blob stays if
-    either of them says that it was stored again.
+    A blob stays if it has `keep=True`, is in `named`, or was stored again after its last use. The store's clock is
+    coarse, and a writer's may be wrong, so it stays if either says that it was stored again. `lead` is the result of
+    `clock_lead`.
     """
 
     def is_renewed(digest: str) -> bool:

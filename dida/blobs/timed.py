@@ -1,6 +1,6 @@
-"""A directory whose calls have a deadline, for clients. Steps and flows have deadlines of their own.
+"""Adds timeouts to a client's calls on a blob directory. Steps and flows have deadlines of their own.
 
-A system call on a hung network mount cannot be interrupted, so each call runs in a thread that can be left behind.
+A system call on a hung network mount cannot be interrupted, so each call runs in a thread that can be abandoned.
 """
 
 from __future__ import annotations
@@ -22,13 +22,13 @@ from dida.errors import Unavailable
 T = TypeVar("T")
 
 TIMEOUT = 30.0
-"""Seconds for one call, besides the time for its bytes."""
+"""The timeout of one call, in seconds. A call gets extra time for the bytes that it transfers."""
 MAX_STUCK = 8
-"""The most threads that are left behind. Further calls fail at once, until one of those returns."""
+"""The maximum number of threads stuck in calls that timed out. At the limit, new calls fail at once."""
 
 
 class TimedFiles:
-    """The same files. A call that takes too long raises Unavailable."""
+    """Wraps a `Files` object so that a call which takes too long raises Unavailable."""
 
     def __init__(self, files: Files) -> None:
         self.where = files.where
@@ -36,7 +36,10 @@ class TimedFiles:
         self._stuck: list[Thread] = []
 
     def call(self, work: Callable[[], T], size: int = 0) -> T:
-        """Return the result of a function that moves so many bytes."""
+        """Run `work` in a thread and return its result, or raise Unavailable after a timeout.
+
+        `size` is the number of bytes that it transfers, which extends the timeout.
+        """
         result: Future[T] = Future()
 
         def run() -> None:
@@ -102,7 +105,7 @@ class TimedFiles:
 
 
 def _leave_behind(close: Callable[[], object]) -> None:
-    """Close a file without waiting. That is a call of the mount too, and it waits for any other call on the file."""
+    """Close a file in a background thread, since closing waits for a hung mount and for other calls on the file."""
 
     def run() -> None:
         with suppress(OSError):
@@ -134,7 +137,7 @@ class _Reader:
         self._source = source
         self._position = 0
         self._ahead = memoryview(b"")
-        """What follows the position. It spares short reads a thread each."""
+        """The read-ahead buffer, which saves short reads from starting a thread each."""
 
     def tell(self) -> int:
         return self._position

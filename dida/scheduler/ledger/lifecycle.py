@@ -1,4 +1,4 @@
-"""What the parts of `dida.scheduler.ledger.life.jobs.Jobs` may use of it."""
+"""The interface through which the components of `dida.scheduler.ledger.life.jobs.Jobs` use their owner."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from dida.scheduler.ledger.store.table import Table
 
 
 class Lifecycle(Protocol):
-    """The state that the parts share, and the transitions that they may cause."""
+    """The state that the components of `Jobs` share, and the changes of a run's phase that they may cause."""
 
     table: Table
     environment: LedgerEnvironment

@@ -1,4 +1,4 @@
-"""Tells the runs that are scheduled for later from those that are due, and those from the ones that execute."""
+"""Counts each queue's runs by whether they are scheduled for later, due but waiting, or executing."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ def is_waiting(execution: RunRecord | None) -> bool:
 
 
 class QueueLoad:
-    """A snapshot of the queues. It looks at started runs only, so a long backlog costs nothing."""
+    """A snapshot of the queues' load. It examines only started runs, so a long backlog costs nothing."""
 
     def __init__(self, jobs: Jobs, turns: Turns) -> None:
         self._jobs = jobs
         self._flows: defaultdict[str, set[Job]] = defaultdict(set)
-        """By queue, the flows whose next turn needs a worker."""
+        """The flows that need a worker to run their code, by queue name."""
         for job in (*turns.stalled, *jobs.flows.runnable):
             self._flows[job.queue].add(job)
 
@@ -40,7 +40,7 @@ class QueueLoad:
         return queued + len(self._held_up(backlog).difference(excluded))
 
     def figures(self, backlog: Backlog) -> dict[str, Any]:
-        """Return the counts and times that `queues` shows."""
+        """Return a queue's run counts and longest waits, for the listing of queues."""
         now = self._jobs.environment.wall()
         held_up = self._held_up(backlog)
         queued = list(backlog.returning)

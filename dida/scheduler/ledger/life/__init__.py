@@ -1,1 +1,1 @@
-"""A durable run's way from phase to phase, and all that can divert it. Read `transitions` first."""
+"""The lifecycle of a durable run: its phases, retries and cancellation. Read `transitions` first."""

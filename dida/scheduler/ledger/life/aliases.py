@@ -1,4 +1,4 @@
-"""The other ids of a durable run: a Celery task's id, a Django result's id, and those of submissions that joined it."""
+"""Finds a durable run by an alias: a Celery task id, a Django result id, or the id of a submission merged into it."""
 
 from __future__ import annotations
 

@@ -18,11 +18,11 @@ from dida.scheduler.ledger.workflows.flows import Flows
 PURGE_BATCH = 1000
 """The most runs that are purged in one batch: more would hold up the heartbeat."""
 FORCE_AFTER = 10.0
-"""Seconds after which a second cancellation ends a flow without asking its code."""
+"""Seconds after a flow's cancellation from which a second one stops the flow without running its code."""
 
 
 class Cancellation:
-    """A queued run ends at once, a running step ends when it is fenced, and a flow receives an event."""
+    """Cancels runs: a queued run ends at once, a running step is interrupted, and a flow receives an event."""
 
     def __init__(self, jobs: Lifecycle, flows: Flows, compensations: Compensations) -> None:
         self._jobs, self._families, self._flows, self._compensations = jobs, jobs.families, flows, compensations
@@ -44,7 +44,10 @@ class Cancellation:
         return True
 
     def purge(self, backlog: Backlog) -> tuple[int, bool]:
-        """Cancel queued runs, except compensations and epilogues. Return their number, and whether more may be left."""
+        """Cancel a batch of a queue's unstarted runs. Return their number, and whether more may be left.
+
+        Compensations and epilogues, such as `on_failure` hooks, are spared.
+        """
         wanted = (job for job in backlog.queued if not (job.began or self._is_immune(job) or is_epilogue(job)))
         jobs = list(islice(wanted, PURGE_BATCH))
         for job in jobs:
@@ -87,12 +90,12 @@ class Cancellation:
         self._jobs.table.effects.append(Interrupt(job.child, self.is_gentle(job)))
 
     def is_gentle(self, job: Job) -> bool:
-        """Return True if a cancelled step ends by itself, so that it cannot race with a compensation."""
+        """Return True if a cancelled step is only asked to stop, and awaited, so that no compensation races with it."""
         near = chain(self._families.lineage(job), islice(self._families.children.get(job.parent, ()), 100))
         return any(each.undo or each.id in self._compensations.pending for each in near)
 
     def abandon(self, parent: Job, id: str) -> None:
-        """Cancel a call whose result nobody wants, and undo it at once if it succeeds or has succeeded."""
+        """Cancel a flow's call whose result is not wanted. Compensate it at once if it succeeds or has succeeded."""
         self._compensations.start_all(parent, id)
         if (child := self._jobs.all.get(id)) and child.phase not in ENDED and not child.undoing:
             child.unwanted = True

@@ -1,4 +1,4 @@
-"""Moves successful runs from their rows into packs, once nothing can change them.
+"""Compresses successful runs into packs, which are rows that hold many runs each, once nothing can change them.
 
 That is so when the outermost run has succeeded, none of its calls is open, and none of its compensations has failed.
 Until then a retry or a compensation may need any of the calls. The calls are packed before their flow, so that the next
@@ -21,14 +21,14 @@ from dida.scheduler.ledger.workflows.flows import Flows
 
 MAX_RUN_BYTES = 2**16
 MAX_HISTORY_BYTES = 2**22
-"""A run is not packed if its own row, or its history with its stream and answers, is larger. This bounds the time for
-which making or reading one pack holds up the leader."""
+"""The largest history, with stream and answers, that a run may have and still be packed. `MAX_RUN_BYTES` limits its own
+row. They bound how long making or reading one pack holds up the leader."""
 BATCH_RUNS, BATCH_BYTES = 500, 2**20
-"""A batch stops packing once it has reached either."""
+"""The most runs and bytes to pack in one batch. Packing stops at whichever is reached first."""
 
 
 class _Jobs(Lifecycle, Protocol):
-    """The parts that hold a run's rows."""
+    """The components of `Jobs` that hold a run's rows."""
 
     attempts: Attempts
     compensations: Compensations
@@ -40,11 +40,14 @@ class _Jobs(Lifecycle, Protocol):
 
 
 class Packing:
-    """The queue of runs that will be packed is `Retention.packable`, since dropping a run also removes it there."""
+    """Moves successful runs from their own rows into packs, some in each batch.
+
+    The runs to be packed wait in `Retention.packable`, so that dropping a run also removes it from there.
+    """
 
     def __init__(self, jobs: _Jobs) -> None:
         self.is_needed: Callable[[Job], bool] = lambda job: False
-        """Tells whether the next leader must find a run among the rows."""
+        """A hook that returns True if a run must not be packed, because the next leader needs to read its row."""
         self._jobs = jobs
         self._table = jobs.table
         self._retention = jobs.retention
@@ -52,7 +55,7 @@ class Packing:
         """The run that was packed last. Its deleted row counts as changed until its batch is written."""
 
     def offer(self, root: Job) -> None:
-        """Queue a successful outermost run and its calls, unless any of them may still change."""
+        """Queue a successful outermost run and its calls for packing, unless any of them may still change."""
         jobs, family = self._jobs, [root]
         for job in family:
             if job.id in jobs.families.children or job.id in jobs.compensations.failed:
@@ -76,7 +79,8 @@ class Packing:
             self._table.effects.append(Acknowledge())  # after an upgrade, go on without waiting for a heartbeat
 
     def _pack_oldest(self, room: int) -> int:
-        """Pack the oldest runs whose ends are committed. Return about their bytes."""
+        """Pack the oldest runs whose outcomes are committed, up to about `room` bytes. Return their approximate
+        size."""
         jobs, packable = self._jobs, self._retention.packable
         taken: list[tuple[float, PackedRun]] = []
         size = 0

@@ -1,4 +1,4 @@
-"""The parts that keep the state of durable runs, and the bookkeeping that concerns several of them."""
+"""Builds the components that hold the state of durable runs (jobs), and does the bookkeeping that spans them."""
 
 from __future__ import annotations
 
@@ -51,27 +51,31 @@ from dida.scheduler.ledger.workflows.history import History
 
 
 class JobParts(ABC):
-    """Builds the parts, finds runs in them, and enters and removes a run everywhere. It decides no phase."""
+    """Owns the components that track durable runs, and looks up, adds and removes runs across them.
+
+    It decides no run's phase.
+    """
 
     def __init__(self, table: Table, environment: LedgerEnvironment) -> None:
         self.table = table
         self.environment = environment
         self.all = table[Job]
-        """The runs that are rows, in the order of arrival. `get` also finds the packed ones."""
+        """The runs that have their own rows, by id, in the order of arrival. `get` also finds compressed (packed)
+        ones."""
         self.packed = PackedRuns(table, environment)
         self.code = ""
-        """The current deployment."""
+        """The version of the currently deployed code; empty if the workers use their own folders."""
         self.crowded = False
         """True while the storage is nearly full."""
         self.storage_limit = 0
-        """Its limit in bytes while it is, or 0 if that is unknown."""
+        """The storage's limit in bytes while it is nearly full, or 0 if that is unknown."""
         self.halted = False
-        """True while it is so full that no run or turn may start."""
+        """True while the storage is so full that no run may start and no flow may advance."""
         self.open = 0
         self.by_start = StartOrder()
         self.number = 0
         self.scheduled: Counter[str] = Counter()
-        """The open runs of each schedule."""
+        """The number of open runs of each schedule."""
         self.on_scheduled_end: Callable[[Job], None] = lambda job: None
         """Called when a run ends that may belong to a schedule."""
         self.on_sent: Callable[[Job], None] = lambda job: None
@@ -124,7 +128,7 @@ class JobParts(ABC):
     def finish(self, job: Job, phase: str) -> None: ...
 
     def get(self, id: str) -> Job | None:
-        """Return the run with that whole id. Of a packed one it returns a copy, which is only for reading."""
+        """Return the run with that full id, or None. A compressed (packed) run is returned as a read-only copy."""
         if (job := self.all.get(id)) or not id:
             return job
         return run.job if (run := self.packed.get(id)) else None
@@ -136,7 +140,7 @@ class JobParts(ABC):
         return (run := self.packed.get(id)) is not None and bool(run.segments)
 
     def history_of(self, id: str) -> History | None:
-        """Return a run's history, if it has one. That of a packed run is a copy."""
+        """Return a run's workflow history, if it has one. For a compressed (packed) run, this is a copy."""
         if id in self.all or (run := self.packed.get(id)) is None or not run.segments:
             return self.flows.histories.get(id)
         history = History(run.table(), id)
@@ -145,7 +149,7 @@ class JobParts(ABC):
         return history
 
     def streams_of(self, id: str) -> Streams:
-        """Return the streams among which a run's can be read."""
+        """Return the `Streams` that holds a run's emitted items: the shared one, or a copy for a packed run."""
         if id in self.all or (run := self.packed.get(id)) is None:
             return self.streams
         streams = Streams(run.table(), self.families)
@@ -153,7 +157,8 @@ class JobParts(ABC):
         return streams
 
     def answers_of(self, id: str) -> Answers:
-        """Return the answers among which a run's can be read."""
+        """Return the `Answers` with a run's published values and replies: the shared one, or a copy for a packed
+        run."""
         if id in self.all or (run := self.packed.get(id)) is None:
             return self.answers
         answers = Answers(run.table())
@@ -161,11 +166,11 @@ class JobParts(ABC):
         return answers
 
     def add_queue(self, queue: Queue, last_start: float) -> None:
-        """Begin to keep a queue's runs. Its rates count from `last_start`."""
+        """Create the `Backlog` that tracks a queue's runs. Its rate limits count from `last_start`."""
         self.backlogs[queue.id] = Backlog(queue, last_start, self.labels, self.active)
 
     def backlog(self, name: str) -> Backlog:
-        """Return a queue, which is created now if the code names it. Raises BadRequest."""
+        """Return a queue's `Backlog`. A missing queue is created if the code names it, and else raises BadRequest."""
         if name not in self.backlogs and name in self.environment.catalog.declared.named_queues():
             self.task_queues.provide(name)
         if name not in self.backlogs:
@@ -212,7 +217,7 @@ class JobParts(ABC):
             backlog.offer(job)
 
     def deactivate(self, job: Job) -> None:
-        """Stop counting a run that has ended. A `Changed` with its last phase must follow."""
+        """Stop counting an ended run as open. A `Changed` effect with its final phase must follow."""
         if job.unset:  # it stays so, for a retry
             self.task_queues.undecided.pop(job, None)
         self.unique.remove(job)
@@ -265,13 +270,13 @@ class JobParts(ABC):
             self.retention.add(job, self.bytes_with(job))
 
     def bytes_with(self, job: Job) -> int:
-        """Return about the bytes of the other rows that belong to a run."""
+        """Return the approximate bytes of a run's other rows: its history, stream, answers and attempt records."""
         history = self.flows.histories.get(job.id)
         live = self.streams.bytes_of(job.id) + self.answers.bytes_of(job.id) + self.attempts.bytes_of(job.id)
         return live + (history.bytes + history.inbox.bytes if history else 0)
 
     def erase(self, job: Job) -> None:
-        """Delete an ended run before its time."""
+        """Delete an ended run and its related rows now, without waiting for them to expire."""
         self.retention.drop(job, self.environment.wall())
         self.forget(job)
 

@@ -1,9 +1,9 @@
-"""Ends the waits that were begun under a clock that was ahead.
+"""Keeps timers from firing far too late if they were set while the wall clock was ahead (*postdated* timers).
 
-A timer is stored as a time of day. If the leader's clock was a month ahead when a flow began to sleep for a second,
-the flow would sleep for that month once the clock is right. So a wait whose beginning lies in the future also gets a
-limit on the steady clock: its whole length, counted from now. That is never too early, whichever clock is wrong.
-Nothing is stored, so a new leader counts again.
+A timer is stored as a time of day. If the leader's clock was a month ahead when a flow began to sleep for a second, the
+flow would sleep for that month once the clock is right. So a wait whose beginning lies in the future also gets a limit
+on the monotonic clock: its whole length, counted from now. That is never too early, whichever clock is wrong. Nothing
+is stored, so a new leader counts again.
 """
 
 from __future__ import annotations
@@ -18,26 +18,26 @@ from dida.scheduler.ledger.workflows.flows import DEADLINE_TIMER, Flows
 TOLERANCE = 5.0
 """The seconds by which a clock may go back, or differ from the last leader's, without any effect."""
 SEARCH_INTERVAL = 60.0
-"""The seconds between two searches while there are such waits, since a flow's timer may be set a second time."""
+"""The seconds between searches for postdated timers while any exist, since a flow's timer may be set again."""
 
 Timer = tuple[Any, ...]
-"""An entry of `Jobs.timers`."""
+"""An entry of `Jobs.timers`: the due time, the run's id, and for a flow's timer the number of its command."""
 
 
 class PostdatedTimers:
-    """Searches the timers when a term begins, and when the clock has gone back."""
+    """Finds postdated timers when a leader takes over or the clock goes back, and gives each a monotonic limit."""
 
     def __init__(self, jobs: Lifecycle, flows: Flows) -> None:
         self._jobs = jobs
         self._flows = flows
         self._limits: list[tuple[float, Timer]] = []
-        """Each postdated timer after its limit on the steady clock. The earliest limit comes last."""
+        """Pairs of a limit on the monotonic clock and its postdated timer. The earliest limit comes last."""
         self._latest_wall = -inf
         self._next_search = -inf
 
     @property
     def next_limit(self) -> float:
-        """The time on the steady clock at which `pop` may have a timer."""
+        """The monotonic time at which the next postdated timer reaches its limit, or infinity."""
         return self._limits[-1][0] if self._limits else inf
 
     def pop(self, now: float, wall: float) -> Timer | None:

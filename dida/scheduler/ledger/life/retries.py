@@ -23,7 +23,7 @@ from dida.scheduler.ledger.store.rows import (
 
 MAX_NAMED = 5
 START_OVER = (0, 0)
-"""As a job's `rewind`: its retry begins with an empty history."""
+"""The value of `Job.rewind` which means that a flow's retry begins with an empty history."""
 
 
 def _is_among(ranges: Iterable[tuple[int, int]], number: int) -> bool:
@@ -87,7 +87,7 @@ class Retries:
             self.requeue(job, fresh)
 
     def resume(self, job: Job, fresh: bool) -> None:
-        """Replay an open flow on the current code, and let it go on there."""
+        """Replay an open flow, such as a parked one, with the current code, and continue it with that code."""
         job.code, job.failure, job.fresh = self._jobs.code, None, fresh
         job.tried_builds = None
         self._flows.sessions.pop(job, None)
@@ -172,7 +172,8 @@ class Retries:
         return history is not None and any(self._had_effects(each) for _, each in history.calls())
 
     def _check_calls(self, job: Job, continue_: bool) -> None:
-        """Raise BadRequest if what became of a flow's calls means that it can only be retried with a flag."""
+        """Raise BadRequest if a retry needs --fresh or --continue, since a flow's calls were or may have been
+        undone."""
         for each in self._resumed(job):
             if self._is_undone(each):
                 raise BadRequest(

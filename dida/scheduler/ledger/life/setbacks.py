@@ -1,4 +1,4 @@
-"""What becomes of a durable run whose step fails, is postponed or cancelled, or must wait for a record."""
+"""Handles a durable run (job) whose step fails, is postponed or cancelled, or must wait for a record."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ from dida.scheduler.ledger.store.rows import (
 
 
 class Setbacks(Transitions):
-    """Each method ends the run, or leads back to the launch of the same step."""
+    """The transitions for a step that does not succeed. They end the run, or lead to a relaunch of the step."""
 
     def on_failure(self, job: Job, failure: Failure, epoch: int, updates: int) -> None:
-        """Record that the job's current step has failed. It is fenced to `epoch`, and has made so many updates."""
+        """Record that the job's current step has failed, after making `updates` updates and being fenced to `epoch`."""
         self._keep_journal(job, epoch, updates)
         has_decided = self.attempts.has_decided(job)
         if not settlement.is_needed(job, failure, has_decided):
@@ -36,7 +36,7 @@ class Setbacks(Transitions):
             self.table.effects.append(Launch(job, job.child))
 
     def cancel_idle(self, job: Job) -> None:
-        """Cancel a run that has no execution. If its step is in doubt, that is settled first."""
+        """Cancel a run that is not executing. If its step may have committed SQL, that is resolved first."""
         if not settlement.is_in_doubt(job):
             self.end(job, CANCELLED)
             return
@@ -47,7 +47,10 @@ class Setbacks(Transitions):
         self.table.put(job)
 
     def on_postponed(self, job: Job, wait: Postponed, epoch: int, updates: int) -> None:
-        """Record that the job's current step gets another attempt later. The rest is as for `on_failure`."""
+        """Record that the job's current step gets another attempt later.
+
+        The step is fenced to `epoch`, and has made `updates` updates.
+        """
         self._keep_journal(job, epoch, updates)
         self._leave_lines(job)
         if job.settling and settlement.is_in_doubt(job):
@@ -75,7 +78,7 @@ class Setbacks(Transitions):
             self.abandon_journal(job)
 
     def on_wait(self, job: Job, versions: dict[str, Version | None]) -> None:
-        """Record that the job's atomic step has changed nothing, and waits until one of those versions is replaced."""
+        """Record that the job's atomic step has changed nothing, and waits until a record in `versions` changes."""
         self.lines.remove(job)
         self._enter_wait(job, versions, (0, 0))
         self.waiters.add(job)
@@ -83,9 +86,10 @@ class Setbacks(Transitions):
     def on_conflict(
         self, job: Job, awaited: dict[str, Version | None], attempts: tuple[int, int], seconds: float = 0.0
     ) -> None:
-        """Record that the job's atomic step has changed nothing, and goes on with those `attempts` in its turn.
+        """Queue an atomic step that met a conflict behind others for the same record, or fail it after too many.
 
-        Its try took `seconds`. If a change has woken it, it still holds back the steps that wait for the same change.
+        The step has changed nothing, and its try took `seconds`. It will continue with the counters `attempts`. If a
+        change has woken it, it still holds back the steps that wait for the same change.
         """
         if self.lines.lost_turns.get(job, 0) + 1 >= MAX_CONFLICTS:
             self.abandon_journal(job)

@@ -1,7 +1,7 @@
-"""Carries the last starts of slow rates from one leader to the next.
+"""Stores the time of the last start under each slow rate limit, so that the next leader still honours the limit.
 
-Each is a small row of its own, which is committed with the start and expires like an idempotency key. So a start costs
-the same however many keys a queue has, and is remembered even if its run is not kept.
+Each time is a small row of its own, which is committed with the start and expires like an idempotency key. So a start
+costs the same however many keys a queue has, and is remembered even if its run is deleted.
 """
 
 from __future__ import annotations
@@ -18,14 +18,15 @@ from dida.scheduler.ledger.store.rows import Job, Key, RateStart
 from dida.scheduler.ledger.store.slices import slices
 
 MAX_STORED = 100_000
-"""The most rows. Beyond that, the keys of a queue share one, so a new leader takes its start for that of each key."""
+"""The limit on rows with start times. Beyond it, all keys of a queue share one row, which a new leader takes for the
+last start of each key."""
 CLOCK_MARGIN = 2.0
 """The seconds by which a new leader's clock may be ahead of its predecessor's without causing an early start."""
 _OPERATORS = "operators"
 
 
 class StoredStarts:
-    """Loads and stores them."""
+    """Writes the last start times of slow rate limits to the ledger, and loads those of earlier leaders."""
 
     def __init__(self, jobs: Jobs, term: int) -> None:
         self._jobs = jobs
@@ -34,12 +35,15 @@ class StoredStarts:
         self._rows: dict[tuple[str, str | None], Key] = {}
         """The newest row that this leader has written for each scope and name."""
         self._expiries: list[tuple[float, str]] = []
-        """A heap with all rows."""
+        """A heap of the expiry time and id of every stored start."""
         self._names: dict[str, tuple[str, str | None]] = {}
         """The scope and name of each row in `_rows`, by its id."""
 
     def load(self, since: float) -> Iterator[None]:
-        """Inherit the starts. Leaders have stored them since the time of day `since`; older releases did not."""
+        """Load the start times of earlier leaders, and yield between slices of the work.
+
+        Leaders have stored them since the time of day `since`. Older ones are read from the runs' own rows.
+        """
         jobs = self._jobs
         scopes = self._attach({_OPERATORS: jobs.labels.operator_starts})
         for backlog in jobs.backlogs.values():
@@ -60,14 +64,15 @@ class StoredStarts:
             yield
 
     def is_read_from(self, job: Job, since: float) -> bool:
-        """Return True if only a run's row tells the next leader of a start that counts against its queue's rates."""
+        """Return True if a run's row is the next leader's only record of a start that counts against a queue's
+        rates."""
         if not 0 < job.began < since or (backlog := self._jobs.backlogs.get(job.queue)) is None:
             return False
         rates = [rate for rate in (backlog.settings.rate, backlog.settings.per_key_rate) if rate]
         return bool(rates) and self._environment.wall() < job.ended + CLOCK_MARGIN + 1 / min(rates)
 
     def attach(self, backlog: Backlog) -> dict[str, Starts]:
-        """Store the starts of a queue and of its keys from now on. Return them by their scopes."""
+        """Store the start times of a queue and of its keys from now on. Return both `Starts` objects, by scope name."""
         name = backlog.settings.id
         return self._attach({f"queue {name}": backlog.starts, f"keys {name}": backlog.key_starts})
 
@@ -77,7 +82,10 @@ class StoredStarts:
         return scopes
 
     def _inherit_from(self, job: Job, now: float, wall: float) -> None:
-        """Read the starts of an older release from a run. A retry has begun before its failure was recorded."""
+        """Infer start times from the row of a run that began under a release that did not store them.
+
+        For a retried step, the time of its recorded failure is used, since the attempt began before that.
+        """
         times = [(job.operators[0], job.began), *((step.operator, step.start) for step in job.steps)]
         if job.attempts[0]:
             wait = self._jobs.postponed.latest(job)

@@ -16,15 +16,15 @@ from dida.scheduler.ledger.lifecycle import Lifecycle
 from dida.scheduler.ledger.store.rows import Job
 
 BATCH_SIZE = 1000
-"""The most moved runs that one tick stores. A new leader would move the others again."""
+"""The most runs whose new queue and priority one tick stores. A new leader would move the unstored ones again."""
 
 
 class TaskQueues:
-    """Applies what tasks declare, and creates their queues."""
+    """Applies the queue and priority that tasks declare to their runs, and creates those queues."""
 
     def __init__(self, jobs: Lifecycle) -> None:
         self.create_queue: Callable[[ChangeQueue], object] = lambda request: None
-        """Raises BadRequest if there are too many queues."""
+        """A hook that creates or updates a queue. It raises BadRequest if there are too many queues."""
         self.undecided: dict[Job, None] = {}
         """The queued runs whose task no worker has listed yet, oldest first."""
         self._jobs = jobs
@@ -32,7 +32,10 @@ class TaskQueues:
         self._seen: tuple[str, int] | None = None
 
     def apply(self, job: Job) -> None:
-        """Fill in the unset options of a run that is in no queue, if its task, or its first one, is known."""
+        """Fill in a run's unset queue and priority from its first task, if a worker has reported that task.
+
+        The run must not be in a queue at the time.
+        """
         declared = self._declared_for(job) if job.unset else None
         if declared is None:
             return
@@ -46,12 +49,12 @@ class TaskQueues:
         job.unset = ()
 
     def keep(self, job: Job) -> None:
-        """Let a run keep what it has, because it starts although its task is still unknown."""
+        """Make a run's current queue and priority final, as when it starts while its task is still unknown."""
         job.unset = ()
         self.undecided.pop(job, None)
 
     def tick(self) -> None:
-        """Follow a change of the code. Call it before any run starts."""
+        """After a change of the code, create its queues and move waiting runs there. Call it before any run starts."""
         catalog = self._jobs.environment.catalog
         if self._seen != (catalog.declared.current, catalog.offers.label_changes):
             self._seen = catalog.declared.current, catalog.offers.label_changes
@@ -95,7 +98,7 @@ class TaskQueues:
         return None
 
     def limit(self, requests: Iterable[ChangeQueue]) -> None:
-        """Apply the limits of new code to the queues that exist, but have never had any."""
+        """Apply the limits that new code declares to the existing queues that have never had any."""
         for request in requests:
             backlog = self._jobs.backlogs.get(request.name)
             if backlog is not None and backlog.settings.never_had_limits:

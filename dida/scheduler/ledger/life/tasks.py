@@ -1,4 +1,4 @@
-"""The open runs that have a task id, which is the name that a framework's users know: revoking and listing them."""
+"""Revokes and lists open runs by task id, which is the id that a framework such as Celery gives them."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from dida.scheduler.runs.run_record import RunRecord
 
 REMEMBERED_FOR = 3 * 3600.0
 MAX_REVOCATIONS = 50_000
-"""Beyond that number, the oldest are forgotten early."""
+"""The most revoked task ids that are remembered. Beyond that, the oldest are forgotten early."""
 MAX_EXPIRED = 1000
 """The most revocations that expire in one batch."""
 PAGE_TASKS = 1000
@@ -39,19 +39,22 @@ def _is_native(job: Job) -> bool:
 
 
 class Tasks:
-    """`cancel` cancels a run, and `has_begun` tells whether its step has recorded its beginning."""
+    """Indexes the open runs by task id, and remembers which task ids are revoked.
+
+    `cancel` cancels a run, and `has_begun` returns whether its step has recorded its beginning.
+    """
 
     def __init__(self, jobs: Lifecycle, cancel: Callable[[Job], None], has_begun: Callable[[Job], bool]) -> None:
         self.execution_of: Callable[[Job], RunRecord | None] = lambda job: None
-        """Returns what the leader knows about a step that it has launched."""
+        """A hook that returns the leader's record of a run's launched step, or None."""
         self._jobs = jobs
         self._cancel = cancel
         self._has_begun = has_begun
         self._open: dict[str, list[Job]] = {}
         self._ids: dict[Job, str] = {}
-        """The id under which each is listed there, since a flow can change its tags."""
+        """The task id under which each open run is listed in `_open`, since a flow can change its tags."""
         self._killed: set[Job] = set()
-        """This is not stored: under the next leader, they are merely terminated."""
+        """The runs that were revoked with `kill`. This is not stored, so the next leader merely terminates them."""
         rows = sorted(jobs.table[Revocation].values(), key=lambda row: row.until)
         self._revoked = OrderedDict((row.id, row) for row in rows)
 
@@ -76,7 +79,10 @@ class Tasks:
         return self._open[task_id][-1] if task_id in self._open else None
 
     def revoke(self, request: Revoke) -> dict[str, list[str]]:
-        """Return the ids of the tasks that are interrupted, and of those without an open run. Raises BadRequest."""
+        """Revoke task ids, and cancel their runs; active ones only with `terminate`. Raises BadRequest.
+
+        Return the ids whose runs were interrupted (`terminated`), and those without an open run (`unknown`).
+        """
         if not self._jobs.environment.may_postpone:
             raise BadRequest(f"revoke {NEEDS_FORMAT}")
         terminated = []
@@ -98,7 +104,7 @@ class Tasks:
         return {"terminated": terminated, "unknown": unknown}
 
     def _with_joined(self, ids: Sequence[str]) -> list[str]:
-        """Return these ids, and the task ids of the open runs that their tasks have joined."""
+        """Return the given task ids, plus those of the open runs into which a `unique` key has merged these tasks."""
         joined = (self._jobs.all.get(self._jobs.retention.joined_by_task(id)) for id in ids)
         return list(dict.fromkeys([*ids, *(self._ids[job] for job in joined if job in self._ids)]))
 
@@ -119,7 +125,7 @@ class Tasks:
         self._jobs.table.remove(self._revoked.pop(id))
 
     def expire(self, now: float) -> None:
-        """Delete some of the revocations whose time is over."""
+        """Delete the expired revocations, up to `MAX_EXPIRED` of them."""
         for _ in range(min(MAX_EXPIRED, len(self._revoked))):
             oldest = next(iter(self._revoked.values()))
             if oldest.until > now:
@@ -138,14 +144,17 @@ class Tasks:
             self._forget(task_id_of(job))
 
     def cancel_if_revoked(self, job: Job) -> bool:
-        """Check a run that has arrived, is about to begin, or wants another attempt. Return True if it is revoked."""
+        """Cancel a run if its task id is revoked, and return True if so.
+
+        Call it when a run arrives, is about to begin, or wants another attempt.
+        """
         if not self._revoked or self._revocation_of(job) is None:
             return False
         self._cancel(job)
         return True
 
     def is_killed(self, job: Job) -> bool:
-        """Return True if a revoked run's step gets no time to unwind."""
+        """Return True if a run was revoked with `kill`, so that its step gets no time to clean up."""
         return job in self._killed
 
     def was_interrupted(self, job: Job) -> bool:

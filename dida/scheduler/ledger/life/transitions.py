@@ -1,7 +1,8 @@
-"""The life of a durable run: `add` queues it, `start` launches it, `on_step` goes on, and `end` and `finish` close it.
+"""The lifecycle of a durable run (job): `add` queues it, `start` launches it, `on_step` advances it, and `end` and
+`finish` close it.
 
 Each transition changes rows and adds effects. Nothing leaves the leader until their batch is committed, so a step is
-recorded before the next one is launched. `dida.scheduler.ledger.life.setbacks` has the steps that do not succeed.
+recorded before the next one is launched. `dida.scheduler.ledger.life.setbacks` handles the steps that do not succeed.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ from dida.scheduler.ledger.workflows.history import digest
 
 
 class Transitions(JobParts):
-    """The first five methods are a run's whole life, in order. The rest are their details."""
+    """Moves a durable run from phase to phase. The first five methods are its whole lifecycle, in sequence."""
 
     def add(self, job: Job) -> None:
         """Queue a new run. Raises BadRequest."""
@@ -39,7 +40,7 @@ class Transitions(JobParts):
         self.activate(job)
 
     def start(self, job: Job, wall: float) -> None:
-        """Start a run to which its queue has given a slot, with the code that is current now."""
+        """Start a run to which its queue has given a slot, and pin it to a version of the code."""
         job.began = job.began + self.postponed.wait_for_code(job, wall) if job.began else wall
         if job.unset:
             self.task_queues.keep(job)
@@ -48,7 +49,7 @@ class Transitions(JobParts):
         self.launch(job)
 
     def on_step(self, job: Job, step: Step, stop: bool, journalled: bool) -> None:
-        """Record the job's current step as finished, and go on."""
+        """Record the job's current step as finished, and then end the run or proceed to its next step."""
         self._record_step(job, step, journalled)
         if stop or len(job.steps) == len(job.operators):
             self.end(job, DONE)
@@ -66,7 +67,7 @@ class Transitions(JobParts):
             self.finish(job, phase)
 
     def finish(self, job: Job, phase: str) -> None:
-        """Record the outcome of a run that has nothing left to wait for, and tell its schedule or its parent."""
+        """Record the outcome of a run that has nothing left to wait for, and notify its schedule or its parent."""
         self._record_outcome(job, phase)
         if job.schedule or job.application:
             self.on_scheduled_end(job)
@@ -93,7 +94,7 @@ class Transitions(JobParts):
         self.sensitivity.mark(job)
 
     def _add_derived(self, source: Job, job: Job) -> None:
-        """Queue a call, a compensation or an epilogue, with what it inherits from the run that it comes from."""
+        """Queue a call, compensation or epilogue, which inherits the trace context and sensitivity of `source`."""
         job.traceparent = source.traceparent
         self.sensitivity.pass_on(source, job)
         self.add(job)
@@ -141,7 +142,7 @@ class Transitions(JobParts):
             self.table.put(job)
 
     def restart(self, job: Job, input: Input | None = None) -> None:
-        """Start a flow over with a new input. A retry passes none, and gets the one that the flow last began with."""
+        """Start a flow over with a new input. Without one, as for a retry, reuse the input that it last began with."""
         self.flows.suspend(job)
         self.flows.start(job, input or self.flows.input_of(job), retry=input is None)
         self.cancellation.abandon_children(job)
@@ -172,7 +173,11 @@ class Transitions(JobParts):
             backlog.add_returning(job)
 
     def _must_queue(self, job: Job) -> bool:
-        """Return True if a started run's next step has a rate or no place, or if it may be another queue's turn."""
+        """Return True if a started run must queue again for its next step.
+
+        It must if the step has a rate limit or no worker has room for it, or if another queue is waiting for the same
+        kind of worker and may be next.
+        """
         if self.labels.rate_of(job) or self.labels.lacking(job):
             return True
         own = self.backlogs[job.queue].settings

@@ -20,7 +20,7 @@ def _takes_new_input(job: Job) -> bool:
 
 
 class UniqueRuns:
-    """The open runs by their key, oldest first."""
+    """Tracks the open runs of each `unique` key, oldest first, and merges duplicate submissions into them."""
 
     def __init__(self, jobs: Lifecycle) -> None:
         self._jobs = jobs
@@ -39,12 +39,15 @@ class UniqueRuns:
                 del self._open[key]
 
     def check_retry(self, job: Job) -> None:
-        """Raise BadRequest if another run holds the key of one that has ended."""
+        """Raise BadRequest if an ended run cannot be retried because an open run holds its unique key."""
         if holders := self._open.get(key := job.option("unique")):
             raise BadRequest(f"run {holders[0].id} holds the unique key {key!r}: wait for it to end, or cancel it")
 
     def absorb(self, new: Job) -> Job | None:
-        """Return the open run that stands for a new one; None if that is to be added. Raises DidaError."""
+        """Merge a new run into an open one with its unique key, and return that, or None if the new run is to be added.
+
+        Raises DidaError if the options are invalid or conflict with the open run.
+        """
         job = self._join(new)
         if job is None:
             return None
@@ -55,7 +58,7 @@ class UniqueRuns:
         return job
 
     def _has_sent(self, job: Job, new: Job) -> bool:
-        """Return True if a submission comes from that run, or from one of its calls if it is a flow."""
+        """Return True if `new` was submitted by `job` itself or, if that is a flow, by one of its calls."""
         sender = self._jobs.all.get(new.call.sent_by) if new.call else None
         return sender is not None and self._jobs.families.root(sender) == job.id
 

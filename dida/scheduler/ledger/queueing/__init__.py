@@ -1,1 +1,1 @@
-"""Which queued run starts next: limits, priorities, rates, labels, and the turns of queues. Read `queues` first."""
+"""Decides which queued run starts next, by limits, priorities, rates, labels and fairness. Read `queues` first."""

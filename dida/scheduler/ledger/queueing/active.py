@@ -1,8 +1,9 @@
-"""The queues that are not idle, and those among them that a tick must visit. Nothing here is stored.
+"""Tracks the queues that have work, and lets those that cannot start a run *rest*, so that ticks skip them.
 
-A queue *rests* while a visit would neither start nor move any of its runs. It is woken by each change of its own runs
-or settings, by each change of the workers or their code, and by the time or the place that its `Rest` names. So runs
-start in the same order as if every tick visited every queue, and waking a queue too often is harmless.
+A queue rests while a visit would neither start nor move any of its runs. It is woken by each change of its own runs or
+settings, by each change of the workers or their code, and by the time or the free capacity that its `Rest` names. So
+runs start in the same order as if every tick visited every queue, and waking a queue too often is harmless. Nothing
+here is stored.
 """
 
 from __future__ import annotations
@@ -19,20 +20,20 @@ from dida.scheduler.ledger.queueing.labels import LabelledSteps, Need
 from dida.scheduler.ledger.store.rows import Job
 
 FEW = 4
-"""Visiting so many queues costs less than letting them rest."""
+"""The number of active queues up to which none begins to rest, since visiting them all costs less."""
 
 
 class Rest(NamedTuple):
-    """What a queue waits for, besides a change."""
+    """What wakes a resting queue, besides a change: the time `until`, or free capacity for `need`."""
 
     until: float = inf
     need: Need | None = None
     turn: tuple[int, int] = (0, 0)
-    """Its position among the queues that wait for that need."""
+    """The queue's sort key among the resting queues that wait for the same `need`."""
 
 
 class _Queue(Protocol):
-    """See `dida.scheduler.ledger.queueing.queues.Backlog`."""
+    """What this module uses of a `dida.scheduler.ledger.queueing.queues.Backlog`."""
 
     is_awake: bool
     running: set[Job]
@@ -45,17 +46,17 @@ Q = TypeVar("Q", bound=_Queue)
 
 
 class ActiveQueues(Generic[Q]):
-    """Iterating gives all of them, in the order in which they stopped being idle."""
+    """The queues that are not idle, whether awake or resting. They iterate in the order in which they got work."""
 
     def __init__(self, labels: LabelledSteps) -> None:
         self.numbers: dict[Q, int] = {}
-        """Each queue's position in that order."""
+        """Each active queue's sequence number, in the order in which the queues stopped being idle."""
         self.awake: list[Q] = []
-        """Those that do not rest, in the same order. Copy it for a loop that may change a queue."""
+        """The queues that ticks visit, sorted by `numbers`. Copy the list for a loop that may change a queue."""
         self.resting: dict[Q, tuple[Rest, int]] = {}
-        """Each with the number of its running runs."""
+        """The resting queues, each with what it waits for and the number of its running runs."""
         self.resting_with_runs: set[Q] = set()
-        """The resting queues of which not all runs have started."""
+        """The resting queues that still have runs to start."""
         self.running_at_rest = 0
         self._labels = labels
         self._next_number = count()
@@ -85,7 +86,7 @@ class ActiveQueues(Generic[Q]):
         self.numbers.pop(backlog, None)
 
     def wake_due(self, conditions: object, now: float) -> None:
-        """Wake the queues whose time has come, or all if the `conditions` that they share have changed."""
+        """Wake the resting queues whose time has come, or all of them if `conditions` differs from the last call's."""
         if conditions != self._conditions:
             self._conditions = conditions
             for backlog in list(self.resting):
@@ -100,11 +101,11 @@ class ActiveQueues(Generic[Q]):
 
     @property
     def needs(self) -> list[Need]:
-        """The kinds of places for which resting queues are in line."""
+        """The kinds of worker capacity for which resting queues are waiting."""
         return list(self._lines)
 
     def wake_next_for(self, need: Need) -> Q | None:
-        """If such a place is free, wake and return the resting queue whose turn comes first."""
+        """If there is free capacity for `need`, wake and return the first resting queue that waits for it."""
         if need not in self._lines or self._labels.free(need) <= 0:
             return None
         backlog: Q = self._lines[need][0][-1]

@@ -1,8 +1,9 @@
-"""Keeps a run that needs several rates from starving while other runs use up each of them in turn.
+"""Lets a run with several rate limits reserve (*book*) them all, so that it does not starve while other runs use up one
+after another.
 
-A run misses a turn when it is first in line for its slowest rate, and a faster one is used up just then. After a few
-of those it books all its rates for the moment at which the last one opens. Booking only when the slowest one is open
-means that no rate waits for longer than an interval of a faster one. Nothing here is stored.
+A run misses a chance when it is next for its slowest rate, and a faster one is used up just then. After a few misses it
+books all its rates for the moment at which the last one opens. Booking only when the slowest one is open means that no
+rate waits for longer than an interval of a faster one. Nothing here is stored.
 """
 
 from __future__ import annotations
@@ -15,14 +16,17 @@ from dida.scheduler.ledger.queueing.rates import Rate
 from dida.scheduler.ledger.store.rows import Job
 
 MAX_TURNS, MAX_SECONDS = 8, 30.0
-"""A run books at that turn, or at the first one so long after it began to miss them. A booking leaves rates idle for a
-moment, and most runs get all their rates by chance before that."""
+"""A run books its rates at its `MAX_TURNS`th missed start, or at any miss `MAX_SECONDS` after its first. Booking leaves
+rates idle for a moment, and most runs get all their rates by chance before then."""
 MIN_WINDOW = 0.1
-"""The least seconds for which a booking waits for its run."""
+"""The shortest time for which a booking stays valid, in seconds."""
 
 
 class Booking(NamedTuple):
-    """The run may start between `time` and `until`. If it lacks a slot or a worker all that while, it loses them."""
+    """A reservation of `rates` for one run between `time` and `until`.
+
+    It lapses if the run lacks a slot or a worker all that while.
+    """
 
     time: float
     until: float
@@ -33,18 +37,21 @@ class _Missed(NamedTuple):
     turns: int
     since: float
     last: float
-    """When the last of those turns began."""
+    """The time at which the slowest rate allowed the start that the run last missed."""
 
 
 class Bookings:
-    """Those of one queue's runs. Each rate has one at most."""
+    """The rate reservations of one queue's runs. Each rate has at most one."""
 
     def __init__(self) -> None:
         self.open: dict[Job, Booking] = {}
         self._missed: dict[Job, _Missed] = {}
 
     def has_waited_enough(self, job: Job, rates: Sequence[Rate], now: float) -> bool:
-        """Count a turn that a run misses now, if it does. Return True if the run may book its rates instead."""
+        """Return True if a run has missed enough starts to book its rates, and none of them is booked already.
+
+        If the run is missing a start just now, that is counted first.
+        """
         interval = max(rate.interval for rate in rates)
         turn = next((rate for rate in rates if rate.interval == interval and rate.opens_at <= now), None)
         if turn is None or not now < max(rate.opens_at for rate in rates) <= now + interval:
@@ -56,7 +63,7 @@ class Bookings:
         return is_starving and not any(rate.name in rate.starts.held for rate in rates)
 
     def book(self, job: Job, rates: Sequence[Rate]) -> None:
-        """Keep the next start of each rate for a run."""
+        """Reserve the next start of each rate for a run."""
         time = max(rate.opens_at for rate in rates)
         until = time + max(MIN_WINDOW, min(rate.interval for rate in rates))
         self.open[job] = Booking(time, until, rates)
@@ -64,7 +71,7 @@ class Bookings:
             rate.starts.held[rate.name] = until
 
     def due(self, now: float) -> Iterator[Job]:
-        """Yield the runs whose rates let them start now. A permit for a retry may have come between."""
+        """Yield the runs that can use their booking now. The rates are checked again, as a retry may have used one."""
         for job, booking in self.open.items():
             if now < booking.until and all(rate.spaced_at <= now for rate in booking.rates):
                 yield job
@@ -79,13 +86,13 @@ class Bookings:
             self.forget(job)
 
     def forget(self, job: Job) -> None:
-        """Give a run's rates back, and count its turns afresh."""
+        """Cancel a run's booking, and reset its count of missed starts."""
         self._missed.pop(job, None)
         if booking := self.open.pop(job, None):
             for rate in booking.rates:
                 del rate.starts.held[rate.name]
 
     def clear(self) -> None:
-        """Give all rates back."""
+        """Cancel all bookings."""
         for job in list(self.open):
             self.forget(job)

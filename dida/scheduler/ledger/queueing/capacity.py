@@ -15,14 +15,14 @@ from dida.scheduler.ledger.store.rows import RUNNING, Job
 MIN_HEADROOM = 1000
 HEADROOM_SHARE = 0.1
 MAX_SENDERS = 1000
-"""The most refused senders that are remembered."""
+"""How many running tasks whose submissions were refused are remembered, for the status."""
 RETRIES_WITHIN = 10.0
 """The seconds after which a refused sender that has not tried again no longer counts as waiting."""
 MAX_NAMED = 3
 
 
 class Capacity:
-    """`jobs` are the ledger's runs by id."""
+    """Refuses new runs while the backlog or the storage is full. `jobs` are the ledger's runs by id."""
 
     def __init__(self, jobs: Mapping[str, Job], environment: LedgerEnvironment) -> None:
         self._jobs = jobs
@@ -49,7 +49,7 @@ class Capacity:
         raise Unavailable(f"the storage is nearly full, so it takes no new durable runs: {advice}")
 
     def problems(self) -> list[str]:
-        """Return the line for the status, if running tasks are waiting for room."""
+        """Return a message for the status if running tasks are waiting for room to submit other runs."""
         since = self._environment.now() - RETRIES_WITHIN
         waiting = sorted(id for id, time in self._refused.items() if time > since and self._is_running(id))
         if len(waiting) > MAX_NAMED:

@@ -1,9 +1,10 @@
-"""An epilogue is a run that reacts to the end of another run, and is queued in the commit that records that end.
+"""An epilogue is a run that reacts to another run's failure or cancellation, and is queued in the commit that records
+it.
 
 An operator's `on_failure` hook is the epilogue of all its failures. A framework names its own with each run
-(`CallInfo.epilogue`). Its steps report their exceptions themselves, so it hears of cancellations and of the failures
-that the system causes. Epilogues wait in the default queue, since the run's own may be paused or have no worker.
-A pause of the default queue holds back hooks, but not a framework's epilogue, for which a result is waiting.
+(`CallInfo.epilogue`). Its steps report their exceptions themselves, so its epilogue runs only for cancellations and for
+failures that the system causes. Epilogues wait in the default queue, since the run's own may be paused or have no
+worker. A pause of the default queue holds back hooks, but not a framework's epilogue, for which a result is waiting.
 """
 
 from __future__ import annotations
@@ -52,7 +53,7 @@ def epilogue_of(
 
 
 def _ending(job: Job, phase: str, was_interrupted: bool, has_decided: bool) -> tuple[str, str] | None:
-    """Return what a framework must be told, or None if its step has seen the ending."""
+    """Return how a run ended and why, for a framework's epilogue, or None if the step raised the error itself."""
     if phase == CANCELLED:
         ending = "interrupted" if was_interrupted else "cancelled", ""
     elif job.failure is not None and job.failure.error is None:
@@ -71,7 +72,7 @@ def _failure(job: Job, input: str) -> Failure:
 
 
 def records_ending(job: Job) -> bool:
-    """Return True for the run of a framework's epilogue."""
+    """Return True if a run is the epilogue with which a framework, such as Celery, records how a task ended."""
     return is_ending(job.call)
 
 
@@ -91,5 +92,5 @@ def is_epilogue(job: Job) -> bool:
 
 
 def would_loop(epilogue: Job, lineage: Iterable[Job]) -> bool:
-    """Return True if the run that has failed, which `lineage` begins with, belongs to an epilogue of the same kind."""
+    """Return True if the ended run or an ancestor, listed in `lineage`, is an epilogue with the same operator."""
     return any(is_epilogue(each) and each.operators == epilogue.operators for each in lineage)

@@ -1,4 +1,4 @@
-"""The runs of one queue that wait for the rate of their key."""
+"""Holds back the runs of one queue until the rate limit of their queue key allows another start."""
 
 from __future__ import annotations
 
@@ -12,16 +12,17 @@ from dida.scheduler.ledger.store.rows import Job, Queue
 
 
 class KeyRates:
-    """When a key may start again, its first run of each operator competes.
+    """The runs that wait for their key's rate limit, with a timer for each key.
 
-    So a run that lacks a worker holds up no other operator, and a start costs the same however many runs are waiting.
+    When a key may start again, its first run of each operator is released. So a run that lacks a worker holds up no
+    other operator, and a start costs the same however many runs are waiting.
     """
 
     def __init__(self, settings: Queue, now: float) -> None:
         self.starts = Starts(now)
         self._settings = settings
         self._waiting: dict[str, dict[str, list[Entry]]] = {}
-        """By key and operator."""
+        """Heaps of the waiting runs' entries, by queue key and then by operator."""
         self._timers: list[tuple[float, str]] = []
         self._timed: set[str] = set()
 
@@ -31,7 +32,10 @@ class KeyRates:
         return bool(self._waiting or self.starts)
 
     def rate_of(self, job: Job) -> Rate | None:
-        """Return the rate of a run's key, if it has one. Settling a step starts no new work, so it has none."""
+        """Return the rate limit of a run's key, or None.
+
+        A run that is only settling an interrupted step has none, since it starts no new work.
+        """
         if not (self._settings.per_key_rate and job.queue_key) or job.settling:
             return None
         return Rate(self.starts, job.queue_key, self._settings.per_key_rate)
@@ -42,7 +46,7 @@ class KeyRates:
         return rate is not None and rate.opens_at > now
 
     def hold_back(self, entry: Entry) -> None:
-        """Keep an entry until its key may start again."""
+        """Hold a run's entry until the rate limit of its key allows another start."""
         job = entry[3]
         heappush(self._waiting.setdefault(job.queue_key, {}).setdefault(job.operator, []), entry)
         self.watch(job.queue_key)
@@ -55,11 +59,11 @@ class KeyRates:
 
     @property
     def next_timer(self) -> float:
-        """The time at which `due` yields more."""
+        """The next time at which a key with waiting runs may start one, or infinity."""
         return self._timers[0][0] if self._timers else inf
 
     def due(self, now: float) -> Iterator[Entry]:
-        """Yield the entries that compete again, and forget the keys that are idle."""
+        """Release and yield the first entries of the keys whose wait is over, and forget the keys that are idle."""
         self.starts.forget_idle(self._settings.per_key_rate, now)
         while self.next_timer <= now:
             _, key = heappop(self._timers)
@@ -67,7 +71,7 @@ class KeyRates:
             yield from self.release(key)
 
     def release(self, key: str) -> Iterator[Entry]:
-        """Yield the first waiting entry of each of a key's operators."""
+        """Remove and yield a key's first waiting entry for each operator."""
         operators = self._waiting.get(key, {})
         for operator, entries in list(operators.items()):
             yield heappop(entries)

@@ -1,11 +1,12 @@
-"""Counts the steps that need a label or a pool, so that no more of them start than the workers have room for.
+"""Counts the steps that need a worker with a label or a pool process, so that no more start than the workers have room
+for. A run whose operator the workers lack, and that does not wait for it, is *stranded*.
 
-The others stay in their queue without a slot, as do runs that wait until a worker has their operator, or until its
-rate allows another start.
+Steps without room stay in their queue without a slot, as do runs that wait until a worker has their operator
+(`Catalog.is_awaited`), or until its rate allows another start.
 
-A run whose operator the workers lack, and that does not wait for it (`Catalog.is_awaited`), is *stranded*. It fails
-unless the operator returns before the scheduler's deadline. It holds no slot meanwhile, but a queue strands no more
-runs at once than it has slots, so that a bad deployment does not fail a whole backlog. Nothing here is stored.
+A stranded run fails unless the operator returns before the scheduler's deadline. It holds no slot meanwhile, but a
+queue strands no more runs at once than it has slots, so that a bad deployment does not fail a whole backlog. Nothing
+here is stored.
 """
 
 from __future__ import annotations
@@ -25,31 +26,33 @@ from dida.scheduler.runs.catalog import Places
 from dida.scheduler.runs.reservations import users_labels, worker_with
 
 LOOKAHEAD = 0.1
-"""The seconds of quick pool steps that are committed in advance, so that no process has to wait for a commit."""
+"""How many seconds' worth of quick pool steps are started in advance, so that no process has to wait for a commit."""
 MAX_AHEAD = 1000
-"""The most steps that this can be."""
+"""The most pool steps per label that `LOOKAHEAD` lets start in advance."""
 
 
 class Need(NamedTuple):
-    """What a step needs in order to start, other than any thread."""
+    """What a step needs in order to start, beyond an ordinary worker thread."""
 
     label: str
-    """Those of its operator and of its queue, separated by spaces (`dida.scheduler.runs.reservations`)."""
+    """The labels that the worker must have, for both the operator and the queue, separated by spaces
+    (`dida.scheduler.runs.reservations`)."""
     pool: bool
     operator: str = ""
     """An operator that no worker has yet."""
     code: str = ""
-    """The version of the code that lacks it."""
+    """The version of the code in which `operator` is needed."""
     stranded_in: str = ""
-    """The run's queue, if it fails without that operator."""
+    """The name of the run's queue if the run is stranded, which means that it fails unless `operator` appears."""
     rate: Rate | None = None
-    """That of its operator. It is part of the need, so that a run waits for both in one line."""
+    """The rate limit of the step's operator. It is part of the need, so that a run waits for it and a worker at
+    once."""
     is_sending: bool = False
-    """True for one of the places in which periodic tasks are sent."""
+    """True if the step sends a periodic task, which at most `MAX_SENDINGS` steps may do at once."""
 
     @property
     def place(self) -> Need:
-        """The same without the rate."""
+        """This need without its rate limit, which leaves only what the step needs of a worker."""
         return self if self.rate is None else Need(self.label, self.pool)
 
 
@@ -58,8 +61,9 @@ def _joined(first: str, second: str) -> str:
 
 
 class LabelledSteps:
-    """`code` returns the current deployment, which a run gets when it starts. `queues` are the stored ones.
+    """Works out what each step needs of a worker, and counts the launched steps for each `Need`.
 
+    `code` returns the current deployment, which a run gets when it starts. `queues` are the stored queue settings.
     `operator_starts` has the last start of each operator that has a rate.
     """
 
@@ -95,7 +99,7 @@ class LabelledSteps:
         return need.label if need else ""
 
     def of_queue(self, job: Job) -> str:
-        """Return what a run's queue needs of a worker."""
+        """Return the labels that a run's queue requires of a worker, separated by spaces."""
         queue = self._queues.get(job.queue)
         on = queue.on if queue else ""
         reservations = self._environment.catalog.offers.reservations
@@ -104,12 +108,15 @@ class LabelledSteps:
         return f"{on} {reservations.label_for(job.queue)}".strip()
 
     def threads_for(self, queue: str, room: int) -> int:
-        """Return the threads of the workers that serve a queue. `room` is those of all workers."""
+        """Return the number of threads of the workers that serve a queue. `room` is the number for all workers."""
         label = self._environment.catalog.offers.reservations.label_for(queue)
         return self._environment.labelled_threads(label) if label else room
 
     def rate_of(self, job: Job) -> Rate | None:
-        """Return the rate of a run's current operator, if it has one. Settling a step starts no new work."""
+        """Return the rate limit of a run's current operator, or None.
+
+        A run that is only settling an interrupted step has none, since it starts no new work.
+        """
         if not self._environment.catalog.declared.has_rates or job.settling:
             return None
         operator = self.operator_for(job)
@@ -117,7 +124,10 @@ class LabelledSteps:
         return Rate(self.operator_starts, operator, per_second) if per_second else None
 
     def code_for(self, job: Job) -> str:
-        """Return the code for a run's step. One that awaits its operator leaves a version that has lost it."""
+        """Return the version of the code for a run's step: its pinned version, or else the current one.
+
+        A run that may change versions gets the current one if the workers have its operator only there.
+        """
         current = self._code()
         if job.code is None or job.code == current:
             return current
@@ -128,7 +138,7 @@ class LabelledSteps:
         return job.code
 
     def _may_leave(self, job: Job, code: str) -> bool:
-        """Return True if a run need not stay with a version of the code while no worker can run its step there."""
+        """Return True if a run may switch away from its pinned version `code` when no worker can run its step there."""
         if job.flow or job.call is None or not job.call.vouches_for(job.operator):
             return False
         if job.call.awaits_operator or not code:
@@ -142,7 +152,7 @@ class LabelledSteps:
         return self._environment.catalog.declared.name_of(job.call.full_name, self.code_for(job)) or job.operator
 
     def pin(self, job: Job) -> bool:
-        """Give a run the code and the operator that its step gets now. Return True if that changes it."""
+        """Store the code version and operator name that a run's step resolves to now. Return True if either changed."""
         code, operator = self.code_for(job), self.operator_for(job)
         if (code, operator) == (job.code, job.operator):
             return False
@@ -173,7 +183,7 @@ class LabelledSteps:
         return (operator,)
 
     def awaited_operator(self, job: Job) -> Need | None:
-        """Return what a run needs if it waits until a worker has its operators."""
+        """Return a `Need` for the first operator that a run waits for and no suitable worker has, or None."""
         for operator in self.operators_to_await(job):
             need = Need(self.of_queue(job), False, operator, self.code_for(job))
             if not self._is_found(need):
@@ -193,7 +203,8 @@ class LabelledSteps:
         return catalog.has_operator(need.operator, need.code, workers)
 
     def stranded(self, job: Job) -> Need | None:
-        """Return what a run needs if all the workers that it may use are known to lack its operator."""
+        """Return a `Need` for a run's operator if all the workers that it may use are known to lack it, or else
+        None."""
         code, operator = self.code_for(job), self.operator_for(job)
         if self._environment.catalog.is_everywhere(operator, code):
             return None
@@ -249,7 +260,7 @@ class LabelledSteps:
         return max(self._environment.processes(need.label), quick) - self._counts[need]
 
     def has_place(self, need: Need) -> bool:
-        """Return True if a step with that need has a process or a labelled thread, whatever its rate says."""
+        """Return True if the process or labelled thread that `need` asks for is free, ignoring its rate limit."""
         return not (need.label or need.pool) or self.free(need.place) > 0
 
     def is_served_by(self, job: Job, workers: Places) -> bool:
@@ -259,7 +270,8 @@ class LabelledSteps:
         return catalog.has_operator(self.operator_for(job), self.code_for(job), serving)
 
     def admits_borrower(self, need: Need) -> bool:
-        """Return True if a step with that need may start in a borrowed slot, which brings a thread but no process."""
+        """Return True if a step with that need may start in a waiting task's slot, which lends a thread but no
+        process."""
         if need.operator or need.is_sending:
             return self.free(need) > 0
         return (
@@ -270,7 +282,10 @@ class LabelledSteps:
         return need.rate is not None and need.rate.opens_at > self._environment.now()
 
     def _free_to_strand(self, queue: Queue) -> int:
-        """Stranded runs use none of their queue's slots and rate, but keep to equal limits of their own."""
+        """Return how many more stranded runs a queue may launch now.
+
+        They use none of the queue's slots or rate, but have equal limits of their own.
+        """
         free = (queue.concurrency or self._environment.room()) - len(self.stranded_in(queue.id))
         if not queue.rate:
             return free
@@ -278,11 +293,12 @@ class LabelledSteps:
         return min(free, int(is_due))
 
     def first_need(self, job: Job) -> Need | None:
-        """Return what a run's current step needs first: its operator if the workers lack that, and else its place."""
+        """Return what a run's step needs first: its operator if the workers lack it, or else its label, pool and
+        rate."""
         return self.awaited_operator(job) or self.stranded(job) or self.need_of(job)
 
     def lacking(self, job: Job) -> Need | None:
-        """Return the same, but only if there is no room for it."""
+        """Return what a run's step needs first if that is not available now, or else None."""
         need = self.first_need(job)
         return need if need and self.free(need) <= 0 else None
 
@@ -295,7 +311,7 @@ class LabelledSteps:
         return "" if self._is_found(need) else self.obstacle(need)
 
     def on_launch(self, job: Job) -> None:
-        """Count a run's current step."""
+        """Count a run's launched step against the capacity that it needs, or as stranded."""
         was_stranded = False
         if job in self._running:
             was_stranded = self.was_stranded(job)

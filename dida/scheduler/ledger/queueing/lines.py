@@ -1,4 +1,4 @@
-"""The order of a queue's waiting runs: by priority, and then by arrival or, in a fair queue, by the turns of keys."""
+"""Orders a queue's waiting runs: by priority, and then by arrival or, in a fair queue, round-robin over their keys."""
 
 from __future__ import annotations
 
@@ -11,24 +11,27 @@ from dida.scheduler.ledger.queueing.epilogues import is_for_any_worker, sends_pe
 from dida.scheduler.ledger.store.rows import Job
 
 Entry = tuple[float, int, int, Job]
-"""A run's rank, its number, the ticket that tells whether the entry still counts, and the run."""
+"""A waiting run's entry: its rank, its arrival number, a ticket number that exposes stale entries, and the run."""
 Place = tuple[float, int, int]
-"""Orders the first entries of different lines."""
+"""The sort key for comparing the first entries of several `Line` objects: rank, key's position, arrival number."""
 _Group = tuple[float, str]
-"""The runs of one rank and one key."""
+"""A rank and a queue key, which identify a group of runs in a fair queue."""
 SENDING, ENDING = -inf, -1e18
 """The ranks of the runs that any worker may take. They go before every priority."""
 
 
 def rank_of(job: Job) -> float:
-    """Return a run's rank. The lowest one starts first."""
+    """Return a run's rank, which is usually its negated priority. The lowest rank starts first."""
     if is_for_any_worker(job):
         return SENDING if sends_periodic_task(job) else ENDING
     return -job.priority
 
 
 class KeyTurns:
-    """The turn of each key that has due runs. A key goes to the back when it arrives, and whenever it starts a run."""
+    """The round-robin order of the keys that have due runs.
+
+    A key goes to the back when it arrives, and whenever it starts a run.
+    """
 
     def __init__(self) -> None:
         self.of: dict[_Group, int] = {}
@@ -43,7 +46,7 @@ class KeyTurns:
         self._due[group] = self._due.get(group, 0) + 1
 
     def remove(self, job: Job, has_started: bool) -> None:
-        """Stop counting a run."""
+        """Stop counting a run as due. If it has started, move its key to the back."""
         group = rank_of(job), job.queue_key
         self._due[group] -= 1
         if not self._due[group]:
@@ -53,7 +56,7 @@ class KeyTurns:
 
 
 class ArrivalLine:
-    """Entries by rank, and then by arrival."""
+    """A priority queue of waiting runs' entries, ordered by rank and then by arrival."""
 
     def __init__(self) -> None:
         self._entries: list[Entry] = []
@@ -69,27 +72,31 @@ class ArrivalLine:
         heappush(self._entries, entry)
 
     def first(self) -> Entry:
-        """Return the entry whose turn it is."""
+        """Return the first entry without removing it."""
         return self._entries[0]
 
     def place(self) -> Place:
-        """Return the place of that entry."""
+        """Return the sort key of the first entry."""
         rank, number, _, _ = self._entries[0]
         return rank, 0, number
 
     def pop(self) -> Entry:
-        """Remove and return that entry."""
+        """Remove and return the first entry."""
         return heappop(self._entries)
 
 
 class FairLine:
-    """Entries by rank, then by the turn of their key, and then by arrival. All lines of a queue share the turns."""
+    """A priority queue of waiting runs' entries, ordered by rank, then round-robin by key, then by arrival.
+
+    All instances for one queue share the order of the keys.
+    """
 
     def __init__(self, turns: KeyTurns) -> None:
         self._turns = turns.of
         self._groups: dict[_Group, list[Entry]] = {}
         self._order: list[tuple[float, int, _Group]] = []
-        """Each group with the turn that it had when it was last looked at. Turns only grow."""
+        """A heap of the groups, each with its last known round-robin position. Positions only grow, so they are updated
+        lazily."""
 
     def __bool__(self) -> bool:
         return bool(self._order)
@@ -107,16 +114,16 @@ class FairLine:
             heappush(self._order, (entry[0], self._turns.get(group, 0), group))
 
     def first(self) -> Entry:
-        """Return the entry whose turn it is."""
+        """Return the first entry without removing it."""
         return self._groups[self._first_group()][0]
 
     def place(self) -> Place:
-        """Return the place of that entry."""
+        """Return the sort key of the first entry."""
         rank, number, _, _ = self.first()
         return rank, self._order[0][1], number
 
     def pop(self) -> Entry:
-        """Remove and return that entry."""
+        """Remove and return the first entry."""
         group = self._first_group()
         entry = heappop(self._groups[group])
         if not self._groups[group]:

@@ -1,7 +1,8 @@
-"""Decides which of a queue's runs starts next. Nothing here is stored: a new leader counts it all again from the jobs.
+"""Decides which of a queue's runs starts next, given its concurrency slots, its rate limits and its limits per key.
 
-Each due run has one entry, which moves to wherever the run has to wait: for its key, for the rate of its key, or in the
-line for what it needs of a worker. So a run that cannot start is not looked at again until that may have changed.
+Each due run has one entry, which moves to wherever the run has to wait: for its key, for the rate of its key, or for
+what it needs of a worker (a `Need`). So a run that cannot start is not examined again until that may have changed.
+Nothing here is stored: a new leader rebuilds it all from the jobs.
 """
 
 from __future__ import annotations
@@ -21,11 +22,15 @@ from dida.scheduler.ledger.store.rows import Job, Queue
 
 NEVER = float("inf")
 MAX_MOVES = 2000
-"""The most entries of one queue that a tick moves aside. A long backlog would otherwise hold up the heartbeat."""
+"""The most blocked runs of one queue that a tick sets aside. A long backlog would otherwise delay the heartbeat."""
 
 
 def _keys(job: Job) -> list[tuple[bool, str]]:
-    """Return what a started run holds: its place in a series, and its queue key. A compensation may have both."""
+    """Return the keys that a run holds once started: (True, series) if it is serial, and (False, queue key).
+
+    A series is the runs of one schedule, one unique key, or one owner's compensations. A compensation may have both
+    keys.
+    """
     if not (job.serial or job.queue_key):
         return []
     return [(True, job.schedule or job.owner or f"\n{job.options.get('unique')}")] * job.serial + [
@@ -34,15 +39,16 @@ def _keys(job: Job) -> list[tuple[bool, str]]:
 
 
 class Backlog:
-    """The runs of one queue. It adds itself to `active` whenever a tick may have something to do here."""
+    """The waiting and started runs of one queue. It adds itself to `active` whenever a tick may have work here."""
 
     def __init__(self, settings: Queue, now: float, labels: LabelledSteps, active: ActiveQueues[Backlog]) -> None:
         self.settings = settings
-        """A change must be followed by `on_change` or `reorder`."""
+        """The queue's stored settings. After changing them, call `on_change` or `reorder`."""
         self.is_awake = False
-        """True while ticks visit it. Only `active` sets this."""
+        """True while each tick visits this queue. Only `ActiveQueues` sets this."""
         self.queued: dict[Job, int] = {}
-        """In the order in which they became due, each with the ticket of its entry; 0 while it is delayed."""
+        """The queued runs, in the order in which they became due. Each maps to the ticket number that identifies its
+        valid entry, or to 0 while it is delayed."""
         self.delayed: set[Job] = set()
         """The queued runs that are not due yet."""
         self.postponed: set[Job] = set()
@@ -50,31 +56,34 @@ class Backlog:
         self.retried_at: dict[Job, float] = {}
         """When each retried run was queued again, or was loaded by this leader."""
         self.running: set[Job] = set()
-        """Those that hold a slot, or send a periodic task without one."""
+        """The runs that hold a slot, and those that send a periodic task, which need none."""
         self.exempt: dict[Job, None] = {}
         """The open runs that any worker may take (`dida.protocols.wire.exemptions`), oldest first."""
         self.started: set[Job] = set()
-        """Those that hold their key. A run that waits for a rate or a worker does too, so that none overtakes it."""
+        """The runs that hold their keys: started ones, and those waiting for a rate or a worker, so none is
+        overtaken."""
         self.returning: dict[Job, None] = {}
-        """Started ones that gave up their slot during a flow and need one for their next step. They go first."""
+        """The started runs that gave up their slot, as during a flow, and need one for their next step. They go
+        first."""
         self.resuming: dict[Job, None] = {}
-        """Running ones that gave up their slot while no worker had their label, and need it back."""
+        """The running runs that gave up their slot while no worker had their label, and need it back."""
         self.in_line: set[Job] = set()
-        """The started runs that wait for their turn on a record (`dida.scheduler.ledger.steps.record_lines`)."""
+        """The started runs that wait for a contended record (`dida.scheduler.ledger.steps.record_lines`)."""
         self.last_end = 0.0
-        """The time of day at which a run has last ended under this leader, unless it was exempt or had never begun."""
+        """The time of day at which a run last ended under this leader, ignoring `exempt` and unstarted runs."""
         self.last_turn: dict[Need | None, int] = {}
-        """When it last got each kind of place (`dida.scheduler.ledger.queueing.rotation`)."""
+        """When this queue last got each kind of worker capacity, so that queues take turns
+        (`dida.scheduler.ledger.queueing.rotation`)."""
         self.next_place: Need | None = None
-        """The kind of place that the run needs which `next_to_start` has last returned."""
+        """The kind of worker capacity needed by the run that `next_to_start` last returned; None for any thread."""
         self._sending: set[Job] = set()
-        """Those of the running ones that hold no slot."""
+        """The running runs that only send a periodic task, and so hold no slot."""
         self._labels = labels
         self._active = active
         self._lines: dict[Need | None, Line] = {}
-        """The entries that are set aside for each need, and under None those that nothing is known to hold up."""
+        """The waiting entries, by the need that blocks them. Those with no known obstacle are under None."""
         self._open: dict[Need | None, Line] = {}
-        """Those of the lines whose first run may be able to start. No line is empty."""
+        """The subset of `_lines` whose first run may be able to start. None of them is empty."""
         self._holders: dict[tuple[bool, str], dict[Job, None]] = {}
         self._blocked: dict[tuple[bool, str], list[Entry]] = {}
         self._due_by_key: dict[tuple[bool, str], dict[Job, None]] = {}
@@ -85,11 +94,11 @@ class Backlog:
         self._bookings = Bookings()
         self._next_is_booked: Job | None = None
         self._threads = 0
-        """Of the workers that serve this queue."""
+        """The number of threads of the workers that serve this queue."""
         self._moves_left = 0
         self._line_of_next: Need | None = None
         self._cancelled = 0
-        """An upper limit for the entries whose runs are no longer queued."""
+        """An upper bound on the number of stale entries, whose runs are no longer queued."""
         self._tickets = count(1)
 
     @property
@@ -98,11 +107,11 @@ class Backlog:
         return not (self._lines or self.running or self.returning or self.resuming or self._key_rates.is_in_use)
 
     def may_start_runs(self) -> bool:
-        """Return False if all its runs have started, and it has no rates of keys to keep up."""
+        """Return True if any run has yet to start or regain a slot, or if per-key rate limits still need tracking."""
         return bool(self.queued or self._lines or self.returning or self.resuming or self._key_rates.is_in_use)
 
     def on_change(self) -> None:
-        """End its rest, if it has one."""
+        """Wake this queue if it is resting, so that the next tick visits it."""
         if self in self._active.resting:
             self._active.add(self)
 
@@ -118,7 +127,7 @@ class Backlog:
         self.delayed.add(job)
 
     def offer(self, job: Job) -> None:
-        """Let a queued run start when it is its turn."""
+        """Queue a run that is due, so that it competes for a slot."""
         if job in self.delayed:
             self.delayed.remove(job)
             del self.queued[job]
@@ -135,7 +144,7 @@ class Backlog:
         self._push((rank, job.number, ticket, job))
 
     def reorder(self) -> None:
-        """Look at all queued runs afresh, after a change of the settings."""
+        """Rebuild the order of all due runs and forget what blocked them, as after a change of the settings."""
         self.on_change()
         for waiting in (self._lines, self._open, self._blocked, self._key_rates, self._bookings):
             waiting.clear()
@@ -153,7 +162,7 @@ class Backlog:
             self._push(entry)
 
     def hold(self, job: Job) -> None:
-        """Count a run as started."""
+        """Count a run as started: it takes a slot and holds its keys."""
         self._run(job)
         self._hold_keys(job)
 
@@ -180,7 +189,7 @@ class Backlog:
 
     @property
     def slots(self) -> int:
-        """The most runs at once: its concurrency, or else the threads of the workers that serve it."""
+        """How many runs may execute at once: the queue's concurrency, or else the threads of its workers."""
         return self.settings.concurrency or self._threads
 
     @property
@@ -220,7 +229,7 @@ class Backlog:
             self._active.add(self)
 
     def give_up_slot(self, job: Job) -> None:
-        """Note that a started run goes on without its slot."""
+        """Free the slot of a started run, which still holds its keys."""
         self.on_change()
         self.running.discard(job)
 
@@ -272,7 +281,7 @@ class Backlog:
                 self._due_by_key.pop(key, None)
 
     def _first_of_its_keys(self, job: Job) -> Job:
-        """Return the due run that must start before all others with the keys of this one."""
+        """Return the due run that must start first among those that share a key with `job`. It may be `job` itself."""
         for key in _keys(job):
             for other in self._due_by_key.get(key, ()):
                 if (rank_of(other), other.number) < (rank_of(job), job.number):
@@ -291,7 +300,8 @@ class Backlog:
                 del self._blocked[key]
 
     def _pass_keys_on(self, job: Job) -> None:
-        """A run that does not start may have had the turn of its keys."""
+        """Wake the next run of each of a job's keys that has room, since this job may have been woken but cannot
+        start."""
         for key in _keys(job):
             if not self._is_full(key):
                 self._unblock(key)
@@ -303,7 +313,7 @@ class Backlog:
         return None if job in self.started else next(filter(self._is_full, _keys(job)), None)
 
     def holders(self, job: Job, among: Iterable[Job]) -> list[Job]:
-        """Return those of the runs that hold the key of a job, if that key is at its limit."""
+        """Return the runs in `among` that hold the key which blocks `job`; none if no key of it is at its limit."""
         key = self._blocker(job)
         return [each for each in among if each in self.started and key in _keys(each)] if key else []
 
@@ -314,7 +324,7 @@ class Backlog:
     # --- rates ----------------------------------------------------------------------------------
 
     def own_rates(self, job: Job) -> list[Rate]:
-        """Return the rates of a run's key and of its current operator."""
+        """Return the rate limits of a run's key and of its current operator, but not that of the queue."""
         rates = [rate] if (rate := self._labels.rate_of(job)) else []
         if self.settings.per_key_rate and (rate := self._key_rates.rate_of(job)):
             rates.append(rate)
@@ -331,7 +341,7 @@ class Backlog:
         return Rate(self.starts, "", self.settings.rate)
 
     def set_rate(self, rate: float, now: float) -> None:
-        """Change the queue's rate. If it rises, starts that are reserved ahead count at the new one."""
+        """Change the queue's rate limit. If it rises, starts that are reserved in the future move up in proportion."""
         ahead = self.starts.last("") - now
         if ahead > 0 and not 0 < rate <= self.settings.rate:
             self.starts.set("", now + ahead * (self.settings.rate / rate if rate else 0.0))
@@ -340,7 +350,11 @@ class Backlog:
             self._rate.store_if_slow()
 
     def _consider_booking(self, job: Job, now: float) -> None:
-        """Note that a run is first in line for one of its rates. Only an operator's is shared with other queues."""
+        """Reserve all rate limits for a run that is next for one of them, if it has missed its chance too often.
+
+        This applies only if both the queue and the operator have a rate, since only the operator's is shared with other
+        queues.
+        """
         if not ((self.settings.rate or self.settings.per_key_rate) and self._labels.rate_of(job)):
             return
         rates = self.rates(job)
@@ -354,7 +368,7 @@ class Backlog:
             self._consider_booking(job, now)
 
     def _next_booked(self, room: int, now: float) -> Job | None:
-        """Return a run that can use its booking now."""
+        """Return a run that has reserved (booked) its rate limits and can start now, or None."""
         if not room or self.settings.paused or self._slots_taken >= (self.settings.concurrency or self._threads):
             return None
         for job in self._bookings.due(now):
@@ -365,7 +379,7 @@ class Backlog:
         return None
 
     def postpone(self, since: float, seconds: float) -> None:
-        """Note that the runs which were started at `since` are dispatched so much later."""
+        """Push the rate limits back, because the runs that were started at `since` are dispatched `seconds` later."""
         self.starts.postpone(since, seconds)
         self.key_starts.postpone(since, seconds)
 
@@ -394,7 +408,7 @@ class Backlog:
 
     @property
     def awaits_labels(self) -> bool:
-        """True if runs are set aside for a need."""
+        """True if runs are set aside for any `Need`, such as a worker's label, a process or an operator."""
         return len(self._lines) > (None in self._lines)
 
     @property
@@ -403,11 +417,11 @@ class Backlog:
         return any(need and need.operator for need in self._lines) and bool(self.queued)
 
     def awaits(self, need: Need) -> bool:
-        """Return True if runs are set aside for that need."""
+        """Return True if runs are set aside until that `Need` can be met."""
         return need in self._lines
 
     def set_aside(self) -> Iterator[Job]:
-        """Yield one queued run for each need for which runs are set aside."""
+        """Yield one sample run for each `Need` that queued runs are waiting for."""
         for need, line in self._lines.items():
             for _, _, ticket, job in line if need else ():
                 if self.queued.get(job) == ticket:
@@ -417,7 +431,7 @@ class Backlog:
     # --- starting -------------------------------------------------------------------------------
 
     def wake(self, room: int, now: float) -> None:
-        """Let the runs compete again that may no longer have to wait. `room` is the threads of all workers."""
+        """Reconsider the set-aside runs whose wait may be over. `room` is the number of threads of all workers."""
         self._threads = self._labels.threads_for(self.settings.id, room)
         self._moves_left = MAX_MOVES
         if self.key_starts or self.settings.per_key_rate:
@@ -474,10 +488,11 @@ class Backlog:
         self._start(job, self.next_place, now)
 
     def start_early(self, awaited: Job, room: int, now: float, has_host: bool) -> Job | None:
-        """Start a due run in a borrowed slot, or the run with its key that must go first. Return it if it may start.
+        """Start `awaited` in the slot of a task that waits for it, or else the run with its key that must go first.
 
-        Only the limits that follow from the number of threads are lifted, since the lender's thread is idle.
-        `has_host` means that the lender's worker takes this very run, although it is stopping.
+        Return the started run, or None if none may start. Only the limits that follow from the number of threads are
+        lifted, since the waiting task's thread is idle. `has_host` means that the waiting task's worker accepts this
+        very run, although it is stopping.
         """
         settings = self.settings
         if settings.paused or settings.undeclared or not (has_host or self._labels.threads_for(settings.id, room)):
@@ -506,7 +521,7 @@ class Backlog:
         return all(place <= (rank_of(other), other.number) for other, ticket in self.queued.items() if ticket)
 
     def is_too_early(self, job: Job, now: float) -> bool:
-        """Return True if one of its rates does not let a run start now."""
+        """Return True if one of a run's rate limits does not let it start now."""
         return any(rate.opens_at > now for rate in self.rates(job))
 
     def _start(self, job: Job, place: Need | None, now: float) -> None:
@@ -526,7 +541,7 @@ class Backlog:
             self._wake_keys(now)  # a high rate allows the key's next start at once
 
     def _wait_for_slot(self, room: int, now: float) -> float:
-        """Return the seconds until the queue's own limits let the first run start; NEVER if time will not do."""
+        """Return the seconds until the queue's own limits let its first run start, or NEVER if time alone will not."""
         settings = self.settings
         if not (self._open and room):
             return NEVER
@@ -540,7 +555,7 @@ class Backlog:
         return max(0.0, self._rate.opens_at - now) if settings.rate else 0.0
 
     def wait(self, room: int, now: float) -> float:
-        """Return the seconds until a run may start; NEVER if time alone will not do."""
+        """Return the seconds until a run may be able to start, or NEVER if no wait ends with time alone."""
         seconds = min(self._wait_for_slot(room, now), self._key_rates.next_timer - now)
         if self._bookings.open:
             seconds = min(seconds, self._bookings.next_change(now) - now)
@@ -550,7 +565,7 @@ class Backlog:
         return seconds
 
     def rest(self, room: int, now: float) -> Rest | None:
-        """Return what the queue waits for if visits can do nothing until then, and otherwise None."""
+        """Return what this queue waits for if ticks can skip it until then, or None if they must visit it."""
         if self.exempt or self.returning or self.resuming or self._bookings.open or self._key_rates.is_in_use:
             return None
         if self.is_idle:
@@ -576,7 +591,7 @@ class Backlog:
         return Rest(need=need, turn=(self.last_turn.get(need, 0), self._lines[need].first()[3].number))
 
     def _lacks_only_place(self, need: Need) -> bool:
-        """Return True if the first run in a line waits for a process or a labelled thread, and for nothing else."""
+        """Return True if the first run set aside for `need` waits only for a process or a labelled thread."""
         if need.operator or need.rate:
             return False
         _, _, ticket, job = self._lines[need].first()
