@@ -19,7 +19,7 @@ def limits(root: str = CGROUPS, of_process: str = OWN_GROUPS) -> Iterator[int]:
 
 
 def inherited_limits(root: str = CGROUPS, of_process: str = OWN_GROUPS) -> Iterator[int]:
-    """Yield the memory limits of version 1 that include those of ancestors which a container cannot see."""
+    """Yield the cgroup v1 hierarchical memory limits, which cover ancestor groups that a container cannot see."""
     for group in groups("memory", root, of_process):
         with suppress(OSError, ValueError):
             for line in (group / "memory.stat").read_bytes().splitlines():

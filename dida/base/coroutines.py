@@ -9,7 +9,7 @@ T = TypeVar("T")
 
 
 def finish(work: Coroutine[Any, Any, T]) -> T:
-    """Return the result of a coroutine that only awaits blocking calls, and so never suspends."""
+    """Run a coroutine without an event loop, and return its result. It must never suspend."""
     try:
         work.send(None)
     except StopIteration as end:

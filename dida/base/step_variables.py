@@ -16,7 +16,7 @@ R = TypeVar("R")
 
 
 class Lifetime(Protocol):
-    """Tells whether an attempt has ended."""
+    """The state of an attempt at a step: whether it has finished or been interrupted."""
 
     is_closed: bool
     is_interrupted: bool

@@ -18,7 +18,7 @@ BLOB_GATEWAY = "DIDA_BLOB_GATEWAY"
 
 
 class StoreAccess:
-    """One client's way to find its system's blob store, for a `dida.Blob` that is opened outside a step."""
+    """Holds one client's function for finding its blob store, so that a `dida.Blob` can be opened outside a step."""
 
     find: Callable[[], BlobStore] | None = None
     is_known = False

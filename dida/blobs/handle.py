@@ -52,7 +52,7 @@ class Blob:
         """
         if (store := current_store.get()) is not None:
             return store().open(reference_of(self))
-        from dida.blobs.search import open_in_any  # steps and senders do without
+        from dida.blobs.search import open_in_any  # imported late: steps and senders do not need it
 
         return open_in_any(list(accesses), reference_of(self))
 

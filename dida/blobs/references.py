@@ -116,7 +116,7 @@ def pack(text: str, what: str, limit: int = MAX_INLINE, room: int = MAX_ON_LINE)
     try:
         content = str.encode(text)
     except UnicodeEncodeError:
-        return text  # its receiver has the words for that
+        return text  # the receiver reports the invalid text
     fits = len(content) <= limit and size_on_line(text) <= room and not value_reference(text)
     return text if fits else _pack("text", content, what, contents_of(text))
 

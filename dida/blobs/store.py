@@ -193,7 +193,7 @@ class FileStore(BlobStore):
 
 
 def chunks_of(source: Source) -> Iterator[bytes]:
-    """Return an iterator over chunks of bytes or of a binary file's rest. Raises InvalidValue for other sources."""
+    """Iterate in chunks over bytes, or over the rest of a binary file. Raises InvalidValue for other sources."""
     if isinstance(source, bytes | bytearray | memoryview):
         source = io.BytesIO(source)
     if iscoroutinefunction(getattr(source, "read", None)):

@@ -81,7 +81,7 @@ def check_usable(files: Files) -> None:
 
 
 def clock_lead(files: Files, wall: Callable[[], float]) -> float:
-    """Return the most seconds by which the store's clock can be ahead of `wall`. Raises DidaError."""
+    """Measure an upper bound on how many seconds the store's clock is ahead of `wall`. Raises DidaError."""
     name = os.urandom(32).hex() + LEASE  # a sweep deletes it if it is left behind
     before = wall()
     files.touch(name)

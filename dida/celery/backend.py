@@ -1,4 +1,4 @@
-"""The result backend `dida://`."""
+"""The Celery result backend for `dida://` URLs."""
 
 from __future__ import annotations
 
@@ -28,11 +28,11 @@ if TYPE_CHECKING:
 
 Meta = dict[str, Any]
 LONGEST_WAIT = 1.0
-"""The seconds after which a request that waits at the leader is renewed, and `on_interval` is called."""
+"""The maximum seconds of one long poll for results. `on_interval` is called after each."""
 
 
 class Backend(KeyValueStoreBackend):  # type: ignore[misc]
-    """Keeps states, results and groups in the ledger. A bare URL means the broker's system."""
+    """Stores task states, results and groups in DIDA's ledger. A bare `dida://` means the broker's system."""
 
     key_t = str
     supports_autoexpire = True
@@ -40,14 +40,16 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
 
     @cached_property
     def store(self) -> ResultStore:
-        """Where its values are."""
+        """The client for the results in the ledger. It uses the broker's connection settings unless given its own."""
         options = self.app.conf.result_backend_transport_options or {}
         if self.url in (None, SCHEME) and options.keys().isdisjoint(("timeout", "tls", "token")):
             return ResultStore(broker_of(self.app))
         return ResultStore(destination_of(self.url, options, "result_backend"))
 
     def as_uri(self, include_password: bool = False) -> str:
-        """Return the URL. One with a password is refused when it is used, but may be shown before that."""
+        """Return the backend's URL, by default with any password masked. Such a URL is invalid, but may
+        be displayed.
+        """
         url = str(self.url or SCHEME)
         return url if include_password else without_password(url)
 
@@ -81,7 +83,10 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
     def _store_result(
         self, task_id: str, result: Any, state: str, traceback: Any = None, request: Any = None, **options: Any
     ) -> Any:
-        """Celery never replaces a success. The ledger sees to that, which saves reading the old state."""
+        """Store a task's state and result.
+
+        Celery never overwrites a success. The ledger enforces that, so the old state need not be read first.
+        """
         meta = self._get_result_meta(result=result, state=state, traceback=traceback, request=request)
         meta["task_id"] = str(task_id)
         finality: Finality = "finished" if state in states.READY_STATES else "interim"
@@ -114,7 +119,7 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         max_iterations: int | None = None,
         READY_STATES: frozenset[str] = states.READY_STATES,
     ) -> Iterator[tuple[str, Meta]]:
-        """Yield the tasks as they become ready."""
+        """Yield each task's id and result metadata as the task becomes ready."""
         ids = {self.get_key_for_task(id): id for id in task_ids}
         known = dict.fromkeys(ids, 0)
         ends = monotonic() + (inf if timeout is None else timeout)
@@ -162,7 +167,7 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
     # --- chords -----------------------------------------------------------------------------------
 
     def _chord(self, group_id: str) -> Chord:
-        from dida.celery.chords import Chord  # slow to import, and most senders do without
+        from dida.celery.chords import Chord  # slow to import, and most senders do not need it
 
         return Chord(self, group_id)
 

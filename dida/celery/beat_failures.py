@@ -1,6 +1,6 @@
 """Decides whether a periodic task that could not be sent gets another attempt.
 
-Beat never tries again, and libraries such as celery-once raise an exception in order to leave a time out. So only an
+Beat never tries again, and libraries such as celery-once raise an exception in order to skip an occurrence. So only an
 outage of DIDA or of the outbox's database is retried.
 """
 
@@ -15,16 +15,16 @@ from dida.errors import DidaError, NonRetryable, TimedOut, Unavailable, UnknownO
 from dida.sql.errors import Failure, classify
 
 _DATABASE_ERRORS = {"DatabaseError", "InterfaceError"}
-"""The base classes that every driver has (PEP 249)."""
+"""The names of the exception classes that every database driver defines (PEP 249)."""
 _DATABASE_OUTAGES = (Failure.DISCONNECTED, Failure.READ_ONLY, Failure.CONFLICT)
 
 
 class TimeDropped(SchedulingError, NonRetryable):  # type: ignore[misc]
-    """The task is not sent for this time of its schedule."""
+    """Sending a periodic task has failed, and this occurrence is skipped instead of retried."""
 
 
 def failure_to_send(label: str, problem: BaseException, hides_message: bool) -> Exception:
-    """Return the exception with which the attempt to send an entry's task ends."""
+    """Return the error to raise for an unsent periodic task: SchedulingError if worth retrying, else TimeDropped."""
     if isinstance(problem, SchedulingError) and problem.__context__:  # its text has Celery's name for the entry
         problem = problem.__context__
     description = type(problem).__name__
@@ -37,7 +37,10 @@ def failure_to_send(label: str, problem: BaseException, hides_message: bool) -> 
 
 
 def _is_outage(problem: BaseException) -> bool:
-    """The causes decide, because kombu and the ORMs wrap all errors alike."""
+    """Return True if an error comes from an outage of DIDA or a database, or from a transaction conflict.
+
+    The whole chain of causes is examined, because kombu and the ORMs wrap all errors alike.
+    """
     chain = _chain(problem)
     if any(isinstance(each, Unavailable | TimedOut | UnknownOutcome) for each in chain):
         return True

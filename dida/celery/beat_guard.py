@@ -1,4 +1,4 @@
-"""Ends a `celery beat` whose tasks DIDA already sends, before it has sent any a second time."""
+"""Stops `celery beat` if DIDA already sends the application's periodic tasks, so that none is sent twice."""
 
 from __future__ import annotations
 
@@ -25,13 +25,19 @@ REFUSAL = (
 
 
 def refuse_beat(sender: Any, **details: Any) -> None:
-    """Receive `beat_init`, and raise SystemExit if need be. Celery would only log any other exception."""
+    """Handle `beat_init`: exit if DIDA already sends the periodic tasks.
+
+    It raises SystemExit, because Celery would only log any other exception.
+    """
     if _would_send_twice(getattr(sender, "app", None)):
         raise SystemExit(REFUSAL)
 
 
 def notice_beat() -> None:
-    """Catch up on `beat_init`: `celery beat --quiet` imports the transport only when it is about to send a task."""
+    """Detect from the call stack that this is `celery beat`, and raise ImproperlyConfigured if it would send twice.
+
+    `celery beat --quiet` imports the transport only when it is about to send a task, too late for `beat_init`.
+    """
     beat = sys.modules.get("celery.beat")
     if beat is None or Beat.is_running:
         return
@@ -50,7 +56,7 @@ def _would_send_twice(app: Any) -> bool:
 
 
 def _is_set_in_project() -> bool:
-    from dida.machine.project.config import project_around  # slow to import, and other senders do without
+    from dida.machine.project.config import project_around  # slow to import, and only beat needs it
 
     with suppress(UserError):  # `dida check` reports a broken file
         settings = project_around(Path.cwd()).app
@@ -59,7 +65,10 @@ def _is_set_in_project() -> bool:
 
 
 def _is_set_in_system(app: Any) -> bool:
-    """Beat's own container may lack the project's file."""
+    """Return True if the running system has schedules for an imported application, and False if it cannot be asked.
+
+    This is needed because beat's own container may lack dida.toml.
+    """
     with suppress(OperationalError, UserError), connected(broker_of(app), "look for periodic tasks") as client:
         return any(application_of(each.declared_by) in sys.modules for each in client.schedules())
     return False

@@ -1,4 +1,4 @@
-"""Runs the bootsteps that an application adds to its worker, as far as they need no more of it than the timer."""
+"""Runs an application's custom worker bootsteps, if the timer is the only part of Celery's worker that they require."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _log = logging.getLogger("celery.bootsteps")
 
 
 def sort_steps(app: Any) -> tuple[list[Any], list[str]]:
-    """Return the classes of the steps that can run, each after those it requires, and the names of all others."""
+    """Return the classes of the bootsteps that DIDA can run, in dependency order, and the names of the others."""
     runnable: list[Any] = []
 
     def add(step: Any, dependents: tuple[Any, ...]) -> bool:
@@ -42,7 +42,10 @@ def name_of(step: Any) -> str:
 
 
 class Bootsteps:
-    """A step that raises is logged, like the receiver of a signal. `worker` is what the steps get as their parent."""
+    """Creates, starts and stops an application's bootsteps, and logs their exceptions instead of raising them.
+
+    `worker` is passed to the steps as their parent.
+    """
 
     def __init__(self, worker: Any) -> None:
         self.timer = Timer()
@@ -50,11 +53,11 @@ class Bootsteps:
         """The steps that must be started and stopped. They add themselves to their parent's `steps`."""
         self._worker = worker
         self._all: list[Any] = []
-        """These are kept because signals refer to their receivers only weakly."""
+        """Strong references to all steps, because signals hold their receivers only weakly."""
         self._started: list[Any] = []
 
     def create(self) -> None:
-        """Create the steps. Every process needs that, since many steps only connect receivers."""
+        """Instantiate and include the bootsteps. Every process must, since many steps only connect signal receivers."""
         for kind in sort_steps(self._worker.app)[0]:
             with _logging_errors(kind):
                 self._all.append(kind(self._worker))
@@ -63,14 +66,14 @@ class Bootsteps:
                 step.include(self._worker)
 
     def start(self) -> None:
-        """Start the steps. This and the following methods are for the main process."""
+        """Start the bootsteps. Only the main process starts and stops them, and fires their timers."""
         for step in self.included:
             with _logging_errors(type(step)):
                 step.start(self._worker)
                 self._started.append(step)
 
     def fire_timers(self) -> None:
-        """Make the timer's calls that are due."""
+        """Run the timer callbacks that are due."""
         entries = iter(self.timer)
         for _ in range(len(self.timer)):
             _, entry = next(entries)
@@ -92,5 +95,5 @@ class Bootsteps:
 def _logging_errors(kind: Any) -> Iterator[None]:
     try:
         yield
-    except Exception:  # noqa: BLE001 - it is the author's code
+    except Exception:  # noqa: BLE001 - it is the application's code
         _log.exception("the bootstep %s has failed", name_of(kind))

@@ -1,4 +1,4 @@
-"""Sends one of the application's own commands to the workers, and collects their replies as kombu asks for them."""
+"""Sends an application's custom remote-control command to the workers, and collects their replies on demand."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _logger = get_logger("kombu.transport.dida")
 
 
 class AwaitedReplies(Replies):
-    """Those of a command that the workers are still running."""
+    """The replies to a broadcast command, which are fetched from the scheduler as the workers finish it."""
 
     def __init__(self, destination: Destination, id: str, groups: Mapping[str, Sequence[Node]]) -> None:
         super().__init__({})
@@ -42,7 +42,10 @@ class AwaitedReplies(Replies):
         return tuple(sorted({id for ids in self._groups.values() for id in ids} - self._by_worker.keys()))
 
     def note(self, page: Mapping[str, Any]) -> None:
-        """Take the scheduler's reply. Several workers under one name give the first error, or else the first reply."""
+        """Record the workers' replies and failures from one response of the scheduler.
+
+        Workers that share a node name yield one reply once all have answered: the first error, or else the first reply.
+        """
         self._by_worker |= {id: json.loads(text) for id, text in page.get("replies", {}).items()}
         self._by_worker |= {id: {"error": why} for id, why in page["failed"].items()}
         for name, ids in list(self._groups.items()):
@@ -76,7 +79,10 @@ def encoded_arguments(name: str, arguments: Mapping[str, Any]) -> str:
 def broadcast(
     client: Client, destination: Destination, name: str, arguments: str, groups: Mapping[str, Sequence[Node]]
 ) -> Replies:
-    """Return once the workers have accepted a command. One that has not is logged, since nobody may await its reply."""
+    """Send a custom command to the workers, wait until they have accepted it, and return the pending replies.
+
+    A worker that fails to accept it is logged, since the caller may never read the replies.
+    """
     id = uuid4().hex
     replies = AwaitedReplies(destination, id, groups)
     try:

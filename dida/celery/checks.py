@@ -1,4 +1,4 @@
-"""The warnings about those of Celery's settings that DIDA ignores or treats differently."""
+"""Builds the warnings about Celery settings that DIDA ignores or treats differently."""
 
 from __future__ import annotations
 
@@ -27,14 +27,14 @@ from dida.protocols.wire.declarations import is_queue_name
 from dida.protocols.wire.defaults import LATEST
 
 MAX_NAMED = 3
-"""The most tasks that one warning names."""
+"""The maximum number of task names in one warning."""
 _QUEUE_LIMITS = ("expires", "message_ttl", "max_length", "max_length_bytes")
 
 
 def warnings_for(app: Any, earlier_modules: Container[str] = ()) -> list[str]:
-    """Return one line for each finding. None has a URL, which may contain a password.
+    """Return the warnings about a Celery application. They omit its URLs, which may contain passwords.
 
-    `earlier_modules` were imported before the application existed.
+    `earlier_modules` are the modules that were imported before the application existed.
     """
     tasks = [task for name, task in sorted(app.tasks.items()) if not is_built_in(name)]
     found = [*_connection(app.conf), *_import_order(tasks, earlier_modules)]
@@ -46,7 +46,7 @@ def warnings_for(app: Any, earlier_modules: Container[str] = ()) -> list[str]:
 
 
 def setup_advice(app: Any, module: str) -> list[str]:
-    """Return a warning if the application, which is in that module, seems to wait for a launcher to configure it."""
+    """Return advice to name a `setup` function if the application in `module` looks unconfigured after its import."""
     has_tasks = any(not is_built_in(name) for name in app.tasks)
     if app.conf.broker_write_url and (has_tasks or not any(_connection(app.conf))):
         return []

@@ -1,11 +1,11 @@
-"""A chord of the `dida://` backend is a group of results in the ledger.
+"""Implements Celery's chords for the `dida://` backend, each as a group of results in the ledger.
 
 A task that reports twice counts once. Whoever finds the group complete sends the body under an idempotency key, and
 only then closes the group. So the body is sent once, even if that process dies in between.
 
-If members have failed, the value that closes the group is a copy of its parts. Unlike an open group, the ledger can
-drop that copy to make room. A member that succeeds after `dida retry` stores its outcome beside the copy, and then
-looks for those of the other failed members, so the last one to succeed finds them all and sends the body.
+If header tasks have failed, the value that closes the group is a copy of its parts. Unlike an open group, the ledger
+can drop that copy to make room. A task that succeeds after `dida retry` stores its outcome beside the copy, and then
+looks for those of the other failed tasks, so the last one to succeed finds them all and sends the body.
 """
 
 from __future__ import annotations
@@ -28,18 +28,24 @@ from dida.celery.store import MAX_GROUP_KEY as MAX_GROUP_KEY
 from dida.celery.store import GroupsFull, ResultStore, Value, short_key
 
 COMPLETE = 2**32
-"""The weight of a complete group. Each task weighs 1, and the part with the size makes up the rest."""
+"""The total weight of a complete chord's entries. Each task adds 1, and the `SIZE` entry makes up the rest."""
 SIZE = "~size"
-"""That part sorts last, so a reader that has it has read all others before the group was closed."""
+"""The name of the entry that records a chord's size.
+
+It sorts last, so a reader that gets it has read all other entries before the group was closed.
+"""
 CLOSED = "closed"
 HAS_FAILED = "dida_has_failed"
-"""The header of a retry that a hook has sent after a member's failure. Only `dida retry` revives a failed chord."""
+"""The header that marks a retry which a hook sent after a chord's task had failed.
+
+Such a retry does not revive the failed chord; only `dida retry` does.
+"""
 
 _logger = get_logger("celery.backends.dida")
 
 
 class Chord:
-    """`id` is that of its header."""
+    """Collects the results of one chord's header tasks, and then sends its body. `id` is the header's group id."""
 
     def __init__(self, backend: Any, id: str) -> None:
         self._backend = backend
@@ -56,23 +62,26 @@ class Chord:
         return None
 
     def open(self) -> None:
-        """Prepare for the header's tasks."""
+        """Clear the value left by an earlier completion of this chord, so that its header can run again."""
         self._store.put(self._group, None)  # a frozen chord may be sent again
 
     def open_once(self, token: str) -> None:
-        """Do the same, unless another task has done it with this token."""
+        """Call `open`, unless another task has already done so with the same `token`."""
         key = f"chord-opened-{token}"
         if self._store.get(key) is None:
             self.open()
             self._store.put(key, "", self._ttl, finality="interim")
 
     def set_shape(self, shape: Any) -> None:
-        """Store what `shape_of` has returned."""
+        """Store the nesting of the header's results, as returned by `shape_of`, unless it is None."""
         if shape is not None:
             self._put("shape", self._backend.encode(shape), 0)
 
     def set_size(self, size: int, key: str = "") -> None:
-        """Call this before the last task can end. `key` is the body's idempotency key, by default a new one."""
+        """Store the number of header tasks. Call this before the last of them can finish.
+
+        `key` is the body's idempotency key, by default a new one.
+        """
         try:
             self._put(SIZE, key or uuid4().hex, COMPLETE - size, finality="sealed")
         except GroupsFull:
@@ -81,11 +90,11 @@ class Chord:
             raise
 
     def expect(self, task: str) -> None:
-        """Wait for one more task."""
+        """Make the chord wait for one more task, which has been added to its header."""
         self._put(f"added/{task}", "", -1)
 
     def on_part(self, request: Any, state: str, result: Any) -> None:
-        """Count a task that has ended, and finish the chord if it is the last."""
+        """Record the outcome of a header task, and complete the chord if it was the last."""
         backend = self._backend
         index = COMPLETE if request.group_index is None else request.group_index
         outcome = backend.encode([request.id, state, backend.encode_result(result, state)])
@@ -115,7 +124,10 @@ class Chord:
         return maybe_signature(request.chord, app=self._backend.app)
 
     def _abandon(self) -> None:
-        """Close an incomplete group. An interim value is dropped last, so the remaining members do not reopen it."""
+        """Close the chord's group before it is complete.
+
+        The closing value is `interim`, and so is evicted last, lest the remaining tasks reopen the group.
+        """
         self._store.put(self._group, CLOSED, self._ttl, finality="interim")
 
     def _on_sensitive(self) -> None:
@@ -137,7 +149,7 @@ class Chord:
         self._store.put(self._group, CLOSED, self._ttl)
 
     def _failed_members(self, parts: dict[str, Value]) -> dict[str, str]:
-        """Return the name of each failed member's part, by task id."""
+        """Map the id of each failed header task to the name of its entry in `parts`."""
         failed = {}
         for name, value in parts.items():
             if name.startswith("task/"):
@@ -148,7 +160,7 @@ class Chord:
         return failed
 
     def _on_late_success(self, request: Any, outcome: Value) -> None:
-        """Send the body of a failed chord once all of its failed members have succeeded."""
+        """Record that a failed header task has now succeeded, and send the body once all failed ones have."""
         copy = self._store.get(self._group, self._on_sensitive)
         if copy is None or copy == CLOSED:
             return

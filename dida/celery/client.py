@@ -1,4 +1,4 @@
-"""Finds the system that a `dida://` URL names."""
+"""Parses `dida://` URLs and transport options, and connects to the DIDA system that they name."""
 
 from __future__ import annotations
 
@@ -27,11 +27,11 @@ if TYPE_CHECKING:
 SCHEME = "dida://"
 TRANSPORT = "dida.celery:Transport"
 URL_PREFIX = f"{TRANSPORT}+"
-"""Names the transport within the URL, which kombu allows before its version 5.7."""
+"""The prefix that selects this transport within a broker URL, which kombu allows before version 5.7."""
 
 
 def destination_of(url: str | None, options: Mapping[str, Any] | None, setting: str) -> Destination:
-    """Read a URL, and the transport options `timeout`, `tls` and `token`. Raises ImproperlyConfigured."""
+    """Parse a URL and the transport options `timeout`, `tls` and `token`. Raises ImproperlyConfigured."""
     scheme, _, rest = (url or SCHEME).removeprefix(URL_PREFIX).partition("://")
     if f"{scheme}://" != SCHEME:
         raise ImproperlyConfigured(f"{setting} must begin with {SCHEME}: check the environment's CELERY_ variables too")
@@ -52,7 +52,7 @@ def destination_of(url: str | None, options: Mapping[str, Any] | None, setting: 
 
 
 def broker_of(app: Any) -> Destination:
-    """Return the system to which an application sends its tasks. With another broker, it is found as usual."""
+    """Return the DIDA system that is an application's broker, or the default system if it has another broker."""
     if SCHEME not in str(app.conf.broker_write_url):
         return destination_of(None, None, "result_backend")
     destination: Destination = app.connection_for_write().transport.destination
@@ -61,7 +61,7 @@ def broker_of(app: Any) -> Destination:
 
 @contextmanager
 def connected(destination: Destination, action: str, wait: float = 0.0, latest: float = inf) -> Iterator[Client]:
-    """Yield a client whose calls may take `wait` seconds beyond the timeout. Raises OperationalError, as kombu does."""
+    """Yield a shared client whose timeout is extended by `wait` seconds. DidaError becomes kombu's OperationalError."""
     if collector.get() is not None:  # a timeout that suits a web request must not lose a result or a canvas
         destination = replace(destination, is_explicit=False)
     try:

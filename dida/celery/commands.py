@@ -1,4 +1,4 @@
-"""The commands in Celery's registry: who answers each one, and how a worker runs the application's own."""
+"""Decides how each of Celery's remote-control commands is answered, and runs custom ones on a worker."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ COUNTERPARTS = {
     **dict.fromkeys(("autoscale", "pool_grow", "pool_shrink"), "worker_concurrency and dida restart workers"),
     **dict.fromkeys(("enable_events", "disable_events", "heartbeat"), "dida top or the dashboard"),
 }
-"""What takes the place of each built-in command that is refused."""
+"""The alternative to suggest for each built-in command that DIDA refuses."""
 
 _log = logging.getLogger("kombu.pidbox")
 
@@ -50,7 +50,7 @@ def _is_built_in(function: Any) -> bool:
 
 
 def runs_on_workers(name: str) -> bool:
-    """Return True for a command of the application. The sender need not have registered it.
+    """Return True for a custom command, which is sent to the workers. The sender need not have registered it.
 
     Of the commands that DIDA answers, an application may replace only `ping`. The others would look for tasks in the
     memory of Celery's worker, and so `revoke` would do nothing.
@@ -61,7 +61,7 @@ def runs_on_workers(name: str) -> bool:
 
 
 def replaced_in_vain() -> list[str]:
-    """Return the commands that DIDA answers although the application has its own."""
+    """Return the application's custom commands that are never called, because DIDA answers those names itself."""
     own = [name for name, function in _registry().items() if not _is_built_in(function)]
     return [name for name in own if not runs_on_workers(name)]
 
@@ -76,13 +76,13 @@ def refusal(name: str) -> str:
 
 
 def run_command(worker: Any, name: str, arguments: str) -> str:
-    """Call one of the application's commands, and return its reply. As in Celery, an exception is a reply too."""
+    """Run a custom command, and return its reply as JSON. As in Celery, an exception becomes an error reply."""
     if not runs_on_workers(name):
         return str(json.dumps({"error": refusal(name) or f"this worker's application has no {name} of its own"}))
     state = AttributeDict(app=worker.app, hostname=worker.hostname, consumer=worker, tset=set)
     try:
         return str(json.dumps(_registry()[name](state, **json.loads(arguments))))
-    except Exception as problem:  # noqa: BLE001 - it is the author's code
+    except Exception as problem:  # noqa: BLE001 - it is the application's code
         _log.exception("pidbox command error: %r", problem)
         return str(json.dumps({"error": repr(problem)}))
     finally:

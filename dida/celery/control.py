@@ -33,19 +33,25 @@ from dida.protocols.wire.durable import MAX_REVOKED_AT_ONCE, ListRevoked, ListTa
 
 KILL = (9, "KILL", "SIGKILL")
 ENDING_SIGNALS = (*KILL, 2, "INT", "SIGINT", 3, "QUIT", "SIGQUIT", 15, "TERM", "SIGTERM")
-"""The workers' signals in Celery's spellings. A client on Windows has no constants for some of them."""
+"""The signals with which a task may be terminated, in Celery's spellings.
+
+They are literals because Windows lacks some of the constants.
+"""
 MAX_RESERVED = 10_000
-"""The most tasks that `reserved` lists. Celery also shows only the head of a queue there."""
+"""The maximum number of tasks that `inspect reserved` lists. Celery also shows only the head of a queue."""
 ATTRIBUTES = ("exchange", "routing_key", "rate_limit")
-"""Those that `registered` shows by default."""
+"""The task attributes that `inspect registered` shows by default."""
 ABOUT_TASKS = ("revoke", "terminate", "registered", "active", "reserved", "scheduled", "query_task")
-"""Every worker answers these. Only one that has the application answers the others, on which health checks rely."""
+"""The commands that are answered for every worker.
+
+The others, on which health checks rely, are answered only for workers that have the Celery application.
+"""
 
 Groups = Mapping[str, Sequence[Node]]
 
 
 def answer(destination: Destination, command: Mapping[str, Any], applications: Sequence[Any]) -> Replies:
-    """Carry out a message of kombu's pidbox, and return the replies. Raises Unsupported and OperationalError."""
+    """Execute a remote-control (pidbox) command, and return the replies. Raises Unsupported and OperationalError."""
     name = command["method"]
     arguments = command["arguments"]
     if why := refusal(name):
@@ -68,7 +74,7 @@ def answer(destination: Destination, command: Mapping[str, Any], applications: S
 
 
 def _run_in_test(name: str, arguments: str, applications: Sequence[Any]) -> Any:
-    """A test's own process is its only worker."""
+    """Run a custom command in this process, which is the only worker of a test, and return its reply."""
     from dida.celery.worker import worker_of  # other senders do not need the runner
 
     app = next(iter(_senders(applications)), current_app._get_current_object())
@@ -119,7 +125,7 @@ def _inspect(
 
 
 def _list(client: Client, name: Any, safe: bool, nodes: Sequence[Node]) -> list[tuple[Node, dict[str, Any]]]:
-    """Return the tasks at the stage of that name, each with its worker."""
+    """Describe the `active`, `reserved` or `scheduled` tasks, as chosen by `name`, each with its worker."""
     entries = islice(_entries(client, ListTasks(name)), MAX_RESERVED if name == "reserved" else None)
     return [
         (node, _describe(message, entry, name, node.name, safe))
@@ -128,7 +134,7 @@ def _list(client: Client, name: Any, safe: bool, nodes: Sequence[Node]) -> list[
 
 
 def _query(client: Client, given: Any, nodes: Sequence[Node]) -> list[tuple[Node, Stage, dict[str, Any]]]:
-    """Return those of the tasks that have not ended, each with its worker and its stage."""
+    """Answer `query_task`: return the worker, stage and description of each unfinished task among the `given` ids."""
     ids = _task_ids(given)
     found = []
     for start in range(0, len(ids), MAX_REVOKED_AT_ONCE):
@@ -142,7 +148,10 @@ def _query(client: Client, given: Any, nodes: Sequence[Node]) -> list[tuple[Node
 def _messages(
     client: Client, entries: Iterator[dict[str, Any]], nodes: Sequence[Node]
 ) -> Iterator[tuple[Node, TaskMessage, dict[str, Any]]]:
-    """Yield the entries that are Celery's tasks. One that has no worker yet is shown on the first that may take it."""
+    """Yield the worker, the message and the entry for each listed run that is a Celery task.
+
+    A task without a worker is attributed to the first that could take it, or else to the first of all.
+    """
     by_id = {node.id: node for node in nodes}
     for entry in entries:
         text = load_value(client, entry["input"])
@@ -196,7 +205,10 @@ def _mark_unsent(backend: Any, ids: Sequence[str]) -> None:
 def _registered(
     client: Client, arguments: Mapping[str, Any], applications: Sequence[Any]
 ) -> Iterator[tuple[str, list[str]]]:
-    """Yield each task's description with its workers. A task that this process lacks is known by its dotted name."""
+    """Yield the description of each registered task, with the workers that have it.
+
+    An operator that this process does not know counts as a Celery task if its name has a dot.
+    """
     attributes = [each for each in arguments.get("taskinfoitems") or ATTRIBUTES if not each.startswith("_")]
     tasks = {operator_name(name): task for app in applications for name, task in app.tasks.items()}
     for operator in client.operators():
@@ -218,7 +230,7 @@ def _entries(client: Client, request: ListTasks) -> Iterator[dict[str, Any]]:
 
 
 def _describe(message: TaskMessage, entry: Mapping[str, Any], stage: Stage, node: str, safe: bool) -> dict[str, Any]:
-    """Return what Celery's `Request.info` would. Only JSON is decoded, since another sender's pickle could run code."""
+    """Describe a task like Celery's `Request.info`. Only JSON is decoded, since a sender's pickle could run code."""
     received = message.as_received({"application/json"}, False)
     args = message.headers.get("argsrepr")
     kwargs = message.headers.get("kwargsrepr")
@@ -238,5 +250,5 @@ def _describe(message: TaskMessage, entry: Mapping[str, Any], stage: Stage, node
         "worker_pid": None,
     }
     if stage == "scheduled":
-        return {"eta": message.headers.get("eta"), "priority": 6, "request": request}  # that of Celery's timer
+        return {"eta": message.headers.get("eta"), "priority": 6, "request": request}  # 6 as in Celery's timer
     return request

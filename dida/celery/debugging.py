@@ -1,4 +1,4 @@
-"""Keeps a task under `dida debug` from writing to any result backend or broker. It lasts as long as the process."""
+"""Keeps a task under `dida debug` from writing to any result backend or broker. The patches are never undone."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from dida.celery.backend import Backend
 
 
 class _MemoryBackend(Backend):
-    """Writes to the system in memory, and reads the results of other tasks from the real backend."""
+    """A result backend that writes to the in-memory system, and reads other tasks' results from the real backend."""
 
     real: Any
 
@@ -24,15 +24,15 @@ class _MemoryBackend(Backend):
         return self.real.get_task_meta(task_id) if meta["status"] == states.PENDING else meta
 
     def on_chord_part_return(self, *args: Any, **kwargs: Any) -> None:
-        """The chord's other tasks are not here."""
+        """Do nothing, since the chord's other tasks do not run in this process."""
 
 
 def isolate(app: Any, hostname: str, say: Callable[[str], None]) -> None:
-    """Replace the backends and brokers of all applications, and prepare this process as one of a pool."""
+    """Stub out the backends and brokers of all applications, and initialize this process like a pool process."""
     real_backend = Celery.backend.fget
 
     def print_errbacks(request: Any, *details: Any) -> None:
-        """Celery would call most errbacks in this process."""
+        """Print the errbacks' names instead of calling them, which Celery would mostly do in this process."""
         for errback in request.errbacks:
             say(f"not sent: the errback {errback['task']}")
 

@@ -19,21 +19,24 @@ PROPERTY = "dida_chords"
 class _Setup(NamedTuple):
     members: dict[str, Any]
     body: ref[Any] | None = None
-    """With the chord's body, all messages carry the setup until the header is sent or the body is gone."""
+    """A weak reference to the chord's body.
+
+    If it is set, every message carries this setup until the header is sent or the body is garbage-collected.
+    """
 
 
 _pending: ContextVar[tuple[_Setup, ...]] = ContextVar("chord_setups", default=())
 
 
 def defer_opening(chord: str, shape: Any, body: Any) -> None:
-    """Have the following messages open a chord. `shape` is that of `Chord.shape_of`."""
+    """Attach a chord's opening, and the result of `Chord.shape_of`, to the messages that are sent next."""
     _add(_Setup({"chord": chord, "opening": uuid4().hex}, ref(body)))
     if shape is not None:
         _add(_Setup({"chord": chord, "shape": shape}))
 
 
 def defer_size(chord: str, size: int) -> None:
-    """Have the next message, which is the header's last, set the size of a chord."""
+    """Attach a chord's size to the next message, which is the last of its header."""
     _pending.set(tuple(_Setup(each.members) if each.members["chord"] == chord else each for each in _pending.get()))
     _add(_Setup({"chord": chord, "size": size, "key": uuid4().hex}))
 
@@ -43,7 +46,7 @@ def _add(setup: _Setup) -> None:
 
 
 def attach_setups(message: TaskMessage) -> None:
-    """Add the pending setups to a message that is about to be sent."""
+    """Add the pending chord setups (opening, shape and size) to a message that is about to be sent."""
     setups = [each for each in _pending.get() if each.body is None or each.body() is not None]
     _pending.set(tuple(each for each in setups if each.body is not None))
     if setups:
@@ -51,7 +54,7 @@ def attach_setups(message: TaskMessage) -> None:
 
 
 def apply_setups(app: Any, message: TaskMessage) -> None:
-    """Store the setups that a message carries. It is safe to repeat. Raises kombu's OperationalError."""
+    """Store a message's chord setups in the result backend. It is safe to repeat. Raises kombu's OperationalError."""
     for setup in message.properties.pop(PROPERTY, ()):
         from dida.celery.chords import Chord  # slow to import, and a sender only attaches setups
 

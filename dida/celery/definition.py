@@ -1,4 +1,4 @@
-"""A Celery task as an operator."""
+"""Wraps a Celery task as a DIDA operator."""
 
 from __future__ import annotations
 
@@ -35,11 +35,11 @@ from dida.functions.sql_step import current_step
 from dida.worker.runner.policy import MAX_RETRIES
 
 FORM = "celery"
-"""The form of an input that has a task's arguments in kombu's JSON."""
+"""The name of the input encoding in which a task's arguments are kombu's JSON."""
 
 
 def definition_of_task(task: Any) -> Definition:
-    """Return the operator of a task, or of a proxy for one."""
+    """Return the operator definition for a Celery task or task proxy, creating it on first use."""
     task = task.app.tasks.get(task.name, task)
     if "__dida__" not in vars(task):
         task.__dida__ = TaskDefinition(task)
@@ -48,8 +48,10 @@ def definition_of_task(task: Any) -> Definition:
 
 
 def epilogue_for(app: Any) -> Definition:
-    """Return the operator for `dida.scheduler.ledger.queueing.epilogues`. It runs in a thread, so a busy pool does not
-    hold it up."""
+    """Create the operator that tells Celery about cancelled and lost tasks.
+
+    It runs in a thread, so a busy pool does not hold it up. See `dida.scheduler.ledger.queueing.epilogues`.
+    """
 
     def epilogue(ctx: Context, message: str) -> None:
         """Tell Celery that one of its tasks was cancelled or lost."""
@@ -64,14 +66,17 @@ def epilogue_for(app: Any) -> Definition:
 
 
 def offer_to_test(client: Client, applications: Iterable[Any], name: str) -> None:
-    """Make a task known to the system of a test, which need not have loaded its application."""
+    """Register a task with a test's system, which may not have loaded the task's application."""
     for app in applications:
         if name in app.tasks:
             offer_operators(client, [app.tasks[name], epilogue_for(app).function])
 
 
 class TaskDefinition(Definition):
-    """A task's own failures are final. Its `retries` are for a lost process, which the next attempt deals with."""
+    """The operator definition of a Celery task.
+
+    DIDA does not retry the task's own failures. The `retries` are for a lost process, which the next attempt handles.
+    """
 
     is_checked_at_import = False
     reads_ending = True
@@ -88,11 +93,11 @@ class TaskDefinition(Definition):
 
     @cached_property
     def path_end(self) -> str:
-        """A task's name alone identifies it."""
+        """The source path that helps to identify an operator. It is empty, since a Celery task's name is enough."""
         return ""
 
     def around(self, outer: object) -> Definition:
-        """Celery calls the task, whatever its module has made of it."""
+        """Return this definition unchanged: Celery calls the task itself, and ignores decorators applied on top."""
         return self
 
     def _signature(self, legacy: bool) -> Signature:
@@ -108,7 +113,7 @@ def _function_of(task: Any) -> Any:
 
 
 class _TaskSignature:
-    """What callers and `FunctionCall` need of a `Signature`."""
+    """A stand-in for `Signature` that encodes a Celery task's arguments, and executes the task through `Delivery`."""
 
     has_context = True
 
@@ -154,7 +159,7 @@ class _TaskSignature:
 
 
 class _Result(Codec):
-    """A result in kombu's JSON, which keeps dates, decimals and UUIDs."""
+    """The codec for a task's result. It uses kombu's JSON, which preserves dates, decimals and UUIDs."""
 
     def encode_large(self, value: Any, what: str, limit: int = 0) -> str:
         return str(value)  # `Delivery` has encoded it

@@ -1,7 +1,7 @@
-"""One delivery of a message to a task.
+"""Executes one attempt at a Celery task.
 
-Celery's `Request` decides what an ending means, and its tracer calls the task, just as in Celery's worker. This module
-takes the place of the pool and of the broker, and turns what they would be told into the end of a step.
+As in Celery's worker, its tracer calls the task, and its `Request` handles the outcome. This module replaces the pool
+and the broker, and turns what they would be told into the step's result, failure or retry.
 """
 
 from __future__ import annotations
@@ -59,13 +59,13 @@ from dida.worker.core.effects import StepFailed
 from dida.worker.runner.quoted_errors import without_quoted_errors
 
 MAX_SHOWN = 16_384
-"""The most characters of a result that its run keeps, unless the run's caller needs it."""
+"""The maximum characters of a result that are stored as its run's output, unless a caller awaits that output."""
 BEGUN_BEFORE = "the task had begun on a worker that was lost, and without acks_late it must not begin again"
 UNRECORDED = "the task's process was lost, and there was no room to record how the task goes on"
 
 
 class Delivery:
-    """One attempt at a task's step."""
+    """One attempt to execute a Celery task's message as a DIDA step."""
 
     def __init__(self, task: Any, message: TaskMessage, context: Context) -> None:
         self._task = task
@@ -78,7 +78,7 @@ class Delivery:
         self._ending = Ending(task, self._message, context, self._limits)
 
     def execute(self) -> str:
-        """Return the step's output. Raises Continue for a retry, and StepFailed if the task has failed."""
+        """Execute the task, and return the step's output. Raises Continue for a retry, and StepFailed for a failure."""
         if STAMP in self._message.properties:
             return replacements.outcome(self._task.app, self._message, self._context)
         request = self._receive()
@@ -95,7 +95,7 @@ class Delivery:
             state.task_ready(request)
 
     def _receive(self) -> Any:
-        """Return Celery's request. A message that cannot be read fails its task."""
+        """Build Celery's `Request` from the message. If the message cannot be read, fail the task."""
         task, message = self._task, self._message
         is_redelivered = self._context.attempt > 1 + (message.headers.get("retries") or 0)
         try:
@@ -117,7 +117,7 @@ class Delivery:
         return self._complete(request, outcome)
 
     def _begin(self, request: Any) -> Outcome | None:
-        """Return None if the body may run now, and otherwise the outcome that takes its place."""
+        """Record the task's start and return None, or return the outcome (timeout, loss or expiry) that prevents it."""
         if self._has_committed():
             decisions.begin(self._context, self._hard_limit(request), is_repeatable=True)
             return None
@@ -151,11 +151,14 @@ class Delivery:
             self._give_way()
 
     def _hard_limit(self, request: Any) -> float | None:
-        """Before Celery 5.7, only the pool knows the limits in the settings."""
+        """Return the hard time limit in seconds, from the request, the task or the settings.
+
+        Before Celery 5.7, only the pool applies the limit in the settings.
+        """
         return request.time_limits[0] or self._task.time_limit or self._task.app.conf.task_time_limit or None
 
     def _complete(self, request: Any, outcome: Outcome) -> str:
-        """Act on an outcome that has been decided without this attempt running the body."""
+        """Carry out an outcome that was decided without a result from this attempt, such as an earlier attempt's."""
         kind, values = outcome.kind, outcome.values
         if kind == "timeout":
             return self._after_timeout(request)
@@ -185,7 +188,7 @@ class Delivery:
             value, problem = None, outside_body
         except BaseException as fatal:
             if not (self._worker.has_started or isinstance(fatal, SystemExit)):
-                raise  # it is meant for the test
+                raise  # in a test, KeyboardInterrupt and the like must reach the test runner
             if self._context.cancelled:
                 raise  # it was terminated, and the epilogue or the next attempt reports that
             if self._ending.outcome is not None and link_of_context(self._context).identity is not None:
@@ -197,7 +200,7 @@ class Delivery:
         return self._conclude(value, problem)
 
     def _trace(self, request: Any) -> tuple[Any, BaseException | None]:
-        """Call the task. Return its result, or else Celery's `ExceptionInfo` and the exception."""
+        """Call the task through Celery's tracer. Return `(result, None)`, or `(ExceptionInfo, exception)`."""
         task, worker = self._task, self._worker
         if task.name not in worker.tracers or not worker.has_started:  # a test may have patched the task
             # Sentry instruments a task with its tracer, and also reports those that are only called, like errbacks.
@@ -216,7 +219,7 @@ class Delivery:
                 on_timeout = partial(request.on_timeout, True, soft_limit)
                 surroundings.enter_context(self._limits.soft_limit(soft_limit, on_timeout))
             value, info, seconds, text = worker.tracers[task.name](request.id, args, kwargs, members)
-        with suppress(MemoryError):  # Celery's worker ends at that
+        with suppress(MemoryError):  # Celery raises it to stop its own worker
             request.on_success((1, value, seconds) if info else (0, text, seconds))
         return value, info.retval if info else None
 
@@ -246,7 +249,7 @@ class Delivery:
         return self._conclude(None, problem)
 
     def _is_from_earlier_run(self, meta: dict[str, Any]) -> bool:
-        """Return True for the result of another message that had the same id."""
+        """Return True if a stored result predates this run, and so belongs to an earlier message with the same id."""
         ended = maybe_iso8601(meta.get("date_done"))
         return bool(ended and ended.tzinfo and ended < self._context.started_at)
 
@@ -319,7 +322,10 @@ class Delivery:
         raise Continue(seconds, Continuation(input, queue, priority, is_retry, expires), why)
 
     def _give_way(self) -> NoReturn:
-        """End an attempt that has lost. If this failure counts after all, the ledger sees to the task's ending."""
+        """Abort an attempt that may not decide the task's outcome, by raising Unsettled or a final StepFailed.
+
+        If the ledger accepts the failure after all, it queues a run that reports it to Celery.
+        """
         if self._ending.unsettled is not None:
             raise self._ending.unsettled
         failed = StepFailed(f"could not end its task: {self._ending.refusal or 'the attempt is superseded'}")
@@ -327,7 +333,10 @@ class Delivery:
         raise failed
 
     def _is_expected(self, problem: BaseException) -> bool:
-        """Return True if the task has expired, or raised an error in its `throws`. A loss or hard timeout is none."""
+        """Return True if the task has expired, or raised an error in its `throws`.
+
+        A lost process or a hard timeout is never expected.
+        """
         outcome = self._ending.outcome
         if outcome is not None and outcome.kind == "expired":
             return True

@@ -1,4 +1,5 @@
-"""Direct calls: a flow, a schedule or a client runs a task as an operator, and expects its result as the output.
+"""Supports direct calls, in which a flow, a schedule or a client runs a Celery task and expects its result as the
+output.
 
 If such a task replaces itself, the tasks of the replacement get a stamp. The one that has the final result, or the
 first that fails, stores the outcome under that stamp. The original run waits for it in the ledger.
@@ -17,13 +18,13 @@ from dida.errors import InvalidValue
 from dida.functions.parameters import Arguments
 
 DIRECT = "dida_direct"
-"""The header of a direct call, which its retries keep."""
+"""The message header that marks a direct call. Its retries inherit it."""
 STAMP = "dida_outcome"
-"""Its value is the original task's id, a slash and a unique text."""
+"""The name of the stamp on the tasks that replace a direct call. Its value is `ORIGINAL_TASK_ID/TOKEN`."""
 
 
 def message_for(task: Any, arguments: Arguments, id: str) -> TaskMessage:
-    """Return the message that `apply_async` would have sent."""
+    """Build the message for a direct call of a task, as `apply_async` would."""
     headers, properties, body, _ = task.app.amqp.as_task_v2(id, task.name, *arguments, ignore_result=task.ignore_result)
     try:
         content_type, encoding, data = dumps(body, task.serializer)
@@ -33,20 +34,20 @@ def message_for(task: Any, arguments: Arguments, id: str) -> TaskMessage:
 
 
 def stamp_of(stamps: dict[str, Any] | None) -> str:
-    """Return the stamp of a task that is part of a replacement, and otherwise an empty text."""
+    """Return the `STAMP` among a task's stamps, or an empty string if the task does not replace a direct call."""
     stamp = (stamps or {}).get(STAMP) or ""
     return str(stamp[0] if isinstance(stamp, list) else stamp)
 
 
 class _Visitor(StampingVisitor):  # type: ignore[misc]
-    """Without a visitor, Celery does not stamp the body of a chord."""
+    """A stamping visitor that adds nothing. It exists because Celery does not stamp a chord's body without one."""
 
     def on_signature(self, sig: Any, **headers: Any) -> dict[str, Any]:
         return {}
 
 
 def stamp_replacement(request: Any, replacement: Any, token: str) -> None:
-    """Stamp the signature that replaces a direct call or one of its replacements. `token` is the unique text."""
+    """Stamp the signature that replaces a direct call or one of its replacements. `token` makes a new stamp unique."""
     stamp = stamp_of(request.stamps)
     if request.get(DIRECT):
         stamp = request.properties[STAMP] = f"{request.id}/{token}"

@@ -1,9 +1,9 @@
-"""Gives a task one ending, however many attempts are made at it: decide first, then act.
+"""Gives a Celery task exactly one outcome across all its attempts, by recording the outcome before acting on it.
 
 Celery sends a task's callbacks before it stores the success, so a process that dies in between would otherwise get the
 errbacks called too. `Ending` records the outcome before Celery hears of it (`dida.functions.decisions`). An attempt
 that loses the race raises `Ignore`. One that finds a record gives Celery that outcome in place of calling the body.
-`dida.celery.interception` puts these methods into Celery's way.
+`dida.celery.interception` hooks these methods into Celery.
 """
 
 from __future__ import annotations
@@ -44,7 +44,10 @@ SUPERSEDED = "another attempt, or a cancellation, has decided how the task ends"
 
 
 class Ending:
-    """The ending of one attempt. In a plain run, and beside nodes of release 0.4, it records nothing."""
+    """Records one attempt's outcome, and lets Celery act on it only if no other attempt has decided first.
+
+    In a plain run, and beside nodes of release 0.4, it records nothing.
+    """
 
     def __init__(self, task: Any, message: TaskMessage, context: Context, limits: TimeLimits) -> None:
         self.task = task
@@ -53,11 +56,11 @@ class Ending:
         self.is_inherited = False
         """True if an earlier attempt has decided the outcome."""
         self.refusal = ""
-        """Why this attempt may not end the task. It is empty unless the attempt has lost."""
+        """Why this attempt may not decide the task's outcome, such as being superseded. It is empty if it may."""
         self.unsettled: Unsettled | None = None
-        """It is set if the task's SQL may have committed, so that the next attempt must decide the outcome."""
+        """The error to raise if the task's SQL may have committed, which leaves the outcome to the next attempt."""
         self.has_entered = False
-        """True once the tracer has called the body. Later calls are the task's own."""
+        """True once Celery's tracer has called the task's body. Any later call comes from the task itself."""
         self._message = message
         self._context = context
         self._limits = limits
@@ -68,7 +71,7 @@ class Ending:
         self._series: Series | None = None
 
     def inherit(self) -> Outcome | None:
-        """Return the outcome that an earlier attempt has decided, which then is this one's. Raises DidaError."""
+        """Adopt and return the outcome that an earlier attempt has recorded, if any. Raises DidaError."""
         decision = decisions.earlier_decision(self._context)
         if decision is not None:
             self.outcome = Outcome.decode(self.task, decision)
@@ -76,7 +79,7 @@ class Ending:
         return self.outcome
 
     def decide(self, outcome: Outcome) -> bool:
-        """Record an outcome, unless this attempt has one already. Return False if the attempt has lost."""
+        """Record an outcome, unless this attempt has one already. Return False if it may not decide the outcome."""
         if self.outcome is None and not self.refusal:
             self.outcome = outcome
             if self._link.identity is not None:
@@ -86,7 +89,7 @@ class Ending:
         return not self.refusal
 
     def close(self) -> None:
-        """Leave the block of the callbacks, which the tracer has not done if it was interrupted."""
+        """Exit the `sent_once` block for the callbacks, which is still open if the tracer was interrupted."""
         self._callbacks.close()
 
     @contextmanager
@@ -104,7 +107,10 @@ class Ending:
     # --- the body ---------------------------------------------------------------------------------
 
     def call_body(self, body: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        """Call the task's body, or repeat its recorded outcome. Return or raise once that outcome is decided."""
+        """Call the task's body or replay its recorded outcome, and record a new outcome before Celery acts on it.
+
+        Raises Ignore if this attempt may not decide. A success that at most stores a result needs no record.
+        """
         self.has_entered = self._is_in_body = True
         try:
             try:
@@ -129,7 +135,7 @@ class Ending:
         return result
 
     def _leave_open_if_in_doubt(self, problem: Exception) -> None:
-        """Keep Celery from reporting a failure, such as a soft time limit, that may have come after the commit."""
+        """Leave the outcome to the next attempt if an error, such as a soft time limit, may follow an SQL commit."""
         sql = self._link.sql_attempt
         if self.outcome is None and (isinstance(problem, Unsettled) or (sql is not None and sql.may_have_committed)):
             self.unsettled = problem if isinstance(problem, Unsettled) else Unsettled(repr(problem))
@@ -152,7 +158,10 @@ class Ending:
         return outcome.result
 
     def _success_has_effects(self) -> bool:
-        """Return False if a success does nothing but store a result, which the run's last commit can then take."""
+        """Return True if a success has side effects, such as callbacks, hooks or a write to a separate result backend.
+
+        Otherwise it at most stores a result, which can be part of the run's last commit.
+        """
         task, request = self.task, self.task.request
         if any(getattr(request, name) for name in CANVAS) or stamp_of(request.stamps) or _has_hooks(task):
             return True
@@ -161,14 +170,17 @@ class Ending:
 
     @property
     def _has_own_backend(self) -> bool:
-        """True if the results are in the ledger that has this run. A direct call may have come from another system."""
+        """True if the result backend is the ledger that holds this run.
+
+        It is False for a direct call, which may have come from another system.
+        """
         backend = self.task.backend
         if type(backend) is not Backend or self._message.headers.get(DIRECT):
             return False
         return backend.url in (None, SCHEME) or backend.url == self.task.app.conf.broker_write_url
 
     def replace(self, send: Callable[[Any], Any], signature: Any) -> Any:
-        """Take the place of the task's `on_replace`."""
+        """Record that the task replaces itself with `signature`, and then `send` that once. Wraps `on_replace`."""
         if not self.decide(Outcome("replaced", {"signature": signature})):
             raise Ignore(self.refusal)
         assert self.outcome is not None
@@ -179,11 +191,14 @@ class Ending:
     # --- the result backend -----------------------------------------------------------------------
 
     def is_final_mark(self, task_id: str) -> bool:
-        """Return True if a call of the backend's `mark_as_done` or the like is the one that ends this task."""
+        """Return True if a call of the backend's `mark_as_*` reports this task's final outcome."""
         return task_id == self._message.id and not (self._is_in_body or self._is_marking)
 
     def mark(self, method: str, act: Callable[[], object], request: Any, problem: BaseException | None) -> None:
-        """Let the backend store the ending, tell the chord and call the errbacks, if this attempt has won."""
+        """Call `act`, the backend's `mark_as_*` method, unless this attempt may not decide the outcome.
+
+        That method stores the result, notifies the chord and calls the errbacks.
+        """
         if self.outcome is None and problem is not None:  # it was raised outside the body
             self.decide(Outcome.of_exception(self.task, problem))
         if self.refusal:
@@ -211,14 +226,20 @@ class Ending:
         return not counts_each_part_once(backend) and backend.get_state(self._message.id) in states.READY_STATES
 
     def may_update_state(self) -> bool:
-        """Return False if the attempt is superseded. DIDA's own backend checks that as it stores the state."""
+        """Return False if the attempt is superseded, so that `update_state` must be skipped.
+
+        DIDA's own backend checks that itself as it stores the state.
+        """
         if self._link.identity is not None and not (self.refusal or self._has_own_backend):
             with self._asking_leader():
                 decisions.check_current(self._context)
         return not self.refusal
 
     def before_put(self, request: PutResult) -> PutResult | None:
-        """Return the request for DIDA's backend to send, or None if the run's last commit takes the result."""
+        """Intercept a write to DIDA's result backend, and return the request to send.
+
+        Return None for a small successful result, which is stored with the run's last commit instead.
+        """
         identity = self._link.identity
         if identity is None or self._link.ended or not self._has_own_backend:
             return request
@@ -234,7 +255,7 @@ class Ending:
 
 
 def _keep_for_debugger(problem: Exception) -> None:
-    """Give the host of tests a task's exception, or the one for which the task retries."""
+    """Pass a task's exception, or the cause of its retry, to the `on_task_error` callback of `dida.testing`."""
     keep = on_task_error.get()
     if keep is not None:
         trace.traceback_clear = lambda exc=None: None  # it would delete the frames' variables
@@ -243,12 +264,15 @@ def _keep_for_debugger(problem: Exception) -> None:
 
 
 def counts_each_part_once(backend: Any) -> bool:
-    """Return True if a backend's chord may be told twice that one of its tasks has ended."""
+    """Return True if a result backend's chords count a task only once, even if it is reported twice."""
     return str(backend.as_uri()).startswith(("dida", "redis", "sentinel"))
 
 
 def _has_hooks(task: Any) -> bool:
-    """Celery's own receiver for Django only closes connections, so it does not count."""
+    """Return True if custom code runs after a task's success: a `Request` class, a handler or a signal receiver.
+
+    Celery's own receiver for Django only closes connections, so it does not count.
+    """
     if task.Request != Task.Request or task_has_custom(task, "on_success") or task_has_custom(task, "after_return"):
         return True
     return any(

@@ -1,4 +1,4 @@
-"""Tells Celery about a task that has ended without its body having a say: it was revoked, cancelled or lost."""
+"""Tells Celery about a task that was revoked, cancelled or lost, and so could not report its own outcome."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from dida.protocols.wire.runs import SENT_BY
 
 
 def record_ending(app: Any, message: TaskMessage, context: Context) -> None:
-    """Tell Celery about a task whose run has ended without it, so that nobody waits for its result for ever."""
+    """Report to Celery that a task's run was cancelled or failed by DIDA, so that nobody awaits its result for ever."""
     task = app.tasks.get(message.name)
     with handling(task, message, context), intercepting(None), sent_once(f"{SENT_BY}{context.run}/end"):
         _record(app, message, *link_of_context(context).ending or ("cancelled", ""))
@@ -66,7 +66,7 @@ def _record(app: Any, message: TaskMessage, kind: str, description: str) -> None
 
 
 def fail_successors(request: Any, problem: Exception) -> None:
-    """End the rest of a revoked task's chain. Its own chord has been told."""
+    """Mark the rest of a revoked task's chain as revoked. The task's own chord has already been notified."""
     rest = RequestContext(vars(request._context), chord=None)
     if worker_of(request.task.app).defaults.revocation_calls_no_errbacks:
         rest.errbacks = None
@@ -76,7 +76,10 @@ def fail_successors(request: Any, problem: Exception) -> None:
 
 
 def stored_success(request: Any) -> dict[str, Any] | None:
-    """Return what the backend has about a task that succeeded just before it was lost, and tell its chord."""
+    """Return the backend's metadata if a lost task had already succeeded, or else None.
+
+    The success is also reported to the task's chord, if the backend tolerates a duplicate.
+    """
     backend = request.task.backend
     if request.ignore_result or isinstance(backend, DisabledBackend):
         return None
@@ -89,7 +92,7 @@ def stored_success(request: Any) -> dict[str, Any] | None:
 
 
 def info_of(problem: BaseException) -> ExceptionInfo:
-    """Return what a pool would report for an exception."""
+    """Wrap an exception in an `ExceptionInfo`, as Celery's pool would."""
     try:
         raise problem
     except type(problem):

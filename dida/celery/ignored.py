@@ -32,7 +32,10 @@ SUPPORTED = (
     "worker_redirect_stdouts",
     "worker_redirect_stdouts_level",
 )
-"""Every other `broker_*` and `worker_*` setting is reported if it is changed, including those of future releases."""
+"""The `broker_*` and `worker_*` settings that DIDA supports.
+
+Any other, even of a future release, is reported if it is changed.
+"""
 _TRANSPORT_OPTIONS = ("timeout", "tls", "token", "outbox")
 _KOMBU_OPTIONS = ("max_retries", "interval_start", "interval_step", "interval_max", "connect_retries_timeout")
 """The transport options that kombu itself applies when it connects."""
@@ -83,7 +86,7 @@ def unsupported_settings(conf: Any) -> Iterator[str]:
 
 
 def harmless_settings(conf: Any) -> Iterator[str]:
-    """Yield a warning for each other setting that DIDA ignores."""
+    """Yield a warning for each changed setting or transport option that DIDA ignores, but that needs no action."""
     for name in _changed_settings(conf):
         if name not in _ADVICE and (name != "broker_read_url" or SCHEME not in str(conf.get(name))):
             yield f"{name} has no effect on DIDA's workers"
@@ -93,7 +96,7 @@ def harmless_settings(conf: Any) -> Iterator[str]:
 
 
 def operator_options(tasks: list[Any]) -> dict[str, list[Any]]:
-    """Return the tasks that have each option of `dida.operator`. Celery accepts any option, as a mere attribute."""
+    """Map each option of `dida.operator` to the Celery tasks that set it, where it is a mere attribute."""
     found: dict[str, list[Any]] = {}
     for option in sorted(Options.__annotations__.keys() - {"name", "queue", "priority"}):  # Celery has these too
         for task in tasks:

@@ -1,4 +1,4 @@
-"""Puts the current `Ending` between Celery's tracer, a task and its result backend.
+"""Wraps methods of Celery's tasks and result backends, so that the current `Ending` can record outcomes first.
 
 Celery has no hook between a task's body and its callbacks, so this wraps the few methods involved. Each wrapper only
 passes its call on unless a delivery of that very task is under way, so direct and eager calls work as before.
@@ -28,7 +28,7 @@ _building = Lock()
 
 @contextmanager
 def intercepting(ending: Ending | None) -> Iterator[None]:
-    """Let an ending, or none at all, take part in what Celery does for its task within the block."""
+    """Route Celery's calls for a task through `ending` within the block. With None, nothing is intercepted."""
     if ending is not None:
         _intercept_backend(ending.task.backend)  # each thread has its own
     token = _current.set(ending)
@@ -48,13 +48,13 @@ def _intercept_backend(backend: Any) -> None:
 
 
 def intercept_methods(task: Any) -> None:
-    """Wrap the methods by which a task's body replaces the task, and reports its progress."""
+    """Wrap a task's `on_replace` and `update_state`, so that they go through the current `Ending`."""
     task.on_replace = _around_replace(task, method_of(task, "on_replace"))
     task.update_state = _around_update_state(task, method_of(task, "update_state"))
 
 
 def build_tracer(task: Any, hostname: str) -> Any:
-    """Return Celery's tracer for a task. It calls the body through the current ending."""
+    """Build Celery's tracer for a task, such that it calls the body through the current `Ending`."""
     kind = type(task)
     with _building, _replaced(task, "before_start", _around_before_start(task, task.before_start)):
         if trace.task_has_custom(task, "__call__") and not hasattr(kind.__call__, MARKER):
@@ -66,7 +66,7 @@ def build_tracer(task: Any, hostname: str) -> Any:
 
 @contextmanager
 def _replaced(task: Any, name: str, wrapper: Function) -> Iterator[None]:
-    """Give the tracer a wrapper, and the application its own method again, unless another library has wrapped ours."""
+    """Replace a task's method with `wrapper` within the block. It stays if another library wraps it meanwhile."""
     members = vars(task)
     original = members.get(name)
     members[name] = wrapper
@@ -80,7 +80,10 @@ def _replaced(task: Any, name: str, wrapper: Function) -> Iterator[None]:
 
 
 def method_of(owner: Any, name: str) -> Function:
-    """Return a method that is about to be wrapped. A test may still patch it in the class afterwards."""
+    """Return a callable for an object's current method, for a wrapper to call.
+
+    A method of the class is looked up at each call, so that a test can still patch it.
+    """
 
     def call(*args: Any, **kwargs: Any) -> Any:
         found = next(vars(base)[name] for base in type(owner).__mro__ if name in vars(base))
@@ -91,14 +94,14 @@ def method_of(owner: Any, name: str) -> Function:
 
 
 def ending_of(task: Any) -> Ending | None:
-    """Return the ending of a task whose delivery is under way. An eager call has none."""
+    """Return the current `Ending` if this process is executing a message of `task`. An eager call gets None."""
     ending = _current.get()
     is_own = ending is not None and ending.task is task and ending.pid == os.getpid()
     return ending if is_own and not task.request.is_eager else None
 
 
 def _around_body(task: Any, body: Function) -> Function:
-    """Without a task, the body is a method of the task's class."""
+    """Wrap a task's body so that it runs through the current `Ending`. If `task` is None, `body` is unbound."""
 
     @wraps(body)
     def call_body(*args: Any, **kwargs: Any) -> Any:

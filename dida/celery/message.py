@@ -1,4 +1,4 @@
-"""A task's message as the input of a run. Its body stays serialized until a runner has it."""
+"""Encodes a Celery message as the input of a run. Its body stays serialized until a runner has it."""
 
 from __future__ import annotations
 
@@ -22,15 +22,15 @@ from dida.protocols.wire.options import MAX_DELAY
 from dida.protocols.wire.runs import MAX_SUMMARY
 
 PREFIX = '{"celery_headers":'
-"""How an input begins that is a message."""
+"""The prefix that identifies a run's input as a Celery message."""
 EPILOGUE = "dida.celery.record_ending"
-"""The operator that tells Celery about a task which was cancelled."""
+"""The name of the operator that tells Celery about a cancelled or lost task."""
 MAX_TAG = 200
-"""The most characters of a task's id in the tag of its run."""
+"""The maximum number of characters of a task's id in its run's tag."""
 
 
 def operator_name(task: str) -> str:
-    """Return the name of a task's operator. It is the task's own, unless that has spaces or the like."""
+    """Return the operator name for a task: the task's name, or if that is invalid, a sanitized one with a checksum."""
     if is_operator_name(task):
         return task
     words = re.sub(r"\W", "_", task[:150])
@@ -59,19 +59,19 @@ class TaskMessage(Struct, frozen=True):
 
     @property
     def priority(self) -> int:
-        """Higher ones start first."""
+        """The message's priority, by default 0. Higher ones start first."""
         return int(self.properties.get("priority") or 0)
 
     @property
     def summary(self) -> str:
-        """The arguments as Celery logs them, which hides what the sender wants hidden."""
+        """The arguments as Celery logs them, from `argsrepr` and `kwargsrepr`, in which a sender can hide values."""
         texts = (self.headers.get(name) for name in ("argsrepr", "kwargsrepr"))
         text = " ".join(str(each) for each in texts if each not in (None, "()", "[]", "{}")) or "()"
         return shortened(text, MAX_SUMMARY)
 
     @property
     def arguments(self) -> str:
-        """The arguments as in a call. They hide what the `summary` hides."""
+        """The `argsrepr` and `kwargsrepr` formatted as a call, such as `(7, force=True)`. Hidden values stay hidden."""
         return arguments_of(self.headers.get("argsrepr"), self.headers.get("kwargsrepr"))
 
     def delay(self) -> float:
@@ -85,12 +85,12 @@ class TaskMessage(Struct, frozen=True):
 
     @property
     def expires_before_eta(self) -> bool:
-        """True if the task must never run, whatever the worker's clock says."""
+        """True if the task expires before its ETA, and so must never run, whatever the worker's clock says."""
         eta, expires = self.headers.get("eta"), self.headers.get("expires")
         return bool(eta and expires) and _timestamp(expires) < _timestamp(eta)
 
     def encode(self) -> str:
-        """Return the input of its run."""
+        """Serialize the message as JSON, for the input of its run."""
         body = {"body": self.body} if isinstance(self.body, str) else {"base64": b64encode(self.body).decode()}
         content = self.content_type, self.content_encoding
         members = {"celery_headers": self.headers, "properties": self.properties, "content": content, **body}
@@ -98,7 +98,7 @@ class TaskMessage(Struct, frozen=True):
 
     @classmethod
     def decode(cls, text: str) -> TaskMessage:
-        """Reverse `encode`. Raises InvalidValue."""
+        """Parse a message from a run's input. Raises InvalidValue."""
         try:
             members = json.loads(text)
             body = members["body"] if "body" in members else b64decode(members["base64"])
@@ -109,7 +109,7 @@ class TaskMessage(Struct, frozen=True):
             raise InvalidValue(f"the input is not a whole message of Celery: {problem!r}") from None
 
     def as_received(self, accept: set[str] | None, is_redelivered: bool) -> kombu.message.Message:
-        """Return what a consumer would get from kombu."""
+        """Convert to the kombu `Message` that a consumer would receive."""
         return kombu.message.Message(
             self.body,
             content_type=self.content_type,

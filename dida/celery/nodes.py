@@ -1,4 +1,4 @@
-"""DIDA's workers under the names by which Celery's remote control addresses them."""
+"""Lists DIDA's workers, and matches them to the node names that Celery's remote control uses."""
 
 from __future__ import annotations
 
@@ -24,24 +24,24 @@ STATUS_TIMEOUT = 1.0
 
 @frozen
 class Node:
-    """One worker."""
+    """A DIDA worker, as Celery's remote control sees it."""
 
     id: str
     host: str
     has_application: bool
     queues: Sequence[str]
-    """Those that it is reserved for."""
+    """The queues that the worker is reserved for, or empty if it is not reserved."""
     labels: Sequence[str]
     stats: Mapping[str, Any]
-    """Its part of the reply to `worker-stats`. That is empty if it, or the scheduler, is of an earlier release."""
+    """The worker's statistics from `worker-stats`, or empty if it or the scheduler is too old for that request."""
 
     @property
     def name(self) -> str:
-        """Its own name."""
+        """The worker's Celery node name, `ID@HOST`."""
         return f"{self.id}@{self.host}"
 
     def serves(self, queue: str) -> bool:
-        """Return True unless it is reserved for other queues."""
+        """Return True unless the worker is reserved for other queues."""
         return not self.queues or queue in self.queues
 
 
@@ -77,7 +77,7 @@ def _hostname(client: Client, url: str) -> str:
 
 
 def addressed(nodes: Sequence[Node], command: Mapping[str, Any]) -> dict[str, list[Node]]:
-    """Return the workers behind each name that will reply.
+    """Return the workers that a command addresses, grouped by the node name under which they reply.
 
     `celery@HOST` stands for all workers of that host. They reply as one, because kombu takes only one reply for each
     destination, and its caller looks for the name that it has asked for.

@@ -13,14 +13,20 @@ from dida.client.sending.task_options import current_options
 from dida.errors import UserError
 
 HEADER = "dida_options"
-"""It has a task's id and the options of its retries. Celery copies it into those, and some become runs of their own."""
+"""The message header that holds a task's id and the options for its retries.
+
+Celery copies it into the retries, some of which become separate runs.
+"""
 KEPT_BY_RETRIES = ("queue_key", "tags")
-"""With `unique`, a retry would join the run that is sending it, and be lost."""
+"""The options that a retry inherits. With `unique`, it would join the run that sends it, and be lost."""
 UNLOCK = "celery.chord_unlock"
 
 
 def attach_options(task: TaskMessage, queues: int) -> Mapping[str, Any]:
-    """Return the options of a message that goes to so many queues, and note them for its retries. Raises UserError."""
+    """Return the `dida.task_options` for a message, and save those for its retries in a header. Raises UserError.
+
+    `queues` is the number of queues that the message goes to.
+    """
     noted = task.headers.pop(HEADER, None) or {}
     options: Mapping[str, Any]
     if task.headers.get("retries") and task.id in (noted.get("id"), _running_id()):
@@ -45,7 +51,10 @@ def _running_id() -> str | None:
 
 
 def _check_can_join(task: TaskMessage, queues: int) -> None:
-    """A message that joins another run is never executed under its own id, so nothing may wait for it."""
+    """Raise UserError if a message cannot safely be deduplicated by `unique` or `debounce`.
+
+    A message that joins another run is never executed under its own id, so nothing may wait for it.
+    """
     refusal = f"{task.name} cannot be sent with unique or debounce"
     if task.name == UNLOCK or task.headers.get("group") or _has_successors(task):
         raise UserError(f"{refusal}, because its canvas or link might never go on: send it outside that block")

@@ -35,7 +35,7 @@ class Beat:
 
     @classmethod
     def on_start(cls, **details: Any) -> None:
-        """Receive `beat_init`."""
+        """Handle the signal `beat_init` by noting that this process is `celery beat`."""
         cls.is_running = True
 
 
@@ -57,7 +57,7 @@ def configured_outbox(options: Mapping[str, Any] | None) -> Any:
 
 
 def current_outbox(options: Mapping[str, Any] | None) -> Any:
-    """Return the database for a message that is sent now, or None if the message goes straight to DIDA.
+    """Return the database whose outbox takes a message that is sent now, or None to send it straight to DIDA.
 
     What Celery itself sends to continue a canvas belongs to no transaction, and neither do the tasks of `celery beat`.
     """
@@ -68,21 +68,24 @@ def current_outbox(options: Mapping[str, Any] | None) -> Any:
 
 
 def outbox_of(app: Any) -> Any:
-    """Return the same for an application, which may have another broker."""
+    """Return an application's `current_outbox`, or None if it has another broker or runs tasks eagerly."""
     if SCHEME not in str(app.conf.broker_write_url) or app.conf.task_always_eager:
         return None
     return current_outbox(app.conf.broker_transport_options)
 
 
 def send_through(outbox: Any, envelope: Envelope, task_id: str) -> None:
-    """Insert a task's row. Until its transaction ends, waiting there for the task's result raises."""
+    """Insert a task into the outbox. Waiting for its result within the same transaction then raises an error."""
     _guard_results()
     outbox.send(envelope, task_id=task_id)
 
 
 @cache
 def _guard_results() -> None:
-    """The guard is on the result classes, because the application may have any result backend."""
+    """Patch Celery's result classes to raise instead of waiting for a task whose outbox row is uncommitted.
+
+    Patching a backend would not do, since the application may have any.
+    """
     AsyncResult.get = AsyncResult.wait = _unless_held(AsyncResult.get)
     ResultSet.join_native = _unless_held(ResultSet.join_native)  # join() calls get()
 
@@ -116,9 +119,9 @@ def _awaited_tasks(result: Any) -> Iterator[str]:
 
 @cache
 def install() -> None:
-    """Make `delay_on_commit` insert its row inside the transaction, because a crash would lose a commit hook.
+    """Patch `delay_on_commit` to insert its outbox row inside the transaction, since a crash would lose a commit hook.
 
-    Without an outbox, its hook takes along the options of `dida.task_options`, whose block may end before the commit.
+    Without an outbox, the hook captures the current `dida.task_options`, whose block may end before the commit.
     """
     from celery.contrib.django.task import DjangoTask  # Django is optional
 

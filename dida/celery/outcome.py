@@ -1,4 +1,4 @@
-"""How a task has ended, in the form that lets another process complete that ending."""
+"""Serializes a Celery task's outcome, so that another process can act on it after a crash."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ from dida.functions.texts import MAX_TRACE, bounded
 
 Kind = Literal["returned", "raised", "ignored", "retried", "replaced", "lost", "timeout", "expired"]
 CANVAS = ("callbacks", "errbacks", "chain", "chord")
-"""The members of a request that say what follows its task. A task may change them while it runs."""
+"""The request attributes that name what runs after a task. The task may change them while it runs."""
 PICKLE = "application/x-python-serialize"
 
 
 class UnrecordedResult:
-    """Stands for a result that was lost with its process. No serializer accepts it, so no task gets it as an input."""
+    """A placeholder for a result that was lost with its process. It cannot be serialized, so no task receives it."""
 
     def __repr__(self) -> str:
         return "<a result that could not be recorded>"
@@ -39,14 +39,14 @@ class UnrecordedResult:
 
 @define
 class Outcome:
-    """The ending of one delivery. `values` has what belongs to its kind, as far as that could be recorded."""
+    """How one attempt at a task has ended. `values` holds whatever details could be recorded, such as the result."""
 
     kind: Kind
     values: dict[str, Any] = Factory(dict)
     token: str = Factory(lambda: os.urandom(12).hex())
-    """The keys and ids of the messages that the ending sends follow from this."""
+    """A random seed for the idempotency keys and ids of the callbacks and other messages that the outcome triggers."""
     is_complete: bool = True
-    """False if there was no room for the values."""
+    """False if some values were lost, because there was no room for them or they could not be decoded."""
 
     @classmethod
     def of_exception(cls, task: Any, problem: BaseException) -> Outcome:
@@ -76,14 +76,14 @@ class Outcome:
         return self.values.get("result", UnrecordedResult())
 
     def save_request(self, request: Any) -> None:
-        """Add what the task's body may have changed in its request."""
+        """Save the request's callbacks, errbacks, chain, chord and children, which the task may have changed."""
         self.values |= {name: getattr(request, name) for name in CANVAS}
         with suppress(Exception):  # the task may have put anything there
             if request.children:
                 self.values["children"] = [child.as_tuple() for child in request.children]
 
     def restore_request(self, task: Any) -> None:
-        """Reverse `save_request`, for the task's current request."""
+        """Copy what `save_request` has saved back into the task's current request."""
         request = task.request
         for name in self.values.keys() & CANVAS:
             setattr(request, name, self.values[name])
@@ -92,7 +92,7 @@ class Outcome:
             request.errbacks = None  # the callbacks may have been sent
 
     def encode(self, task: Any) -> Decision:
-        """Return the decision to record. It leaves out the values that no serializer of the task accepts."""
+        """Serialize the outcome as a `Decision`, without the values that none of the task's serializers accepts."""
         empty = [name for name in CANVAS if not self.values.get(name, True)]
         details = {name: _dumps(task, value) for name, value in self.values.items() if name not in empty}
         summary = " ".join([self.kind, self.token, *empty])
@@ -100,7 +100,7 @@ class Outcome:
 
     @classmethod
     def decode(cls, task: Any, decision: Decision) -> Outcome:
-        """Reverse `encode`."""
+        """Rebuild an outcome from a recorded `Decision`."""
         kind: Any
         kind, token, *empty = decision.summary.split()
         outcome = cls(kind, dict.fromkeys(empty), token, bool(decision.details))
@@ -125,7 +125,10 @@ def _accepted(task: Any) -> set[str]:
 
 
 def _dumps(task: Any, value: object) -> tuple[str, str, bool, str] | None:
-    """The application's own serializers come before JSON, since they may encrypt. Pickle keeps the most types."""
+    """Serialize a value with the first accepted serializer that can encode it, or return None.
+
+    Pickle comes first, since it preserves the most types. The application's own come before JSON, as they may encrypt.
+    """
     accepted = _accepted(task)
     preferred = ["pickle"] if PICKLE in accepted else []
     for serializer in dict.fromkeys([*preferred, task.serializer, task.backend.serializer, "json"]):

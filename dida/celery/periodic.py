@@ -1,4 +1,4 @@
-"""Takes the place of `celery beat`.
+"""Sends an application's periodic tasks, in place of `celery beat`.
 
 The schedule of an entry runs a small operator, which sends the task through Celery's own scheduler. Routers,
 serializers, signals, lazy arguments and whatever wraps `apply_entry` thus work as under beat, and no schedule stores a
@@ -26,7 +26,7 @@ from dida.protocols.wire.periodic import TASK_KEY, Periodic, split_input
 
 
 def application_name(setting: str) -> str:
-    """Return what identifies an application among others, given its name as for `celery -A`."""
+    """Return the module in a `celery -A` value, which identifies the application."""
     return setting.partition(":")[0]
 
 
@@ -34,7 +34,7 @@ def _scheduler_for(app: Any) -> Any:
     """Return a subclass of the application's scheduler that needs no file, and sends one entry."""
 
     class Scheduler(scheduler_class(app)):  # type: ignore[misc]
-        """`apply_entry` only logs what `apply_async` returns or raises, so this class keeps both."""
+        """A beat scheduler that retains the result or error of `apply_async`, which `apply_entry` only logs."""
 
         schedule: Any = None
         result: Any = None
@@ -56,7 +56,7 @@ def _scheduler_for(app: Any) -> Any:
 
 
 class PeriodicSender:
-    """The periodic tasks of one application, and the operator that sends them. Creating it raises UserError."""
+    """An application's periodic tasks, and the operator that sends them. The constructor may raise UserError."""
 
     def __init__(self, app: Any, application: str) -> None:
         self._app = app
@@ -77,9 +77,9 @@ class PeriodicSender:
         self.periodic = Periodic(application, tuple(schedules), is_enabled=True)
 
     def send(self, input: str, key: str, due: datetime | None) -> str:
-        """Send the task of the schedule with that input, at most once for each key. Return its id, or why it has none.
+        """Send the periodic task that `input` names, at most once for each `key`. Return its id, or else a status text.
 
-        Raises LookupError if this version of the code lacks the entry, and otherwise SchedulingError.
+        Raises LookupError if this version of the code lacks the entry, and SchedulingError if sending fails.
         """
         schedule, position = split_input(input)
         entry = self._entries.get(schedule) or self._unnamed.get(position)
@@ -111,7 +111,7 @@ class PeriodicSender:
         return entry.task not in self._app.tasks or any(name in call for name in sensitive)
 
     def _due_entry(self, entry: Entry, due: datetime | None, hides_arguments: bool) -> Any:
-        """Return a copy for one time, since sending changes the options, and several threads may send at once."""
+        """Return a copy of an entry for one occurrence, since sending mutates it and threads may send at once."""
         original = entry.original
         options = dict(original.options)
         if "headers" in options:
@@ -129,7 +129,7 @@ class PeriodicSender:
         return bool((self._app.now() - due).total_seconds() > deadline)
 
     def warnings(self) -> list[str]:
-        """Return what the entries and the receivers of beat's signal ask for in vain."""
+        """Return warnings about entries with unknown tasks, and about `beat_init` receivers, which are never called."""
         found = [
             f"Celery: an entry of beat_schedule sends {entry.original.task}, which this application lacks"
             for entry in self._entries.values()

@@ -1,4 +1,4 @@
-"""What `[app] celery` does in a process that loads the application."""
+"""Loads the Celery application that `[app] celery` in dida.toml names, and integrates it with DIDA's worker."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ from dida.worker.runner.code.integration import Integration
 
 
 def _find_application(name: str) -> Any:
-    """Find it as `celery -A` does, but raise a module's own error, which Celery takes for a sign of a wrong guess."""
+    """Find an application as `celery -A` does, but raise the import errors that Celery mistakes for a wrong guess."""
     if ":" in name:
         return symbol_by_name(name)
     failures: list[Exception] = []
@@ -76,17 +76,20 @@ class Project(Integration):
         if not isinstance(self.app, Celery):
             raise TypeError(f"{name} is not a Celery application: name it as for celery -A")
         self._earlier_modules = modules if "django" in modules and self.app not in apps else set()
-        """What Django has imported without creating the application, as it would in a web server."""
+        """The modules that Django imported before the Celery application existed, as it would in a web server."""
         self._sender: PeriodicSender | None = None
         self.lifecycle = workers[self.app] = Worker(self.app, worker[0], is_forking)
 
     @staticmethod
     def definition_of(task: Any) -> Definition:
-        """Return the operator of a task, or of a proxy for one."""
+        """Return the operator definition for a Celery task or task proxy."""
         return definition_of_task(task)
 
     def destinations(self) -> list[tuple[str, list[str], str]]:
-        """Return the broker, and the result backend if that is DIDA or on another machine."""
+        """Return the settings for the broker and the result backend, each with its URLs and advice on making it local.
+
+        The backend's URLs are listed only if it is DIDA or on another machine.
+        """
         advice = f'set it to "{SCHEME}", and check the CELERY_ variables of the environment'
         broker = self.app.conf.broker_write_url or []
         backend = str(self.app.conf.result_backend)
@@ -107,7 +110,7 @@ class Project(Integration):
         return [sys.modules[name] for name in sorted(self.app.loader.task_modules) if name in sys.modules]
 
     def with_tasks(self, found: list[object]) -> list[object]:
-        """Add the operators for the application's tasks, and its epilogue."""
+        """Return `found` plus the operators that run Celery's tasks, send periodic ones and report cancelled ones."""
         tasks = list(self.app.tasks.values())
         if self.defaults.celery_rate_limits_apply:
             for task in tasks:
@@ -123,13 +126,13 @@ class Project(Integration):
         return self._sender.periodic if self._sender else Periodic(application_name(self.source))
 
     def details(self, name: str) -> dict[str, Any]:
-        """Return what listings add to an operator. The epilogue, which every application has, names the queues."""
+        """Return an operator's extra fields for listings: `built_in`, and for `EPILOGUE` the application's queues."""
         if name == EPILOGUE:
             return {"built_in": True, "queues": list(filter(is_queue_name, queue_names(self.app)))}
         return {"built_in": True} if is_built_in(name) else {}
 
     def prepare_debugging(self, say: Callable[[str], None]) -> None:
-        """Replace the result backends and the brokers."""
+        """Stub out the result backends and the brokers for `dida debug`."""
         isolate(self.app, workers[self.app].hostname, say)
 
     def queues(self) -> list[str]:
@@ -149,7 +152,7 @@ class Project(Integration):
         return workers[self.app].pool_cls == "prefork" and not (is_solo(self.app) or is_spawning(self.app))
 
     def warnings(self) -> list[str]:
-        """Return the versions and the settings that are unsupported, or work differently."""
+        """Return warnings about library versions and settings that are unsupported or work differently."""
         found = library_warnings(NAMES)
         if not self.has_setup:
             found = found + setup_advice(self.app, self.source.partition(":")[0])

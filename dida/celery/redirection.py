@@ -17,12 +17,12 @@ from celery.utils.log import mlevel
 
 _logger = logging.getLogger("celery.redirected")
 _is_handling = ContextVar("is_handling", default=False)
-"""True while a handler runs, since it may print too."""
+"""True while a log handler runs, so that its own output is not copied recursively."""
 
 
 @contextmanager
 def copying_output(level: str | int | None) -> Iterator[None]:
-    """Copy both standard streams during a task, at the level of `worker_redirect_stdouts_level`."""
+    """Copy stdout and stderr to the handlers of `celery.redirected` within the block, as records of `level`."""
     if not _logger.handlers:
         yield
         return
@@ -34,7 +34,7 @@ def copying_output(level: str | int | None) -> Iterator[None]:
 
 
 class _Redirection:
-    """Tasks in threads share the streams, so the first task replaces them, and the last one puts them back."""
+    """A reference-counted redirection of stdout and stderr, which tasks in threads share."""
 
     def __init__(self) -> None:
         self._lock = Lock()
@@ -61,7 +61,7 @@ _redirection = _Redirection()
 
 
 class _CopiedStream:
-    """Makes a record of each write, as Celery's `LoggingProxy` does."""
+    """A stream wrapper that also logs each write, as Celery's `LoggingProxy` does."""
 
     def __init__(self, stream: Any, level: int) -> None:
         self._stream = stream

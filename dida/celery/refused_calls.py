@@ -12,7 +12,7 @@ from dida.celery.commands import COUNTERPARTS, refusal
 
 
 def refused_calls(packages: Collection[str]) -> Iterator[str]:
-    """Yield a warning for the first use of each such command in the imported modules of these packages."""
+    """Yield a warning for the first use of each unsupported remote command in the imported modules of `packages`."""
     places: dict[str, str] = {}
     for name, module in sorted(sys.modules.copy().items()):
         parts = name.split(".")

@@ -1,4 +1,7 @@
-"""Brings the outcome of a replacement back to the run of a direct call (`dida.celery.direct`)."""
+"""When a directly called task replaces itself, passes the replacement's outcome back to the original run.
+
+See `dida.celery.direct`.
+"""
 
 from __future__ import annotations
 
@@ -15,13 +18,13 @@ from dida.worker.core.effects import StepFailed
 
 FIRST_LOOK = 0.05
 LONGEST_PAUSE = 30.0
-"""The waiting run looks again after a fifth more time, up to so many seconds."""
+"""The maximum seconds between two polls for a replacement's outcome. Each pause is a fifth longer than the last."""
 KEPT_FOR = 7 * 86_400.0
 WAITING = "is waiting for the tasks that have replaced it"
 
 
 def is_last(message: TaskMessage) -> bool:
-    """Return True if a task's result is that of a direct call which it has replaced."""
+    """Return True if a task produces the final result of a direct call that has replaced itself."""
     return stamp_of(message.headers.get("stamps")).rpartition("/")[0] == message.id
 
 
@@ -39,7 +42,7 @@ def report_failure(app: Any, message: TaskMessage, kind: str, text: str, expecte
 
 
 def outcome(app: Any, message: TaskMessage, context: Context) -> str:
-    """Return the output for a direct call that was replaced. Raises Retry until there is one, or StepFailed."""
+    """Return the output of the tasks that replaced a direct call. Raises Retry while they run, or StepFailed."""
     found = _load(app, message.properties[STAMP])
     if found is None:
         raise Retry(round(min(FIRST_LOOK * 1.2 ** min(context.attempt, 100), LONGEST_PAUSE), 2))

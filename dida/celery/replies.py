@@ -1,4 +1,4 @@
-"""What the transport needs of Celery's remote control before any command is sent. The rest is in `control`."""
+"""The remote-control types that the transport needs without importing the slower `control` module."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from click import ClickException
 
 
 class Unsupported(ClickException, NotImplementedError):
-    """DIDA has something else in place of this. The `celery` command prints it without a traceback."""
+    """The error for a Celery feature that DIDA lacks. The `celery` command prints it without a traceback."""
 
 
 class Replies:
@@ -19,7 +19,7 @@ class Replies:
         self._ready = dict(ready)
 
     def take(self, timeout: float | None) -> dict[str, Any]:
-        """Return one node's reply. Raises TimeoutError, at once if all have replied."""
+        """Remove and return one node's reply. Raises TimeoutError, without waiting if no more replies are due."""
         if not self._ready:
             raise TimeoutError
         name = next(iter(self._ready))

@@ -1,4 +1,4 @@
-"""Finds further Celery applications that have a `dida://` URL, but whose senders would not know that scheme."""
+"""Finds additional Celery applications that have a `dida://` URL, but never register DIDA's transport."""
 
 from __future__ import annotations
 
@@ -21,7 +21,10 @@ _NOT_THE_APPLICATION = ("__main__", "celery", "dida", "tests")
 
 
 def missing_transports(first: Any) -> Iterator[str]:
-    """Yield a warning for each of them. This process has imported the transport anyway, so only the source can tell."""
+    """Yield a warning for each application besides `first` that has a `dida://` URL but no transport.
+
+    An import of `dida.celery` is enough. It is sought in the source, since this process has imported it anyway.
+    """
     modules = {
         name: module
         for name, module in sorted(sys.modules.copy().items())

@@ -19,15 +19,18 @@ from dida.celery.message import TaskMessage
 from dida.functions.warnings import collector
 
 holds_back: ContextVar[Callable[[TaskMessage, str], bool] | None] = ContextVar("holds_back", default=None)
-"""Set while a task runs. It gets each message with its queue, and returns True for the task's own retry."""
+"""A hook that sees each message and its queue while a task runs.
+
+It returns True for the task's own retry, which continues the same run instead of being sent.
+"""
 
 
 class Unroutable(OperationalError):
-    """A message leads to no queue. Unlike an outage, this does not pass."""
+    """A message is routed to no queue. Unlike an outage, this is permanent."""
 
 
 class Series:
-    """The idempotency keys, task ids and group ids of one `sent_once` block, which all follow from its key."""
+    """Derives the idempotency keys, task ids and group ids within one `sent_once` block from the block's key."""
 
     def __init__(self, key: str, is_canvas: bool) -> None:
         self.is_canvas = is_canvas
@@ -53,14 +56,17 @@ _series: ContextVar[Series | None] = ContextVar("series", default=None)
 
 
 def current_series() -> Series | None:
-    """Return the series of the enclosing block. An inline errback is outside it, since it may differ each time."""
+    """Return the `Series` of the enclosing `sent_once` block, or None.
+
+    An errback that is called inline gets None, since it may send different tasks each time.
+    """
     series = _series.get()
     return series if series is not None and series.sender == _sender() else None
 
 
 @contextmanager
 def sent_once(key: str, is_canvas: bool = True) -> Iterator[Series]:
-    """Drop the tasks that the block sends, as far as a block with the same key has sent them before."""
+    """Deduplicate the tasks sent in the block against those of any earlier block with the same key."""
     for module in (celery.app.base, celery.canvas):  # Celery has no setting for the source of its ids
         if module.uuid is random_uuid:
             module.uuid = _uuid

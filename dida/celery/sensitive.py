@@ -22,12 +22,12 @@ from dida.worker.runner.quoted_errors import hidden_failures
 
 LOGGERS = ("celery.app.trace", "celery.worker.strategy")
 ERROR_LOGGERS = ("celery.app.trace", "celery.worker.request", "celery.backends.base", "celery.backends.dida")
-"""Those to which Celery and its backends give a task's exception."""
+"""The loggers to which Celery and its backends write a task's exception."""
 
 
 @contextmanager
 def handling(task: Any, message: TaskMessage, context: Context) -> Iterator[None]:
-    """Say for the length of the block whose message is being handled. `task` is None if it is unknown."""
+    """Hide a sensitive task's values and errors from Celery's logs within the block. `task` is None if unknown."""
     for name in LOGGERS:
         logging.getLogger(name).addFilter(_hide_values)
     definition = getattr(task, "__dida__", None)
@@ -37,7 +37,7 @@ def handling(task: Any, message: TaskMessage, context: Context) -> Iterator[None
 
 
 def with_values_of_others(are_sensitive: bool) -> AbstractContextManager[None]:
-    """Return a block in which any task counts as sensitive, if the values of other tasks that it handles are."""
+    """Return a context manager that treats the current task as sensitive if it handles others' sensitive values."""
     return _sensitivity(are_sensitive or in_sensitive_task.get())
 
 
@@ -52,7 +52,10 @@ def _sensitivity(is_sensitive: bool) -> Iterator[None]:
 
 
 def _hide_values(record: logging.LogRecord) -> bool:
-    """Celery gives one dictionary to the message's format and to the handlers, as `data`."""
+    """A log filter that hides sensitive arguments, results and errors, and masks values that look secret.
+
+    Celery uses the record's `data` both to format the message and for handlers, so one change covers both.
+    """
     if record.exc_info and (raised := sys.exception()) is not None and hidden_failures(raised):
         hide_error(record)
     data = getattr(record, "data", None)
@@ -66,6 +69,6 @@ def _hide_values(record: logging.LogRecord) -> bool:
 
 
 def stand_in(hidden: Mapping[str, str]) -> str:
-    """Return a message without arguments for a task that the verb `tasks` lists as `hidden`."""
+    """Return a placeholder message, without arguments, for a task whose input the scheduler has hidden."""
     headers = {**hidden, "argsrepr": HIDDEN, "kwargsrepr": HIDDEN}
     return TaskMessage(headers, {}, "[[], {}, {}]", "application/json", "utf-8").encode()

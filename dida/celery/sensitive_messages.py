@@ -15,22 +15,27 @@ from dida.celery.sending import current_series
 from dida.protocols.wire.runs import MAX_CARRIED
 
 HEADER = "dida_sensitive"
-"""Marks a message that a sensitive task's canvas has sent, and that may have its result as an argument."""
+"""The header that marks a message sent by a sensitive task's canvas, which may have the task's result
+as an argument.
+"""
 MAX_NAME = 200
-"""The most characters of a name in `CallInfo.carries`. Arguments that resemble a signature may have a longer one."""
+"""The length to which a name in `CallInfo.carries` is cut. An argument that resembles a signature may exceed it."""
 
 in_sensitive_task: ContextVar[bool] = ContextVar("in_sensitive_task", default=False)
 
 
 def with_inherited_mark(message: TaskMessage) -> TaskMessage:
-    """Mark a callback, errback or replacement of a sensitive task. What its body sends is a task like any other."""
+    """Mark a message as sensitive if it is a callback, errback or replacement of a sensitive task.
+
+    Messages that the task's body sends are not marked.
+    """
     if in_sensitive_task.get() and current_series() is not None:
         return replace(message, headers={**message.headers, HEADER: True})
     return message
 
 
 def carried_operators(message: TaskMessage) -> tuple[str, ...]:
-    """Return the operators of the signatures in a body of JSON, such as the rest of its chain."""
+    """Return the operator names of the signatures in a message's JSON body, such as the rest of its chain."""
     body = message.body.encode(errors="replace") if isinstance(message.body, str) else message.body
     if b'"task"' not in body and b'"task\\"' not in body:  # most messages need not be parsed
         return ()
@@ -39,7 +44,7 @@ def carried_operators(message: TaskMessage) -> tuple[str, ...]:
 
 
 def _signature_names(text: str | bytes) -> list[str]:
-    """Return the tasks of the signatures in a JSON text, also of those that were encoded as a string first."""
+    """Return the task names of all signatures in a JSON text, including JSON that is nested in strings."""
     names = []
     unread: list[Any] = []
     with suppress(ValueError, RecursionError):  # a body of another format may merely resemble JSON

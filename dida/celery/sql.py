@@ -1,4 +1,4 @@
-"""A Celery task with `@db.transaction`."""
+"""Runs a Celery task that has `@db.transaction` as an SQL step, whose transaction commits only once."""
 
 from __future__ import annotations
 
@@ -27,14 +27,17 @@ NO_REPLACE = "{} has @db.transaction, so it cannot replace itself: use a chain, 
 
 
 def prepare_task(task: Any) -> None:
-    """Let a task run again after any loss, and refuse the endings that a receipt cannot record."""
+    """Configure an SQL task: rerun it after a lost worker, and forbid `replace` and `retry(throw=False)` in its body.
+
+    The receipt that is committed with the transaction cannot record those outcomes.
+    """
     task.acks_late = task.reject_on_worker_lost = True
     task.retry = _unless_unsettled(_refusing(task, "retry", MUST_RAISE, _does_not_throw))
     task.replace = _refusing(task, "replace", NO_REPLACE, lambda *args, **kwargs: True)
 
 
 def _unless_unsettled(retry: Callable[..., Any]) -> Callable[..., Any]:
-    """Keep `autoretry_for`, or a decorator like it, from spending a retry on a wait for the database."""
+    """Wrap `retry` to re-raise Unsettled, so that `autoretry_for` spends no retry on waiting for the database."""
 
     def method(*args: Any, **kwargs: Any) -> Any:
         if isinstance(problem := sys.exception(), Unsettled):
@@ -62,7 +65,10 @@ def _refusing(task: Any, name: str, why: str, is_refused: Callable[..., bool]) -
 
 
 class TaskStep(SqlStep):
-    """Its receipt has an `Outcome`, so that it also keeps what the body has changed about the task's successors."""
+    """The SQL step of a Celery task.
+
+    It commits a whole `Outcome` as its receipt, so the body's changes to callbacks and chains are stored too.
+    """
 
     can_stop = False
 
@@ -75,7 +81,10 @@ class TaskStep(SqlStep):
         return ending is not None and ending.has_entered and ending.outcome is None
 
     def input(self) -> str:
-        """The message itself will not do, because a redelivery or a retry changes it."""
+        """Return a text that identifies the call in every attempt: the task's id and, if possible, its arguments.
+
+        The message itself will not do, because a redelivery or a retry changes it.
+        """
         request = self._task.request
         with suppress(Exception):  # pickled arguments have no stable text
             return str(json.dumps([request.id, request.args, request.kwargs], sort_keys=True))
@@ -113,13 +122,18 @@ class TaskStep(SqlStep):
         return outcome.result
 
     def _model_codec(self) -> Codec | None:
-        """With `pydantic=True`, Celery dumps the model only after the transaction."""
+        """Return the codec for the task's return annotation, or None.
+
+        With `pydantic=True`, Celery dumps the returned model only after the transaction.
+        """
         with suppress(Exception):  # an annotation is the application's code
             return codec(get_type_hints(inspect.unwrap(self._task.run))["return"], is_result=True)
         return None
 
     def _check_deliverable(self, result: object) -> None:
-        """Raise now the EncodeError that would otherwise fail the task after its commit."""
+        """Raise EncodeError before the commit if the result cannot be serialized for the backend,
+        caller or next task.
+        """
         task, request = self._task, self._task.request
         if result is None:
             return

@@ -1,4 +1,4 @@
-"""The replies to `stats` and `active_queues`. Each describes the workers that go by one name."""
+"""Builds the replies to `inspect stats` and `inspect active_queues`, each for the workers that share a node name."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from dida.client.results import QueueInfo
 
 
 def stats_of(nodes: Sequence[Node], applications: Sequence[Any]) -> dict[str, Any]:
-    """Return the members of Celery's statistics that have a meaning here. The `pid` is the worker's own."""
+    """Return the fields of Celery's `stats` reply that apply to DIDA. `pid` is that of the first worker."""
     first = nodes[0].stats
     names = {operator_name(name): name for app in applications for name in app.tasks}
     total: Counter[str] = Counter()
@@ -34,8 +34,8 @@ def stats_of(nodes: Sequence[Node], applications: Sequence[Any]) -> dict[str, An
 def queues_of(nodes: Sequence[Node], existing: Sequence[QueueInfo], applications: Sequence[Any]) -> list[Any]:
     """Return the queues from which the workers take tasks.
 
-    That includes those which only the settings or a reservation name so far. Their first task creates them, but some
-    applications send none until they see a worker.
+    That includes queues that do not exist yet, but that the settings or a worker's reservation name. Their first task
+    creates them, but some applications send none until they see a worker.
     """
     known = {queue.name: queue for queue in existing}
     names = {*known, *(name for app in applications for name in queue_names(app))}

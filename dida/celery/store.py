@@ -1,5 +1,7 @@
-"""Reads and writes the results that the ledger keeps (`dida.scheduler.ledger.ended.results`). Large ones go to the blob
-store."""
+"""Reads and writes Celery's results in the ledger (`dida.scheduler.ledger.ended.results`).
+
+Large ones go to the blob store.
+"""
 
 from __future__ import annotations
 
@@ -29,16 +31,22 @@ Value = str | bytes
 TEXT, BYTES = "t", "b"
 """The first character of a stored value."""
 MAX_INLINE_IN_GROUP = 16 * 1024
-"""Larger values of an open group go to the blob store, because the ledger cannot drop them to make room."""
+"""The maximum bytes of an inline result of an unfinished chord.
+
+Larger ones go to the blob store, because the ledger cannot evict them to make room.
+"""
 MAX_GROUP_KEY = 445
-"""This leaves room for the name of a part, whose index must survive `short_key`."""
+"""The maximum length of a chord's key. It leaves room to append a task's index without `short_key` cutting it."""
 
 before_put: ContextVar[Callable[[PutResult], PutResult | None] | None] = ContextVar("before_put", default=None)
-"""Set while a task runs. It returns the request to send, or None if it will have the result stored in another way."""
+"""A hook that sees each write of a result while a task runs.
+
+It returns the request to send, or None if it has the result stored in another way.
+"""
 
 
 class GroupsFull(OperationalError):
-    """The ledger has no room for another result of an open group."""
+    """The ledger has no room for another result of an unfinished chord."""
 
 
 def short_key(key: str, limit: int = MAX_KEY) -> str:
@@ -50,13 +58,16 @@ def short_key(key: str, limit: int = MAX_KEY) -> str:
 
 
 class ResultStore:
-    """All methods raise kombu's OperationalError."""
+    """A key-value client for the results in the ledger. All methods may raise kombu's OperationalError."""
 
     def __init__(self, destination: Destination) -> None:
         self._destination = destination
 
     def put(self, key: str, value: Value | None, ttl: float | None = None, **members: Any) -> int:
-        """Store a value, or delete it with None. Return the weight of its group. Raises GroupsFull."""
+        """Store a value, or delete it if it is None. Raises GroupsFull.
+
+        Return the total weight of the value's group, by which a chord tells that it is complete.
+        """
         if not members.get("group"):
             return self._put(key, value, ttl, MAX_INLINE, members)
         try:
@@ -87,11 +98,11 @@ class ResultStore:
         return found[key][1] if found else None
 
     def changes(self, known: Mapping[str, int], wait: float, latest: float = inf) -> dict[str, tuple[int, Value]]:
-        """Return some of the values that have another revision, each with it. Wait up to so many seconds for one."""
+        """Return the revision and value of some keys whose revision differs from `known`. Wait up to `wait` seconds."""
         return self._page(GetResults(dict(known), wait), latest=latest)[0]
 
     def parts(self, group: str, on_sensitive: Callable[[], None] | None = None) -> dict[str, Value]:
-        """Return the parts of an open group in the order of their names. `on_sensitive` is as for `get`."""
+        """Return the entries of an unfinished chord, sorted by name. Call `on_sensitive` if any is sensitive."""
         found: dict[str, Value] = {}
         start: str | None = ""
         while start is not None:

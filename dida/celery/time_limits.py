@@ -1,4 +1,4 @@
-"""A task's soft and hard time limits, which hold only in a process of a pool."""
+"""Applies a Celery task's soft and hard time limits, which work only in a process of a pool."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from dida.protocols.wire.options import MAX_DELAY
 
 SHORTEST = 0.001
 _SEEN_RETRY = "dida_retry"
-"""The property of a message that names the last `dida retry` from before the message was made."""
+"""The message property with the id of the last `dida retry` before the message was created."""
 
 
 def with_limits_of_code(message: TaskMessage, task: Any, retry_id: str) -> TaskMessage:
-    """Raise the limits of a message that is older than a `dida retry` to the task's, which may have been corrected."""
+    """After a `dida retry`, increase an older message's time limits to the task's, which may have been corrected."""
     if not retry_id or message.properties.get(_SEEN_RETRY) == retry_id:
         return message
     conf = task.app.conf
@@ -35,12 +35,12 @@ def with_limits_of_code(message: TaskMessage, task: Any, retry_id: str) -> TaskM
 
 
 def made_after(message: TaskMessage, retry_id: str) -> TaskMessage:
-    """Mark the message of a `self.retry()`, whose limits are the task's own choice."""
+    """Mark a `self.retry()` message as newer than the last `dida retry`, so that its time limits are left alone."""
     return replace(message, properties={**message.properties, _SEEN_RETRY: retry_id}) if retry_id else message
 
 
 class TimeLimits:
-    """The limits of one attempt. Its worker enforces the hard one, by killing the process."""
+    """The soft and hard time limits of one attempt. The worker enforces the hard one by killing the process."""
 
     def __init__(self, link: StepLink, is_repeatable: bool) -> None:
         self._link = link
@@ -49,12 +49,15 @@ class TimeLimits:
         self._has_soft_limit = False
 
     def on_begin(self, hard_limit: float | None) -> None:
-        """Note the limit that the worker has just been given."""
+        """Start counting down the hard limit, which the worker has just been told to enforce."""
         self._hard_deadline = monotonic() + hard_limit if hard_limit else None
 
     @contextmanager
     def soft_limit(self, seconds: float, on_timeout: Callable[[], None]) -> Iterator[None]:
-        """Raise Celery's exception in the main thread. Like Celery, this leaves SIGALRM to the task."""
+        """Raise SoftTimeLimitExceeded in the main thread if the block lasts over `seconds`.
+
+        Like Celery, this uses SIGUSR1, and leaves SIGALRM to the task.
+        """
 
         def interrupt(number: int, frame: object) -> None:
             if self._has_soft_limit:
@@ -72,12 +75,12 @@ class TimeLimits:
             timer.cancel()
 
     def stop_soft_limit(self) -> None:
-        """Call this when the body has ended, so that no exception comes between its outcome and its callbacks."""
+        """Disarm the soft limit after the body, so that it cannot fire between the outcome and the callbacks."""
         self._has_soft_limit = False
 
     @contextmanager
     def paused(self) -> Iterator[None]:
-        """Keep both limits from ending a task that is waiting for the leader, as during a failover."""
+        """Suspend both time limits while the task waits for the leading scheduler, as during a failover."""
         left = None if self._hard_deadline is None else max(SHORTEST, self._hard_deadline - monotonic())
         if left:
             self._link.on_begin(MAX_DELAY, self._is_repeatable)

@@ -1,4 +1,4 @@
-"""Translates the entries of `beat_schedule` into schedules, exactly or not at all."""
+"""Translates the entries of `beat_schedule` into DIDA's schedules, and rejects any that has no exact equivalent."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from dida.protocols.wire.settings import build
 
 KEEP_BEAT = "or remove beat = true from [app] and keep running celery beat"
 MAX_ENTRIES = 200
-"""Their schedules share a line with the names of a worker's operators."""
+"""The maximum number of periodic tasks. Their schedules must fit in one message with a worker's operator names."""
 MAX_NAME = 100
 
 
@@ -31,11 +31,11 @@ class Entry(NamedTuple):
     original: Any
     """Celery's `ScheduleEntry`."""
     label: str
-    """Its name in messages. Celery names an unnamed entry after its arguments, which may be secret."""
+    """The entry's name in error messages. Celery's name for an unnamed entry has its arguments, which may be secret."""
     schedule: str
-    """The name of its schedule."""
+    """The name of the entry's DIDA schedule."""
     position: str = ""
-    """See `input_for`."""
+    """An unnamed entry's position among those of its task, which identifies it if its times change (`input_for`)."""
 
 
 def scheduler_class(app: Any) -> Any:
@@ -64,7 +64,10 @@ def entries_of(app: Any, application: str) -> list[Entry]:
 
 
 def _named(entries: Collection[Any], application: str) -> list[Entry]:
-    """The arguments of an unnamed entry may look different in each process, so its task and times identify it."""
+    """Give each entry a label and a schedule name.
+
+    An unnamed entry is identified by its task and times, since its arguments may look different in each process.
+    """
     unnamed = Counter(entry.task for entry in entries if _is_unnamed(entry))
     by_task: Counter[str] = Counter()
     by_times: Counter[str] = Counter()
@@ -89,7 +92,7 @@ def _is_unnamed(entry: Any) -> bool:
 
 
 def _schedule_name(readable: str, exact: str) -> str:
-    """If an entry's key cannot be kept as it is, a checksum keeps the name distinct."""
+    """Sanitize `readable` into a schedule name. Unless that equals `exact` and fits, append a checksum of `exact`."""
     name = re.sub(r"[^\w.:-]+", "-", readable)
     if name == exact and len(name) <= MAX_NAME:
         return name
@@ -144,7 +147,7 @@ def _times(times: Any) -> dict[str, Any]:
 
 
 def _field(values: Collection[int], first: int, last: int) -> str:
-    """Return a short field of cron for a set of numbers."""
+    """Format a set of numbers as a compact cron field, such as `*/5` or `1-3,7`."""
     ordered = sorted(values)
     if len(ordered) > 2:
         step = ordered[1] - ordered[0]

@@ -44,16 +44,18 @@ if TYPE_CHECKING:
     from dida.client.sync import Client
 
 PIDBOX = ".pidbox"
-"""The ending of the exchanges and queues of Celery's remote control."""
+"""The name suffix of the exchanges and queues of Celery's remote control."""
 NO_CONSUMERS = "DIDA has no consumers or events: run tasks with dida up, and watch them with dida top or the dashboard"
 
 _logger = get_logger("kombu.transport.dida")
 _replies: ContextVar[Replies] = ContextVar("replies")
-"""Those to the caller's last command. kombu collects them on another connection than it has published on."""
+"""The replies to the caller's last remote command. kombu collects them on a different connection from the one that sent
+it.
+"""
 
 
 class Channel(virtual.Channel):
-    """Routes a message to its queues in this process, since the system knows no exchanges."""
+    """A kombu channel that submits tasks as runs. It routes them itself, since DIDA has no exchanges."""
 
     _has_bindings = False
 
@@ -65,11 +67,11 @@ class Channel(virtual.Channel):
 
     @property
     def client(self) -> QueueLengths:
-        """Stands in for the client of kombu's Redis transport, through which applications look at a queue."""
+        """A stand-in for the Redis transport's client, through which applications read a queue's length."""
         return QueueLengths(self)
 
     def basic_publish(self, message: dict[str, Any], exchange: str, routing_key: str, **options: Any) -> None:
-        """Return once the task's run is stored, or its row is in the outbox."""
+        """Publish a task by storing its run or inserting its outbox row. A remote command is executed instead."""
         headers, properties = message["headers"], message["properties"]
         if "task" not in headers or "id" not in headers:
             self._publish_other(message, exchange)
@@ -108,14 +110,14 @@ class Channel(virtual.Channel):
         raise ImproperlyConfigured("DIDA carries only Celery's tasks, in its protocol 2: remove task_protocol = 1")
 
     def _control(self, message: dict[str, Any]) -> None:
-        from dida.celery.control import answer  # slow to import, and most senders do without
+        from dida.celery.control import answer  # slow to import, and most senders do not need it
 
         kind = message["content-type"]  # any is safe, since the caller has just serialized the command
         command = loads(message["body"], kind, message["content-encoding"], accept=[kind])
         _replies.set(answer(self.destination, command, _applications()))
 
     def basic_consume(self, queue: str, *args: Any, **options: Any) -> None:
-        """Only the replies to a command can be consumed."""
+        """Start consuming the replies to a remote command. Raises Unsupported for any other queue."""
         if not (queue.endswith(PIDBOX) and ".reply." in queue):
             raise Unsupported(NO_CONSUMERS)
         super().basic_consume(queue, *args, **options)
@@ -127,7 +129,7 @@ class Channel(virtual.Channel):
         raise Unsupported(NO_CONSUMERS)
 
     def queue_declare(self, queue: str | None = None, passive: bool = False, **options: Any) -> Any:
-        """Return the queue's length. The queue itself is created when its first task is sent."""
+        """Declare a queue, and report its length. DIDA creates the queue only when its first task is sent."""
         if options.get("auto_delete") and any(queue == app.thread_oid for app in _applications()):
             raise Unsupported('DIDA does not carry the replies of the rpc:// backend: set result_backend = "dida://"')
         declared = super().queue_declare(queue, **options)
@@ -154,7 +156,7 @@ class Channel(virtual.Channel):
             return client.purge_queue(queue) if any(each.name == queue for each in client.queues()) else 0
 
     def queue_delete(self, queue: str, *args: Any, **options: Any) -> None:
-        """Only the queue for the replies to a command can be deleted."""
+        """Delete the reply queue of a remote command. Raises Unsupported for any other queue."""
         if not queue.endswith(PIDBOX):
             raise Unsupported(f"Celery cannot delete a queue of DIDA: use dida queue delete {queue}")
         self.queue_unbind(queue, queue.partition(".")[2], queue.partition(".")[0])
@@ -205,14 +207,17 @@ class Channel(virtual.Channel):
 
 
 def _submit_in_series(client: Client, request: Run) -> str:
-    """The key may have had an earlier message, with another sender in its headers."""
+    """Submit a run within `sent_once`. Return its id, or an empty string on IdInUse.
+
+    An earlier attempt may have sent the message under the same key, with another sender in its headers.
+    """
     with suppress(IdInUse):
         return submit(client, request)
     return ""
 
 
 class QueueLengths:
-    """The one method of a Redis client that has a meaning here."""
+    """Imitates a Redis client's `llen`, the only one of its methods that applies to DIDA."""
 
     def __init__(self, channel: Channel) -> None:
         self._channel = channel
@@ -241,7 +246,7 @@ def _is_inside(function: str, depth: int) -> bool:
 
 
 def _members(task: TaskMessage, queue: str, options: Mapping[str, Any]) -> dict[str, Any]:
-    """Return what a task adds to the request for its run."""
+    """Return the fields of the `Run` request for a task's message, such as its queue, priority and delay."""
     call = CallInfo(
         summary=task.summary,
         arguments=task.arguments,
@@ -271,7 +276,7 @@ def _offer_to_test(task: TaskMessage) -> None:
 
 
 class Transport(virtual.Transport):
-    """Use it with `broker_transport = "dida.celery:Transport"` and `broker_url = "dida://"`."""
+    """The kombu transport for DIDA. Set `broker_transport = "dida.celery:Transport"` and `broker_url = "dida://"`."""
 
     Channel = Channel
     can_parse_url = True
@@ -284,17 +289,17 @@ class Transport(virtual.Transport):
         self.destination = replace(found[0], url=tuple(url for each in found for url in each.url))
         self._has_outbox = bool((client.transport_options or {}).get("outbox"))
         self.is_checked = False
-        """False while the connection was only opened for sends, and none of them has succeeded."""
+        """True once the connection counts as healthy. One that was opened only for sending needs a successful send."""
         self.known_queues: set[str] = set()
         self.replies = Replies({})
-        """Those to a command that are not delivered to the `reply_queue` yet."""
+        """The replies to a remote command that have not been delivered to `reply_queue` yet."""
         self.reply_queue = ""
 
     def establish_connection(self) -> Any:
-        """Raise OperationalError unless the system answers, since health checks rely on that.
+        """Connect, and raise OperationalError if DIDA does not answer, since health checks rely on that.
 
-        A sender with an outbox does not need the system. `celery beat` outlives a task that it cannot send, but not a
-        connection that it cannot establish. A send finds out by itself whether the system answers.
+        The check is skipped inside steps and flows, and for a send, which finds out by itself. A sender with an outbox
+        does not need DIDA, and `celery beat` survives a failed send but not a failed connection, so they skip it too.
         """
         notice_beat()
         may_be_down = Beat.is_running or self._has_outbox
@@ -307,11 +312,11 @@ class Transport(virtual.Transport):
         return super().establish_connection()
 
     def verify_connection(self, connection: Any) -> bool:
-        """Make a health check contact the system, although a failed send has left the connection open."""
+        """Return False if the connection is unchecked, as after a failed send, so that a health check contacts DIDA."""
         return self.is_checked or _is_inside_publish()
 
     def drain_events(self, connection: Any, timeout: float | None = None, **options: Any) -> None:
-        """Deliver a reply to a command. Once all workers have replied, the end comes without waiting."""
+        """Deliver the next reply to a remote command. Once all workers have replied, raise TimeoutError at once."""
         reply = self.replies.take(timeout)
         as_it_is = {"content-type": "application/text", "content-encoding": "binary"}
         self._deliver({"body": reply, **as_it_is, "properties": {"delivery_tag": ""}}, self.reply_queue)
@@ -327,13 +332,16 @@ class Transport(virtual.Transport):
 
 
 def _applications() -> list[Any]:
-    """Return this process's applications that send to DIDA. kombu does not tell a transport whose it is."""
+    """Return this process's Celery applications that send to DIDA. kombu does not tell a transport its application."""
     configured = (app for app in list(_state._get_active_apps()) if app.configured)
     return [app for app in configured if SCHEME in str(app.conf.broker_write_url)]
 
 
 def _refuse_worker(sender: Any, **details: Any) -> None:
-    """End `celery worker` before it starts a pool. Celery would only log any other exception from a receiver."""
+    """Stop `celery worker` before it starts a pool, if its broker is DIDA.
+
+    It raises SystemExit, because Celery would only log any other exception.
+    """
     if hasattr(sender, "Blueprint") and SCHEME in str(sender.app.conf.broker_read_url):
         raise SystemExit("DIDA's own workers run this application's tasks: use dida up in place of celery worker")
 

@@ -26,19 +26,19 @@ from dida.protocols.wire.chains import MAX_AWAITED
 
 Method = Callable[..., Any]
 EARLIEST = MAX_AWAITED // 2
-"""How many of a wait's unfinished tasks are always named. The others take turns."""
+"""How many of the earliest unfinished tasks are in every report of a wait. The later ones are reported in rotation."""
 _UNFINISHED = "_dida_unfinished"
-"""The attribute in which a result keeps its `_Unfinished`, for all the later results that are polled."""
+"""The attribute of a result that caches its `_Unfinished`, for polls of the results that depend on it."""
 _TURNS = "_dida_turns"
 """The attribute that counts how often a result was polled."""
 
 _before_group: ContextVar[Any] = ContextVar("before_group", default=None)
-"""The parent of the group whose members are being asked one by one. They do not know it themselves."""
+"""The parent result of the group whose results are being checked one by one. They have no link to it themselves."""
 
 
 @cache
 def install() -> None:
-    """Wrap the methods that wait for a result, and the one that looks at its state."""
+    """Patch the Celery methods that wait for or poll a result, so that they report the awaited tasks to the worker."""
     backends: tuple[Any, ...] = SyncBackendMixin, AsyncBackendMixin, Backend
     for backend in backends:
         backend.wait_for_pending = _around_wait(backend.wait_for_pending)
@@ -49,14 +49,17 @@ def install() -> None:
 
 
 class _Unfinished:
-    """The tasks that lead to some results. A report has room for only some of them."""
+    """The unfinished tasks that some results depend on. One report to the worker can name only some of them."""
 
     def __init__(self, results: list[Any]) -> None:
         self._tasks = deque(_tasks_of(results))
         self._later = cycle(list(self._tasks)[EARLIEST:])
 
     def next_ids(self) -> list[str]:
-        """Return those to name now. Celery may not notice that one has ended, so none may go unnamed for ever."""
+        """Return the task ids for the next report: the earliest ones, and some of the rest in rotation.
+
+        Celery may not notice that an early one has finished, so without rotation the rest might never be named.
+        """
         while self._tasks and self._tasks[0]._cache is not None:
             self._tasks.popleft()
         tasks = list(islice(self._tasks, EARLIEST))
@@ -65,7 +68,7 @@ class _Unfinished:
 
 
 def _earlier_than(result: Any) -> list[str]:
-    """Return tasks that must end before that of a polled result is even sent."""
+    """Return the ids of some unfinished tasks that precede a polled result's task in its canvas."""
     before = [each for each in (_before_group.get(), result.parent) if each is not None]
     if not before:
         return []
@@ -78,7 +81,9 @@ def _earlier_than(result: Any) -> list[str]:
 
 
 class _Wait:
-    """One wait for a result. The backend must get its `options`, through which it reports at each interval."""
+    """Reports the tasks that one wait for a result depends on. Pass its `options` to the backend for
+    periodic reports.
+    """
 
     def __init__(self, result: Any, options: dict[str, Any]) -> None:
         self.options = {**options, "on_interval": self._on_interval}
@@ -90,7 +95,7 @@ class _Wait:
 
     @contextmanager
     def blocking(self) -> Iterator[None]:
-        """Mark a block in which the backend waits."""
+        """Report the awaited tasks to the worker while the block runs."""
         with _sole_wait(self._result) as self._describe:
             self._report()
             yield
@@ -109,7 +114,7 @@ class _Wait:
 
 
 def _tasks_of(results: list[Any]) -> list[Any]:
-    """Return the results of the unfinished tasks that lead to these results, in the order in which they run."""
+    """Return the `AsyncResult` of each unfinished task that `results` depend on, in execution order."""
     found, seen, unvisited = [], set(), list(results)
     while unvisited:
         each = unvisited.pop()
@@ -126,7 +131,10 @@ def _tasks_of(results: list[Any]) -> list[Any]:
 
 @contextmanager
 def _sole_wait(result: Any) -> Iterator[DescribeWait | None]:
-    """Mark a wait, and hide those that it consists of. Yield None if there is nothing to tell the worker."""
+    """Tell the worker that the step is waiting, and suppress reports of nested waits.
+
+    Yield the function that reports the awaited tasks, or None if there is nothing to tell the worker.
+    """
     if SCHEME not in str(result.app.conf.broker_write_url):  # the tasks of another broker go on during a stop
         yield None
         return
@@ -150,7 +158,7 @@ def _around_wait(original: Method) -> Method:
 
 
 def _around_iteration(original: Method) -> Method:
-    """The caller's own work between two members is no wait."""
+    """Wrap `iter_native` to report a wait while it fetches each result, but not while the caller handles one."""
 
     @wraps(original)
     def iter_native(backend: Any, result: Any, *args: Any, **options: Any) -> Iterator[Any]:

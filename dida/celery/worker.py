@@ -1,4 +1,4 @@
-"""Stands for Celery's worker in a runner: it sends the worker's signals, and is their sender.
+"""Imitates Celery's worker object in a runner process, and sends the worker's signals.
 
 With `fork = true`, the parent process gets the signals of Celery's main process. Otherwise a runner inherits nothing,
 so each one gets the signals that set a process up, and those about the whole worker go to the runner with threads.
@@ -36,7 +36,7 @@ THREADED_POOLS = ("thread", "gevent", "eventlet")
 HEARTBEAT_INTERVAL = 2.0
 """The seconds between two `heartbeat_sent` signals, as in Celery."""
 TIMER_PRECISION = 0.5
-"""The seconds between two looks at the timer, while anything uses it."""
+"""The seconds between two polls of the bootsteps' timer, while anything uses it."""
 
 _strategy_log = logging.getLogger("celery.worker.strategy")
 
@@ -45,14 +45,14 @@ workers: dict[Any, Worker] = {}
 
 
 def worker_of(app: Any) -> Worker:
-    """Return an application's worker. In a test, nothing may have loaded the application before."""
+    """Return an application's `Worker`. Create one if the application has not been loaded, as in a test."""
     if app not in workers:
         workers[app] = Worker(app, "")
     return workers[app]
 
 
 class Worker(Lifecycle):
-    """`id` is that of DIDA's worker."""
+    """A stand-in for Celery's worker, which turns lifecycle events into Celery's signals. `id` is DIDA's worker id."""
 
     def __init__(self, app: Any, id: str, is_forking: bool = False) -> None:
         self.is_forking = is_forking
@@ -65,25 +65,25 @@ class Worker(Lifecycle):
         self.is_pooled = False
         """True in a process of a pool, whose tasks run in the main thread."""
         self.redirects_output = False
-        """True if Celery's worker would give what tasks print to a logger."""
+        """True if Celery's worker would redirect the tasks' stdout and stderr to a logger."""
         self._bootsteps = Bootsteps(self)
         self.steps = self._bootsteps.included
         self.timer = self._bootsteps.timer
         self._next_heartbeat = 0.0
         self._has_announced_stop = False
         self._announcing = Lock()
-        """Keeps `worker_shutdown` from overtaking the receivers of `worker_shutting_down`."""
+        """A lock that delays `worker_shutdown` until the receivers of `worker_shutting_down` have returned."""
         self._stopping = Event()
         self._heart = Thread(target=self._send_heartbeats, name="heartbeat_sent", daemon=True)
 
     @property
     def pool_cls(self) -> str:
-        """The kind of pool, under the name by which Celery's fixup for Django asks for it."""
+        """The kind of pool, `threads` or `prefork`. Celery's Django fixup reads this attribute."""
         return "threads" if any(each in str(self.app.conf.worker_pool) for each in THREADED_POOLS) else "prefork"
 
     @property
     def concurrency(self) -> int:
-        """What Celery's worker would have. Applications size their pools of connections by it."""
+        """The concurrency that Celery's worker would have. Applications size their connection pools by it."""
         processes = pool_defaults(self.app).processes
         if not processes and has_automatic_concurrency(self.app):
             from dida.services.memory import cores  # other applications do not need it
@@ -138,7 +138,10 @@ class Worker(Lifecycle):
         atexit.register(self._shut_down)
 
     def preload(self) -> None:
-        """Tracers are left to the children, because each remembers the id of the process that has built it."""
+        """Load what tasks need before forking, such as the router and the result backend.
+
+        Tracers are left to the children, because each remembers the id of the process that has built it.
+        """
         with suppress(Exception):  # the task that needs a broken class or backend reports it
             for task in self.app.tasks.values():
                 symbol_by_name(task.Request)
@@ -172,7 +175,10 @@ class Worker(Lifecycle):
                 signals.worker_shutting_down.send(sender=self.hostname, sig="SIGTERM", how="Warm", exitcode=0)
 
     def on_stopping_in_child(self) -> None:
-        """Under the pools `solo` and `threads`, Celery's tasks share the memory of the process that gets the signal."""
+        """Send `worker_shutting_down` in a child that runs the tasks of a `solo` or `threads` pool.
+
+        In Celery, such tasks share the memory of the process that gets the signal.
+        """
         has_such_tasks = is_solo(self.app) if self.is_pooled else self.pool_cls == "threads"
         if has_such_tasks:
             self.on_stopping()
@@ -183,7 +189,7 @@ class Worker(Lifecycle):
         signals.worker_shutdown.send(sender=self)
 
     def log_received(self, request: Any) -> None:
-        """Log the line with which Celery's worker takes a task from the broker."""
+        """Log Celery's "Task received" line."""
         if _strategy_log.isEnabledFor(logging.INFO):
             data = {
                 "id": request.id,
@@ -212,7 +218,9 @@ class Worker(Lifecycle):
         self.on_stopped()
 
     def _set_up_logging(self) -> None:
-        """Unlike Celery, this leaves the root logger and the standard streams as they are."""
+        """Set up task logging and send Celery's logging signals. Unlike Celery, leave the root logger and streams
+        alone.
+        """
         conf = self.app.conf
         type(self.app.log)._setup = True
         arguments = {"sender": None, "loglevel": logging.INFO, "logfile": None, "colorize": False}

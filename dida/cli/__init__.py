@@ -1,4 +1,4 @@
-"""The command `dida`: short commands that need no reactor. A command imports what it needs when it runs.
+"""The `dida` command line. Its commands need no reactor, and each imports what it needs when it runs.
 
 Read `main` first.
 """

@@ -21,10 +21,12 @@ from dida.protocols.security.variables import secret_from
 
 
 class _Backup(click.Group):
-    """Also takes the form `dida backup FOLDER FILE`, even if a node's directory has the name of a subcommand."""
+    """The `dida backup` group, which also accepts `dida backup FOLDER FILE`, even if FOLDER is named
+    like a subcommand.
+    """
 
     def resolve_command(self, context: click.Context, words: list[str]) -> Any:
-        """Return the command for one node unless the words begin with a subcommand."""
+        """Choose the single-node backup if the first word is a node's data folder or no subcommand."""
         from dida.storage.disk.folder import IDENTITY
 
         if words[0] not in self.commands or os.path.isfile(os.path.join(words[0], IDENTITY)):
@@ -41,7 +43,7 @@ def backup() -> None:
 
 
 def show_progress(line: str) -> None:
-    """Print a line about a long copy."""
+    """Print a progress line to stderr."""
     warn(line, prefix="")
 
 
@@ -78,7 +80,7 @@ def create(dest: str, url: str | None, form: str) -> None:
 
 
 def _project_owner(url: str | None) -> Owner | None:
-    """Return the account of the project here, if root is backing up that account's system."""
+    """Return the account that owns the current project, if root is backing up another account's system."""
     if not is_root():
         return None
     try:

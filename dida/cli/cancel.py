@@ -63,7 +63,10 @@ def cancel(runs: tuple[str, ...], dry_run: bool, url: str | None, form: str, **f
 
 
 def _await_skipped(d: Client, plan: CancellationPlan, request: ListRuns) -> None:
-    """Give the workflows a moment to stop their matching calls, do it for those that cannot, and report the rest."""
+    """Wait briefly for the cancelled workflows to cancel their own calls.
+
+    Then cancel directly the calls of workflows that have not seen their cancellation, and warn about the rest.
+    """
     from dida.console.cancellation import CANCEL_WAIT
     from dida.console.tables import counted
     from dida.protocols.clock import monotonic, sleep
@@ -123,7 +126,7 @@ def _cancel_all(d: Client, runs: list[RunInfo], form: str) -> bool:
 
 @contextmanager
 def _progress(total: int) -> Iterator[Callable[[int], None]]:
-    """Yield a function that advances a progress bar, which only a terminal gets."""
+    """Yield a function that advances a progress bar, which is shown only on a terminal."""
     if not total or not is_terminal(sys.stderr):
         yield lambda count: None
         return
@@ -155,7 +158,7 @@ def _cancel_by_id(d: Client, runs: tuple[str, ...], form: str) -> None:
 
 
 def _cancellation(run: Run, wait: float) -> str:
-    """Return how far an accepted cancellation has come after at most `wait` seconds."""
+    """Wait up to `wait` seconds for a cancelled run to finish, and return a line about its state."""
     from dida.console.cancellation import ended, requested
     from dida.protocols.wire.runs import final_phase
 

@@ -28,7 +28,7 @@ def restart(what: str, no_check: bool = False) -> None:
 
 @contextmanager
 def _postponing_signals(notice: str) -> Iterator[None]:
-    """Hold back a signal that would end this process until the block is done. A second Ctrl-C takes effect at once."""
+    """Defer termination signals until the block is done, and print `notice`. A second Ctrl-C takes effect at once."""
     from dida.supervisor.running import ENDING
 
     received: list[int] = []

@@ -1,1 +1,1 @@
-"""Sends tasks and waits for them, on the client that a whole process shares. Read `tasks` first."""
+"""Sends tasks and waits for their results, through one client that the whole process shares. Read `tasks` first."""

@@ -1,1 +1,1 @@
-"""The client of the storage: which replica to ask, sessions and retries. Read `operations` first."""
+"""The storage client, which chooses replicas, tracks sessions and retries requests. Read `operations` first."""

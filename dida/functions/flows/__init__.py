@@ -1,6 +1,6 @@
-"""Flows as their authors and workers see them: a coroutine that turns events into commands, and does nothing else.
+"""The API and the replay of flows. A flow is a coroutine that turns events into commands, and has no other effect.
 
-What becomes of the commands is decided in `dida.scheduler.ledger.replay.commands`.
+`dida.scheduler.ledger.replay.commands` handles the commands.
 
 Read `api` first.
 """

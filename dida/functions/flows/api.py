@@ -51,7 +51,7 @@ class FlowOptions(SingleRunOptions, total=False):
 
 
 def _awaited(method: M) -> M:
-    """Have a warning name the line of a call of this method that is never awaited."""
+    """Decorate a `Flow` method so that a call which is never awaited causes a warning with its line."""
 
     @wraps(method)
     def tracked(self: Flow, /, *args: Any, **kwargs: Any) -> Coroutine[Any, Any, Any]:
@@ -61,7 +61,10 @@ def _awaited(method: M) -> M:
 
 
 class Flow:
-    """Everything that a flow may wait for. Its code is replayed, so all I/O, clocks and chance go through here."""
+    """Everything that a flow may wait for.
+
+    A flow's code is replayed, so all I/O, clocks and randomness must go through this object.
+    """
 
     def __init__(
         self,
@@ -78,7 +81,7 @@ class Flow:
         self._options = options
         self._undo = undo
         self._start = start
-        """The `delay` of its calls, if that was given as a time."""
+        """The start time of calls, if the option `delay` was given as a datetime."""
 
     @documented(SingleRunOptions)
     def options(self, **options: Unpack[FlowOptions]) -> Flow:
@@ -363,7 +366,7 @@ class Flow:
 
 
 def _within(items: Iterable[Any], room: int) -> list[Any]:
-    """Return the items of a map. Raises InvalidValue if its calls cannot fit in so many bytes of history."""
+    """Return the items of a `flow.map` as a list. Raises InvalidValue if its calls exceed `room` bytes of history."""
     found = list(islice(items, max(0, room) // (2 * ENTRY_BYTES) + 1))
     inputs = (
         min(len(str(item)), SHOWN) for item in found if type(item) is str or type(item) is int and abs(item) < 10**99

@@ -12,8 +12,11 @@ from threading import Lock
 from typing import Any
 
 AST_LOCK = Lock()
-"""One thread at a time makes or compiles a syntax tree: Python 3.11 counts the depth of all of them together, and
-raises SystemError when it does not fit (https://github.com/python/cpython/issues/106905)."""
+"""A lock that lets only one thread at a time parse or compile a syntax tree.
+
+Python 3.11 shares one recursion counter among threads, and raises SystemError on a mismatch
+(https://github.com/python/cpython/issues/106905).
+"""
 
 
 def _tree_of(function: Callable[..., Any]) -> ast.AST:
@@ -21,13 +24,13 @@ def _tree_of(function: Callable[..., Any]) -> ast.AST:
         lines, first = inspect.getsourcelines(function)
         with AST_LOCK:
             tree = ast.parse(textwrap.dedent("".join(lines)))
-    except (OSError, SyntaxError, SystemError):  # the last: other code than ours parses without the lock
+    except (OSError, SyntaxError, SystemError):  # SystemError: other libraries parse without the lock
         return ast.Pass()
     return ast.increment_lineno(tree, first - 1).body[0]
 
 
 def discarded_helpers(function: Callable[..., Any]) -> list[str]:
-    """Return a warning for each statement of a flow that only calls a coroutine function."""
+    """Return a warning for each statement of a flow that calls a coroutine function without `await`."""
     function = inspect.unwrap(function)
     try:
         variables = inspect.getclosurevars(function)
@@ -44,7 +47,7 @@ def discarded_helpers(function: Callable[..., Any]) -> list[str]:
 
 
 def forgotten_await(function: Callable[..., Any], name: str) -> str:
-    """Return a message about a call of the flow that is certainly never awaited; empty if there is none."""
+    """Return a message about the first `flow.call` or the like that is certainly never awaited, or an empty string."""
     calls, parents = _calls_in(_tree_of(function))
     for call in calls:
         if all(_is_dropped(use, parents) for use in _uses(call, parents)):
@@ -53,7 +56,7 @@ def forgotten_await(function: Callable[..., Any], name: str) -> str:
 
 
 def discarded_calls(tree: ast.AST) -> list[int]:
-    """Return the lines where a flow's definition collects calls, as in a comprehension, and drops the collection."""
+    """Return the lines where a flow builds a collection of calls, as in a comprehension, and never awaits it."""
     calls, parents = _calls_in(tree)
     collected = ((call, whole) for call in calls if (whole := _collection_of(call, parents)) is not call)
     return sorted(
@@ -73,7 +76,7 @@ def _calls_in(tree: ast.AST) -> tuple[list[ast.Call], dict[ast.AST, ast.AST]]:
 
 
 def _collection_of(value: ast.AST, parents: dict[ast.AST, ast.AST]) -> ast.AST:
-    """Return the outermost expression that merely holds the value."""
+    """Return the outermost list, comprehension or similar expression that merely holds `value`, or else `value`."""
     match parent := parents[value]:
         case ast.List() | ast.Tuple() | ast.Set() | ast.Dict() | ast.IfExp() | ast.Starred():
             return _collection_of(parent, parents)
@@ -85,7 +88,7 @@ def _collection_of(value: ast.AST, parents: dict[ast.AST, ast.AST]) -> ast.AST:
 
 
 def _uses(call: ast.AST, parents: dict[ast.AST, ast.AST]) -> list[ast.AST]:
-    """Return the call, or where the variable is read that it is assigned to."""
+    """Return the nodes that read the variable to which a call is assigned, or the call itself if it is not assigned."""
     match parents[call]:
         case ast.Assign(targets=[ast.Name(id=name)]) | ast.AnnAssign(target=ast.Name(id=name)):
             names = (node for node in parents if isinstance(node, ast.Name))

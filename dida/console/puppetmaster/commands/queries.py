@@ -37,7 +37,7 @@ from dida.protocols.wire import messages as wire
 from dida.protocols.wire.runs import ListRuns
 
 STATUS_TIME = 5.0
-"""Time-out for a node's status, or a page of its records, in seconds; a node that is silent may be paused."""
+"""The timeout in seconds for a node's status, or for a page of its records. A paused node never answers."""
 
 
 @frozen
@@ -161,7 +161,7 @@ async def _state_of(context: Context, node: Node) -> NodeState:
 
 
 async def _held_by(context: Context, node: Node) -> tuple[Records, int] | DidaError:
-    """Return the records of a storage node and its group, or why it does not answer."""
+    """Return a storage node's records and the number of its replica group, or the error if it does not answer."""
     try:
         records = await context.cluster.calls.records(node, STATUS_TIME)
         status = await context.cluster.calls.tell(node, wire.Status(deadline=STATUS_TIME))
