@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from dida.supervisor.control import Control
 
 STOP_TIMEOUT = 120.0
-"""Seconds for a system to stop, unless it is making progress: longer than its nodes and its PCS take in turn."""
+"""Seconds to wait for a stopping system that makes no progress. It exceeds its nodes' and PCS's times combined."""
 DISCARDED = "this system was memory-only: its records and runs are discarded"
 
 
@@ -34,7 +34,7 @@ def interrupt(number: int, frame: object) -> None:
 
 
 class _Onlooker:
-    """Follows the workers of a system that its supervisor is stopping."""
+    """Watches the workers drain while their supervisor, another process, stops the system."""
 
     def __init__(self, control: Control, awaited: Awaited, reporter: Reporter) -> None:
         self.control = control
@@ -46,7 +46,10 @@ class _Onlooker:
         self._hurried: set[int] = set()
 
     def is_waiting(self, is_time_up: bool) -> bool:
-        """Return True while the system waits for its workers' steps, and say so. End their drain if time is up."""
+        """Return True while the system waits for its workers' steps, and tell the user about them.
+
+        If `is_time_up`, cut short a drain that waits for durable steps.
+        """
         is_waiting = False
         with suppress(DidaError):
             for worker in self.control.table(patient=False).nodes:
@@ -76,9 +79,10 @@ def _onlooker_of(folder: Path, reporter: Reporter) -> _Onlooker | None:
 
 
 def stop_system(folder: Path, reporter: Reporter, drain_until: float = inf) -> None:
-    """End the `dida up` that holds a directory, and wait for that and for its PCS, which may outlive it.
+    """Stop the `dida up` that runs in a directory, and wait for it and its PCS, which may outlive it, to exit.
 
-    Outside a cluster, the steps that can run again are interrupted at the monotonic time `drain_until`.
+    Outside a cluster, the steps that can run again are interrupted at the monotonic time `drain_until`. Raises
+    Unavailable if the stop stalls.
     """
     onlooker = _onlooker_of(folder, reporter)
     signalled = False

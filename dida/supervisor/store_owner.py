@@ -1,4 +1,6 @@
-"""Notes in a blob store which cluster uses it, so that no second one is founded there and deletes its blobs."""
+"""Marks a blob store with the cluster that uses it, so that no second cluster is founded on it and
+deletes its blobs.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +26,9 @@ def _files(place: str) -> Files:
 
 
 class Claim(Duty):
-    """The duty that keeps a server's note in the store at `place` up to date."""
+    """A periodic duty that writes the names of the cluster's servers to the `OWNER` file in the blob
+    store at `place`.
+    """
 
     name = "mark the blob store as this cluster's"
     grace = 90.0  # a new store exists only once the scheduler has started
@@ -35,7 +39,7 @@ class Claim(Duty):
         self._written: tuple[str, ...] = ()
 
     def run_once(self, now: float) -> None:
-        """Write the note at first, and again when the servers have changed. Raises DidaError."""
+        """Write the `OWNER` file on the first call, and whenever the servers have changed. Raises DidaError."""
         servers = self._folder.machine.settings.servers
         if servers == self._written:
             return
@@ -46,9 +50,10 @@ class Claim(Duty):
 
 
 def check_unclaimed(place: str, lists_servers: bool, reporter: Reporter) -> None:
-    """Raise DidaError if a cluster uses the store, or if that cannot be found out.
+    """Raise DidaError if a cluster already uses the blob store, or if that cannot be determined.
 
-    A founder that lists its servers has found them all silent, and may be restoring by hand. It is only warned.
+    With `lists_servers`, at most warn: the founding server has then found all listed servers silent, and the user may
+    be restoring by hand.
     """
     try:
         servers = _owner(place)
@@ -70,7 +75,7 @@ def check_unclaimed(place: str, lists_servers: bool, reporter: Reporter) -> None
 
 
 def check_no_earlier_cluster(project: Project) -> None:
-    """Raise DidaError if the blob store or the backup destination names a cluster, or cannot be read."""
+    """Raise DidaError if the blob store or the backup destination belongs to a cluster, or cannot be read."""
     places = (
         ("blob store", project.blobs, _owner),
         ("backup destination", project.backup.to if project.backup else None, _owner_of_backups),

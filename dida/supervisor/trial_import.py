@@ -23,16 +23,16 @@ _CONFLICTS = (
 
 
 def is_conflict(problem: str) -> bool:
-    """Return True if an import has failed on a port or a lock. Workers report only the text of the error."""
+    """Return True if the text of an import error suggests a busy port or lock. Workers report only that text."""
     return any(re.search(pattern, problem, re.IGNORECASE) for pattern in _CONFLICTS)
 
 
 def try_imports(
     control: Control, nodes: Sequence[Node], layout: Layout, options: Sequence[str], app: App, reporter: Reporter
 ) -> bool:
-    """Return True if the application needs a port or a lock that is taken, presumably by the running worker.
+    """Have the running workers test-import the new code. Return True if an import failed on a busy port or lock.
 
-    Raises Unavailable if the import fails for another reason.
+    The running worker presumably holds that itself. Raises Unavailable if an import fails for another reason.
     """
     tried: set[tuple[str, ...]] = set()
     has_conflict = False

@@ -1,4 +1,4 @@
-"""Puts together the duties that keep a machine in its cluster."""
+"""Sets up the supervisor's background jobs (duties) that maintain a machine's cluster membership."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from dida.supervisor.roster import CopyRoster, KeepRoster
 
 
 class Upkeep:
-    """Gives a cluster's machine its duties, and tells the supervisor when the machine must stop."""
+    """Starts the background duties of a cluster's machine, and tells the supervisor when the machine must stop."""
 
     def __init__(self, folder: MachineFolder, peers: Peers, duties: Duties, restart: Callable[[], None]) -> None:
         """`restart` restarts the machine's workers."""
@@ -37,7 +37,10 @@ class Upkeep:
             raise Removed(f"{self._machine.name} {REMOVED}")
 
     def add_duties(self) -> None:
-        """Add the duties that exchange generations and rosters. Each server has its own, in case it hangs."""
+        """Add the duties that sync the member list and news of recoveries with the servers.
+
+        Each server gets its own duty, so that one that hangs delays no other.
+        """
         roster = KeepRoster(self._folder, self._start_copying, self.on_removed)
         roster.follow_servers()
         self._duties.add(roster)

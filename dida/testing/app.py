@@ -17,7 +17,7 @@ from dida.worker.runner.code.source import file_variables
 
 
 def app_for(folder: str) -> AppCode | None:
-    """Return the project's application, unless it has none or the test names a folder of its own. Raises UserError."""
+    """Return the project's loaded `[app]`, or None if it has none or the test uses its own folder. Raises UserError."""
     path = Path(folder)
     if path.name != "operators" or (config := config_around(path)) is None:
         return None

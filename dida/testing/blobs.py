@@ -13,7 +13,7 @@ from dida.blobs.store import prepare
 
 @cache
 def local_blobs() -> str:
-    """Return its location."""
+    """Return the location of the tests' temporary blob store, creating it on the first call."""
     path, pid = mkdtemp(prefix="dida-blobs-"), os.getpid()
     atexit.register(lambda: rmtree(path, ignore_errors=True) if os.getpid() == pid else None)
     return prepare(path)

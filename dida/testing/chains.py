@@ -48,7 +48,7 @@ Operator = Callable[..., Any] | str
 Operators = Sequence[Operator] | Operator
 """Decorated functions, operator classes, or names of operators in the operators folder."""
 Records = MemoryStorage | Mapping[str, object] | None
-"""A storage, or the records of a new one."""
+"""A `MemoryStorage`, or the initial records for a new one."""
 
 
 @frozen
@@ -64,7 +64,7 @@ class Execution:
     calls: tuple[int, ...] = ()
     """The number of storage calls of each step, in its last attempt."""
     reason: str = ""
-    """Why a flow that was allowed to fail has failed."""
+    """The failure reason of a flow that was run with `may_fail`."""
     sql_commits: tuple[int, ...] = ()
     """The positions of a chain's SQL steps that have committed."""
 
@@ -153,7 +153,9 @@ class NotDeterministic(Exception):
 
 
 class _WithoutScheduler(Surroundings):
-    """The surroundings of a chain that nobody has submitted. Its steps may still emit, and call `once`."""
+    """The test workers' environment for a chain that runs without a scheduler. Steps may still call
+    `emit` and `once`.
+    """
 
     def __init__(self, storage: MemoryStorage, operators: Sequence[policy.Operator], crash: Crash | None) -> None:
         super().__init__(lambda: storage.node.now, lambda: START)
@@ -195,13 +197,13 @@ def _error_of(workers: LocalWorkers, report: Failed) -> BaseException:
 
 
 def operator_for(target: Target, folder: str) -> policy.Operator:
-    """Return a class or a function with its policy, and with the hooks of the project's application."""
+    """Wrap a class or function as an operator, with its policy and the hooks of the project's application."""
     app = app_for(folder)
     return policy.operator_of(target, None, app.hooks(target) if app else hooks_of_folder(folder))
 
 
 def given_target(operator: Callable[..., object], app: AppCode | None) -> Target:
-    """Return a class as it is, and the definition of a function. It gets the application's defaults."""
+    """Return an operator class unchanged, or a function's definition with the application's defaults applied."""
     if isinstance(operator, type):
         return operator
     definition = as_bound(definition_of(operator))
@@ -210,9 +212,9 @@ def given_target(operator: Callable[..., object], app: AppCode | None) -> Target
 
 
 def target_of(operator: Operator, folder: str) -> Target:
-    """Return a class or a definition.
+    """Resolve a function, class or name to an operator class or a definition.
 
-    For a name, a function that the test has imported comes first, so patches apply.
+    For a name in a folder, a function that the test has imported takes precedence, so that patches apply.
     """
     app = app_for(folder)
     if not isinstance(operator, str):

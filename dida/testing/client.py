@@ -101,7 +101,10 @@ class LocalClient(Client):
 
 
 class _Conversation(Conversation):
-    """Hands the functions themselves to the system, so they may be defined anywhere and patches apply."""
+    """A conversation that passes function objects directly to the test's system.
+
+    They may therefore be defined anywhere, and patches apply.
+    """
 
     executes_senders_code = True
 
@@ -110,7 +113,7 @@ class _Conversation(Conversation):
         self._system = system
 
     def new_id(self) -> str:
-        """Ids repeat from test to test, unless a database may still have the rows of an earlier one."""
+        """Return a request id. Ids repeat in every test, unless a declared database may still have earlier rows."""
         return (os.urandom(8).hex() if declared_databases() else "") + super().new_id()
 
     def names(self, operators: Sequence[Operator]) -> list[str]:
@@ -131,7 +134,7 @@ class _Conversation(Conversation):
 
 
 def _as_received(request: Request) -> Request:
-    """Convert or refuse a key or an id that the client leaves to the wire to check. Raises BadRequest."""
+    """Encode and decode a request whose key or id is normally validated by the wire format. Raises BadRequest."""
     if isinstance(request, Result) or (isinstance(request, Run) and not isinstance(request.id, str)):
         kind = type(request)
         return grammar.decode(grammar.encode(request).rstrip(), {form_of(kind).verb: kind})[1]
@@ -139,7 +142,10 @@ def _as_received(request: Request) -> Request:
 
 
 class LocalSystem(Driver):
-    """Answers as scheduler, worker and storage node. A run is executed as soon as it is submitted."""
+    """An in-process system for tests, which acts as scheduler, worker and storage node.
+
+    A run is executed as soon as it is submitted.
+    """
 
     def __init__(self, folder: str) -> None:
         super().__init__((), Access())
@@ -154,24 +160,24 @@ class LocalSystem(Driver):
         self._unseen = UnseenFailures(self.durable.runs)
 
     def unseen_failures(self) -> list[str]:
-        """Describe the failed runs whose end no reply has shown."""
+        """Describe the failed runs whose failure the test has not seen in any reply."""
         return self._unseen.descriptions()
 
     def awaited_drive(self, talk: Conversation) -> Drive:
-        """Return what carries out the calls of an asyncio client, in the threads that `aenqueue` would use."""
+        """Return the driver for an asyncio client's calls. It uses the same threads as `aenqueue`."""
         return awaited_drive(talk, self)
 
     async def disconnect(self) -> None:
-        """Stay open when an async client is closed, or the test's later tasks would go to a real system."""
+        """Do nothing. If closing an async client closed this system, the test's later tasks would go to a real one."""
 
     def wait(self, run: str) -> None:
-        """Skip time until a run has ended, or time cannot end it."""
+        """Advance virtual time until a run has ended, or until more time cannot help it."""
         with self.lock.held():
             self.outbox.relay(is_waiting=True)
             self.durable.wait(self.durable.machine.run_id(run))
 
     def is_held_by_caller(self) -> bool:
-        """A step runs while its thread has the lock."""
+        """Return True if the caller is inside a step, since a step's thread holds the system's lock."""
         return collector.get() is not None
 
     async def result(self, call: Call[T]) -> T:
@@ -182,7 +188,7 @@ class LocalSystem(Driver):
             return await super().result(call)
 
     def begin(self, work: object) -> None:
-        """Send nothing ahead. A step has the lock, which a request in another thread would never get."""
+        """Decline to start a request in the background. Its thread would never get the lock while a step holds it."""
 
     async def pause(self, seconds: float) -> None:
         with self.lock.held():
@@ -282,7 +288,7 @@ class LocalSystem(Driver):
         return self.durable.machine.known(request) is None
 
     def _await_runs(self, request: AwaitRuns) -> Reply:
-        """Skip time until one of the runs has ended, unless time cannot end any."""
+        """Advance virtual time until one of the runs has ended, or until more time cannot help any of them."""
         has_news = partial(ended_among, self.durable.machine, request.runs)
         for run in request.runs if request.timeout else ():
             if has_news():
@@ -291,14 +297,17 @@ class LocalSystem(Driver):
         return Ok((), has_news())
 
     def _vary_ids(self) -> None:
-        """Once there is a database, whose rows outlast the test, a key or a schedule must not repeat an earlier id."""
+        """Add a random suffix to run ids once a database is declared.
+
+        Its rows outlast the test, so an id derived from a key or a schedule must not repeat an earlier test's.
+        """
         ids = self.durable.runs.ids
         if not ids.suffix and declared_databases():
             ids.suffix = os.urandom(5).hex()
             self.durable.machine.election.environment.id_suffix = ids.suffix
 
     def _await(self, request: ReadStream | AskFlow) -> Reply:
-        """Skip time until there is an item or a reply. If time cannot bring one, say so at once."""
+        """Advance virtual time until a stream has an item or a flow replies. Raise TimedOut if time cannot help."""
         scheduler, once = self.durable, replace(request, wait=0.0)
         if isinstance(once, AskFlow) and not once.id:
             once = replace(once, id=f"test {scheduler.now()}")
@@ -319,7 +328,9 @@ class LocalSystem(Driver):
         raise TimedOut(f"run {run.id} is waiting for {waiting_for or 'a step'}", object={"hopeless": True})
 
     def _await_results(self, request: GetResults) -> Reply:
-        """Skip time until there is a result, since any open run may store it."""
+        """Advance virtual time for each unfinished run until a requested result exists, since any of
+        them may store it.
+        """
 
         def is_there() -> bool:
             return bool(self.durable.ledger.results.page(request)["results"])

@@ -1,4 +1,4 @@
-"""The operators folders that tests load by themselves, with the context variables that their imports have set."""
+"""Loads operators from a folder in tests, and preserves the context variables that importing them sets."""
 
 from __future__ import annotations
 
@@ -26,20 +26,23 @@ def _imports(path: str) -> ImportContext:
 
 @lru_cache(maxsize=8)
 def _outlined(folder: str, path: str) -> OperatorFolder:
-    """Keep a folder, so that only changed files are parsed again. `path` tells relative names apart."""
+    """Return a cached `OperatorFolder`, so that only changed files are parsed again.
+
+    `path` is the absolute path, which tells equal relative names apart.
+    """
     return OperatorFolder(folder)
 
 
 @define
 class ImportedFiles:
-    """The files of a folder that the test has imported itself."""
+    """Finds the modules in a folder that the test itself has imported."""
 
     folder: str
     _searched: tuple[str, dict[str, ModuleType]] = field(default=("", {}), init=False)
     _found: list[ModuleType] = field(factory=list, init=False)
 
     def modules(self) -> list[ModuleType]:
-        """Return their modules. A run asks dozens of times, so the search is repeated only after an import."""
+        """Return the folder's modules that the test has imported. The result is cached until `sys.modules` changes."""
         within = os.path.join(os.path.abspath(self.folder), "")
         if self._searched != (within, sys.modules):
             modules = sys.modules.copy()
@@ -55,7 +58,7 @@ class ImportedFiles:
 
 @lru_cache(maxsize=8)
 def imported_files(folder: str) -> ImportedFiles:
-    """Return the same for all clients, since a search looks at every module of the process."""
+    """Return a folder's `ImportedFiles`. All clients share it, since a search scans every loaded module."""
     return ImportedFiles(folder)
 
 
@@ -66,7 +69,10 @@ def find_in_folder(folder: str, name: str) -> Target:
 
 
 def hooks_of_folder(folder: str) -> Hooks:
-    """Return the hooks that add what the imports have set to the test's own context, from which an attempt starts."""
+    """Return hooks that give each attempt the context variables that the folder's imports have set.
+
+    They are added to the test's own context, from which an attempt starts.
+    """
     variables = _imports(os.path.abspath(folder)).copy()
 
     def restore() -> Iterator[None]:

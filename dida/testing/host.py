@@ -1,4 +1,4 @@
-"""The host of tests: the real attempt and the real connection, in the test's thread and without a reactor.
+"""Executes a step in a test's own thread, with the worker's real `Attempt` and `Connection` but no reactor.
 
 Time is virtual here, so a step never times out.
 """
@@ -33,21 +33,21 @@ from dida.worker.runner.loops import run_in_this_task
 from dida.worker.runner.policy import Operator
 
 ENDINGS = (Exception, SystemExit, GeneratorExit, BaseExceptionGroup, asyncio.CancelledError)
-"""What fails a step. Any other exception, such as KeyboardInterrupt or that of `pytest.fail`, ends the test."""
+"""The exceptions that fail a step. Any other, such as KeyboardInterrupt or that of `pytest.fail`, ends the test."""
 
 
 class InTest:
-    """Executes one attempt. It is also that attempt's channel."""
+    """Executes one attempt at a step inside a test, and acts as that attempt's message channel."""
 
     def __init__(self, operator: Operator, client: MemoryClient) -> None:
         self.error: BaseException | None = None
         """The exception by which the attempt has failed, with its traceback."""
         self.origin: BaseException | None = None
-        """The same, or the task's own exception if its framework has turned that into another."""
+        """The task's original exception. It differs from `error` if the task's framework has converted it."""
         self.after_call: Callable[[m.Call], BaseException | None] = lambda call: None
-        """It is called when a storage call has been made. What it returns is raised by that call and all later ones."""
+        """A hook called after each storage call. If it returns an exception, that call and all later ones raise it."""
         self.after_sql_commit: Callable[[], BaseException | None] = lambda: None
-        """The same for the commit of an SQL step."""
+        """A hook called after an SQL step commits. If it returns an exception, that is raised to simulate a crash."""
         self.receipt_suffix = ""
         self._operator = operator
         self._client = client
@@ -95,7 +95,7 @@ class InTest:
     # --- the channel ------------------------------------------------------------------------------
 
     def send(self, message: m.Message) -> None:
-        """Let the connection deal with a message at once. The step's other threads wait meanwhile."""
+        """Handle a message from the attempt synchronously. The step's other threads wait meanwhile."""
         with holding(lambda: lock_of_loop() or self._lock):
             if self._death is None:
                 copy_context().run(self._receive, message)
@@ -112,7 +112,7 @@ class InTest:
         self._client.reactor.run()
 
     def soon(self, flush: Callable[[], None]) -> None:
-        """Nothing gathers here."""
+        """Call `flush` at once, since messages are not batched in tests."""
         flush()
 
     def _deliver(self) -> None:
@@ -122,7 +122,10 @@ class InTest:
     # --- asynchronous steps -----------------------------------------------------------------------
 
     def _run_on_asyncio(self) -> m.Done:
-        """Run the step, whatever runs in this thread. A framework may have its own way to wait for it."""
+        """Run an asyncio step to completion, even if this thread already runs a loop.
+
+        A framework's `run_in_test` hook may supply its own way to wait for the step.
+        """
         run = self._operator.hooks.run_in_test
         variables = self._attempt.variables
         work = run_in_this_task(self._attempt, self._operator)
@@ -136,7 +139,7 @@ class InTest:
         return done
 
     async def _run_with_deferreds(self) -> m.Done:
-        """Deliver each result only while the step is waiting, so that it cannot get away without `await`."""
+        """Run a step that awaits Deferreds. Results arrive only while it waits, so a missing `await` is noticed."""
         outcome: list[m.Done] = []
         news: Deferred[None] = Deferred()
         is_waiting = False

@@ -70,13 +70,13 @@ from dida.worker.runner.printing import FlowPrinted, Printed
 WORKERS = {"w1": (ADDRESS.address.host, ADDRESS.address.port)}
 THREADS = 100
 VERSION = "1.1"
-"""That of every ledger record: no other scheduler writes them."""
+"""The version of every ledger record. It can be constant, because no other scheduler writes them."""
 MAX_TIMERS = 100_000
 """The most timers that fire while a test waits for one run."""
 
 
 class _LocalCode(DeclaredCode):
-    """Makes each spec from what a name means at the moment. A test has neither labels nor a pool."""
+    """Supplies task specs in tests, from whatever a name currently refers to. Tests have no labels or process pool."""
 
     def __init__(self, catalog: LocalCatalog, app: AppCode | None) -> None:
         super().__init__(lambda: None)
@@ -98,7 +98,7 @@ class _LocalCode(DeclaredCode):
 
 
 class LocalCatalog(Catalog):
-    """The operators of a test: the functions that it has `given`, and those of a folder."""
+    """The operators available to a test: the functions that it has passed in (`given`), and those in a folder."""
 
     def __init__(self, folder: str) -> None:
         self._app = app_for(folder)
@@ -116,17 +116,19 @@ class LocalCatalog(Catalog):
         self.offers.on_no_reply("w1")  # without a list, the worker takes any function that the test gives it
 
     def add(self, operators: Iterable[Operator]) -> None:
-        """Take note of the functions and classes among these."""
+        """Register the functions and classes in `operators`. Plain names are ignored."""
         for each in filter(callable, operators):
             self.given[name_of(each)] = self._by_file.setdefault(name_of(each), {})[file_of(each)] = each
         self.refresh()
 
     def refresh(self) -> None:
-        """Look names up anew, because the test or a step may have changed what they mean."""
+        """Clear the cached specs, because the test or a step may have changed what a name refers to."""
         self._specs = {}
 
     def spec_of(self, name: str) -> TaskSpec:
-        """Return the spec of what a name means, if anything. The scheduler asks dozens of times for each step."""
+        """Return the named operator's spec, or `UNLISTED`. It is cached, as the scheduler asks dozens of times per
+        step.
+        """
         if name not in self._specs:
             try:
                 target = self.target(name)
@@ -139,7 +141,9 @@ class LocalCatalog(Catalog):
         return self._specs[name]
 
     def target(self, name: str, file: str = "") -> Target:
-        """Return a class or a function. `file` decides between several of that name. Raises DidaError."""
+        """Return the named operator's class or definition. `file` picks among several of that name.
+        Raises DidaError.
+        """
         rivals = self._by_file.get(name, {})
         given = rivals[file] if len(rivals) > 1 and file in rivals else self.given.get(name, name)
         if not isinstance(given, str):  # this needs no search for the project
@@ -147,7 +151,7 @@ class LocalCatalog(Catalog):
         return target_of(given, self._folder)
 
     def operator(self, name: str, file: str) -> policy.Operator:
-        """Return the same with its policy and its hooks. Raises StepFailed."""
+        """Return the named operator with its policy and hooks. Raises StepFailed if it cannot be loaded."""
         try:
             return operator_for(self.target(name, file), self._folder)
         except DidaError as problem:
@@ -182,23 +186,23 @@ class _OneWorker:
 
 
 class LocalScheduler:
-    """Performs the machine's effects one at a time: first commits, then turns, then steps."""
+    """Drives the real `SchedulerMachine` in a test. It performs commits first, then workflow turns, then steps."""
 
     def __init__(self, catalog: LocalCatalog, storage: MemoryStorage) -> None:
         self.lock = SystemLock()
         self.turns = 0
         self.crashes: Callable[[int], bool] = lambda turn: False
-        """Whether scheduler and worker lose their memory before the turn of that number."""
+        """Given a workflow turn's number, returns whether scheduler and worker should crash before it."""
         self.sql_commits = 0
         self.dies_after: Callable[[int], bool] = lambda sql_commit: False
-        """Whether the worker dies after the SQL commit of that number."""
+        """Given an SQL commit's number, returns whether the worker should die after it."""
         self.on_idle: Callable[[], None] = lambda: None
-        """It is called when nothing more can be done without time passing."""
+        """A hook called when nothing more can be done without time passing."""
         self.records: dict[str, str] = {}
         self.storage_state: dict[str, bool] = {}
-        """What the storage says of itself with each commit."""
+        """The storage's status flags, which are added to the reply to each ledger commit."""
         self.warnings: list[str] = []
-        """Those that the test has not been shown yet."""
+        """The runs' warnings that have not been issued to the test yet."""
         self.runs = Runs(LeastActive(), "test")
         self.runs.catalog = self._catalog = catalog
         self.runs.policy.on_worker("w1")
@@ -231,7 +235,7 @@ class LocalScheduler:
 
     @property
     def ledger(self) -> Ledger:
-        """The rows."""
+        """The ledger of the scheduler's current term."""
         assert self.machine.term is not None
         return self.machine.term.ledger
 
@@ -240,7 +244,7 @@ class LocalScheduler:
         self._commit()
 
     def crash(self) -> None:
-        """Lose everything but the records."""
+        """Simulate a crash and restart of scheduler and worker, which only the stored records survive."""
         self.machine.election.resign(pause=0.0)
         self.close()
         turns, self._turns = self._turns, deque()
@@ -261,7 +265,7 @@ class LocalScheduler:
             self._sessions.evicted.pop().close()
 
     def answer(self, ask: Callable[[], Answer]) -> Reply:
-        """Give the machine a request, and return its reply once nothing more can be done. Raises DidaError."""
+        """Submit a request by calling `ask`, do all work that is ready, and return the reply. Raises DidaError."""
         self._commit()
         replies: list[Reply | Exception] = []
         self._start(ask(), replies)
@@ -358,7 +362,7 @@ class LocalScheduler:
         return None
 
     def take_turn(self, turn: Turn) -> dict[str, Any] | None:
-        """Return the members of a turn's reply, or None if its session is gone."""
+        """Run one turn of a workflow and return the reply's fields, or None if its cached replay is gone."""
         self.turns += 1
         replay, reply = self._sessions.take(turn), None
         if replay or not turn.number:
@@ -396,7 +400,7 @@ class LocalScheduler:
             driven(LocalWorkers(self._storage, _ForRun(self, self._catalog, run)).execute(request))
 
     def report(self, message: Request) -> None:
-        """Take a worker's report."""
+        """Pass a worker's report to the scheduler."""
         self._commit()  # a heartbeat may be overdue, and until then the machine fences nothing
         self._start(self.machine.on_report(message))
 
@@ -418,7 +422,10 @@ class LocalScheduler:
         return replies[0]
 
     def wait(self, run: str, until: Callable[[], bool] = lambda: False) -> None:
-        """Skip from timer to timer until a run has ended, a condition holds, or time cannot help it."""
+        """Advance virtual time from timer to timer until a run has ended or is parked, or `until()` is true.
+
+        Give up when no timer is left, or after `MAX_TIMERS`.
+        """
         if job := self.ledger.find(run):
             self.settle()  # the storage's calls take time too
         for _ in range(MAX_TIMERS):

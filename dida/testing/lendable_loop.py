@@ -1,7 +1,7 @@
 """An event loop that can go on running while one of its callbacks blocks.
 
 In a test, a task runs inside the call that sends it. If the sender is an `async def` task, `enqueue` blocks the loop
-which both need. asyncio has no public way out, so this module has all the private names that it takes.
+which both need. asyncio has no public API for this, so all uses of its internals are confined to this module.
 """
 
 from __future__ import annotations
@@ -16,7 +16,10 @@ from threading import RLock
 from typing import Any, NamedTuple
 
 MAX_PAUSE_SECONDS = 1.0
-"""How long a sender's other tasks stand still. They then go on, since they may hold a lock that the borrower needs."""
+"""The longest pause of a sender's other asyncio tasks while the loop is lent to a nested step.
+
+They then resume, since they may hold a lock that the nested step needs.
+"""
 
 
 class _Pause(NamedTuple):
@@ -25,7 +28,7 @@ class _Pause(NamedTuple):
 
 
 class LendableLoop(asyncio.SelectorEventLoop):
-    """Only one thread runs it at a time."""
+    """An event loop that a blocked callback can hand over for a nested run. Only one thread runs it at a time."""
 
     _ready: deque[asyncio.Handle]
     _thread_id: int | None
@@ -37,7 +40,7 @@ class LendableLoop(asyncio.SelectorEventLoop):
         self._pauses: list[_Pause] = []
 
     def run_until(self, condition: Callable[[], bool]) -> None:
-        """Run the loop in this thread. Call `stop` whenever the condition may have become true."""
+        """Run the loop in this thread until `condition()` is true. It is checked again after each call of `stop`."""
         asyncio.set_event_loop(self)  # some libraries ask the policy for it
         while not condition():
             try:
@@ -55,7 +58,11 @@ class LendableLoop(asyncio.SelectorEventLoop):
 
     @contextmanager
     def lent(self, is_senders: Callable[[Context], bool]) -> Iterator[None]:
-        """Let this or another thread run the loop. The sender's other tasks pause, so sends keep their order."""
+        """Suspend the current callback's hold on the loop, so that this or another thread can run it during the block.
+
+        The sender's other tasks, recognized by `is_senders`, pause for up to `MAX_PAUSE_SECONDS`, so sends keep their
+        order.
+        """
         owner = self._thread_id
         task = asyncio.current_task()
         ready_count = len(self._ready)

@@ -1,4 +1,4 @@
-"""Where the items, the records of `once` and the printed lines go when a step runs in the process of a test."""
+"""Handles a step's `emit` and `once` calls, and captures its output, when it runs inside a test."""
 
 from __future__ import annotations
 
@@ -17,7 +17,10 @@ from dida.worker.runner.printing import Streams, current_printed
 
 
 class MemoryLive:
-    """For `run_chain`, which has no stream. `records` are by position and name."""
+    """Implements `emit` and `once` in memory for `run_chain`, which has no stream.
+
+    `records` holds the values of `once`, by step position and name.
+    """
 
     def __init__(self, records: dict[tuple[int, str], RecordOnce], position: int) -> None:
         self._records, self._position = records, position
@@ -26,7 +29,9 @@ class MemoryLive:
         """Drop an item."""
 
     def once(self, call: RecordOnce, seconds: float) -> str | None:
-        """Return the first record under a name."""
+        """Return the value first stored under the call's name. If there is none, store the call's
+        value, if it has one.
+        """
         key = self._position, call.name
         record = self._records.get(key) if call.value is None else self._records.setdefault(key, call)
         if record is None:
@@ -37,7 +42,7 @@ class MemoryLive:
 
 
 class LeaderLive:
-    """For one attempt in the local client. `ask` returns the reply of its scheduler."""
+    """Implements `emit` and `once` for one attempt, by sending them to the test's scheduler through `ask`."""
 
     def __init__(self, ask: Callable[[Emit | Once], Reply], request: Execute) -> None:
         self._ask, self._outbox = ask, Outbox(request)
@@ -50,7 +55,9 @@ class LeaderLive:
             self._outbox.on_stored(message)
 
     def once(self, call: RecordOnce, seconds: float) -> str | None:
-        """Return the first record under a name."""
+        """Return the value first stored under the call's name. If there is none, store the call's
+        value, if it has one.
+        """
         reply = self._ask(self._outbox.once(call))
         if isinstance(reply, No):
             raise DidaError(SUPERSEDED, "the run has ended, or another attempt has taken over this step")
@@ -59,7 +66,7 @@ class LeaderLive:
 
 
 class _Records(logging.Handler):
-    """Takes the records that a test's own handlers, such as pytest's, keep away from the standard streams."""
+    """Copies log records to the running step's captured output, since handlers like pytest's keep them off stderr."""
 
     def emit(self, record: logging.LogRecord) -> None:
         if (printed := current_printed()) is not None:
@@ -68,7 +75,7 @@ class _Records(logging.Handler):
 
 @contextmanager
 def capturing() -> Iterator[None]:
-    """Keep what steps and flows print or log meanwhile, as a runner does. The test sees it too."""
+    """Capture what steps and flows print or log during the block, as a runner does. The test sees it too."""
     streams, records = Streams(echo=True), _Records()
     if logging.root.handlers:  # otherwise they go to standard error
         logging.root.addHandler(records)

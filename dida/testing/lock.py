@@ -1,10 +1,10 @@
-"""The lock that admits one thread at a time to a test's system.
+"""The lock that admits one thread at a time to a test's in-process system.
 
-A step runs while the thread that has started it holds the lock. The step's event loop is in another thread, and may
-call the client too. So the threads that have the step's context take turns with a lock of the step instead.
+A step runs while the thread that started it holds the lock. The step's event loop is in another thread, and may call
+the client too. So the threads that share the step's context use a separate lock, which belongs to the step.
 
-A thread that the step has merely started joins them only once the step waits. Otherwise it would run other tasks, and
-skip time, in the middle of a step that does not need it.
+A thread that the step has merely started may use that lock only once the step waits. Otherwise it would run other
+tasks, and advance time, in the middle of a step that does not need it.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from dida.worker.runner.stacks import current_frames
 RECHECK_SECONDS = 0.01
 """How often a waiting thread checks that it still waits for the right lock."""
 ADMIT_AFTER_SECONDS = 2.0
-"""How long a step's thread waits for the step to end, if its stack shows no wait. It may be polling that thread."""
+"""How long a thread started by a step is locked out if the step does not visibly wait. It may be polling the thread."""
 _WAITS = frozenset({"Condition.wait", "Thread.join"})
 _NOT_WAITS = frozenset({"Thread.start", "InTest._run_on_asyncio"})
 """These functions block the step's thread although the step's code does not wait for anything."""
@@ -42,7 +42,9 @@ class _Step:
         self._is_open = False
 
     def admits_threads(self) -> bool:
-        """Once this is true, it stays so."""
+        """Return True once the step has been seen waiting, or `ADMIT_AFTER_SECONDS` after the first call. It stays
+        True.
+        """
         if self._admit_at is None:
             self._admit_at = monotonic() + ADMIT_AFTER_SECONDS
         if not self._is_open and (monotonic() >= self._admit_at or self._is_waiting()):
@@ -65,12 +67,14 @@ class SystemLock:
         self._lent: dict[RLock, _Step] = {}
 
     def held(self) -> AbstractContextManager[None]:
-        """Wait for the caller's turn."""
+        """Return a context manager that holds the right lock for the caller: its step's, or else the system's."""
         return holding(self._for_caller)
 
     @contextmanager
     def lent(self) -> Iterator[None]:
-        """Admit the threads that get a copy of the current context. All others keep waiting."""
+        """Give a step its own lock during the block, for the threads that copy the current context. Others keep
+        waiting.
+        """
         lock = RLock()
         self._lent[lock] = _Step()
         token = _step_locks.set((*_step_locks.get(), lock))
@@ -94,7 +98,7 @@ class SystemLock:
 
 @contextmanager
 def holding(choose: Callable[[], RLock]) -> Iterator[None]:
-    """Hold the lock that `choose` returns. That may change during the wait, as steps begin and end."""
+    """Hold the lock that `choose` returns. It is asked again while waiting, since steps may begin and end."""
     while True:
         lock = choose()
         if not lock.acquire(timeout=RECHECK_SECONDS):

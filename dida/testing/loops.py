@@ -29,10 +29,10 @@ from dida.testing.lock import step_executor, step_lock
 T = TypeVar("T")
 
 BLOCKED_AFTER_SECONDS = 5.0
-"""How long a step waits for its sender's loop to begin it, before it takes another loop."""
+"""How long a step waits to start on its sender's event loop, before it uses another loop."""
 
 _current_step: ContextVar[_Step | None] = ContextVar("current_step", default=None)
-"""It is None in the context of a resource, whose tasks outlast the step."""
+"""The step that this context belongs to. It is None for a resource, whose tasks outlast the step."""
 
 
 class _Step:
@@ -45,12 +45,12 @@ class _Step:
         self.has_ended = False
 
     def call_in_thread(self, function: Callable[..., T], *args: Any) -> T:
-        """Call a function in one of the executor's threads, which get no copy of the context."""
+        """Call a function as part of this step, from an executor thread, which does not inherit the step's context."""
         _current_step.set(self)
         return function(*args)
 
     async def run(self, work: Coroutine[Any, Any, T]) -> T:
-        """Return the step's result, once all that it has started has ended."""
+        """Run the step, then cancel its leftover tasks and wait for its threads. Return its result."""
         try:
             return await asyncio.create_task(work)
         finally:
@@ -61,14 +61,14 @@ class _Step:
 
 
 class _Loop(LendableLoop):
-    """Runs one outermost step at a time, and the steps that this one sends."""
+    """An event loop that runs one top-level step at a time, together with the steps that it sends."""
 
     def __init__(self) -> None:
         super().__init__()
         self.taken = Lock()
         self._steps: set[asyncio.Task[Any]] = set()
         self._thread: ThreadPoolExecutor | None = None
-        """It exists from a test's first step until `clean_up`."""
+        """The thread that runs the loop. It exists from a test's first step until `clean_up`."""
 
     @property
     def is_idle(self) -> bool:
@@ -109,7 +109,7 @@ class _Loop(LendableLoop):
         return task.result()
 
     def run_inside(self, work: Coroutine[Any, Any, T], sender: _Step | None) -> T:
-        """Run a step that was sent in the loop's own thread."""
+        """Run a nested step that was sent from the loop's own thread, by lending the loop until the step finishes."""
         with self._sharing_lock(), self.lent(lambda context: context.get(_current_step) is sender):
             task = self._start(work)
             if _has_room_on_stack():  # SQLAlchemy's greenlets only resume in the thread that has started them
@@ -156,7 +156,7 @@ class _Loop(LendableLoop):
                 self.step_locks.remove(lock)
 
     def clean_up(self) -> None:
-        """End all that `asyncio.run` would, and the asynchronous resources, but leave the loop open."""
+        """Close asynchronous resources and generators, and cancel leftover tasks, but leave the loop open."""
         if self._thread is None:
             return
         thread, self._thread = self._thread, None
@@ -172,7 +172,7 @@ class _Loop(LendableLoop):
 
 
 _loops: PerProcess[list[_Loop]] = PerProcess(list, list[list[_Loop]]().append)
-"""A forked child keeps those of its parent alive, since closing one would change the selector that both share."""
+"""This process's event loops. A forked child never closes its parent's, since both share their selectors."""
 
 
 def run_on_shared_loop(work: Coroutine[Any, Any, T]) -> T:
@@ -195,7 +195,10 @@ def run_on_shared_loop(work: Coroutine[Any, Any, T]) -> T:
 
 
 async def run_for_framework(work: Coroutine[Any, Any, T]) -> T:
-    """Run a step from the loop that a framework has chosen. It stays there if that is an async test's own."""
+    """Run a step that a framework awaits on its own event loop.
+
+    The step stays on that loop if it is an async test's, or under `dida debug`. Otherwise it runs on the shared loop.
+    """
     if is_debugging():
         return await run_on_this_loop(work)
     is_made_for_this_call = len(asyncio.all_tasks()) == 1
@@ -206,7 +209,7 @@ async def run_for_framework(work: Coroutine[Any, Any, T]) -> T:
 
 
 async def run_on_this_loop(work: Coroutine[Any, Any, T]) -> T:
-    """Run a step on a loop that others own, and then close the asynchronous resources, which cannot outlive that."""
+    """Run a step on the caller's event loop, then close the asynchronous resources, which cannot outlive that loop."""
     asyncio.get_running_loop().set_default_executor(step_executor())
     try:
         return await asyncio.create_task(work)
@@ -215,7 +218,7 @@ async def run_on_this_loop(work: Coroutine[Any, Any, T]) -> T:
 
 
 def clean_up_loops() -> None:
-    """End what the steps of a test have left on the loops."""
+    """Clean up the tasks and resources that a test's steps have left on the idle event loops."""
     for loop in _loops.get():
         if loop.taken.acquire(blocking=False):
             loop.clean_up()

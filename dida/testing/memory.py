@@ -53,7 +53,7 @@ _T = TypeVar("_T")
 
 @implementer(IStorage)
 class MemoryStorage(Storage):
-    """A storage with the newest `max_versions` of each record; `records` are written first."""
+    """An in-memory storage for tests. It starts with `records`, and retains `max_versions` versions of each record."""
 
     deadline = 10.0
 
@@ -117,7 +117,7 @@ class MemoryStorage(Storage):
 
 @implementer(IStorage)
 class StepView(Storage):
-    """The storage as one attempt of a step sees it: what workers give to operators, with calls that return at once."""
+    """A blocking view of a `MemoryStorage` for one attempt at a step, like the one that workers give to operators."""
 
     def __init__(
         self,
@@ -136,7 +136,7 @@ class StepView(Storage):
 
 
 class MemoryClient(StorageClient):
-    """The client of a worker, without connections: its operations end before they return."""
+    """A worker's storage client for a `MemoryStorage`. It has no connections, and its operations are synchronous."""
 
     def __init__(self, storage: MemoryStorage) -> None:
         self.node = storage.node
@@ -161,7 +161,7 @@ class MemoryClient(StorageClient):
 
 
 class _Later:
-    """What a client needs of a reactor."""
+    """A minimal fake reactor for `MemoryClient`. Delayed calls are queued until `run`."""
 
     def __init__(self, node: _Node) -> None:
         self.node = node
@@ -179,7 +179,7 @@ class _Later:
 
 
 class _Node:
-    """The replica, and its time."""
+    """A single in-memory replica with a virtual clock."""
 
     def __init__(self, max_versions: int) -> None:
         self.now = 0.0

@@ -1,4 +1,4 @@
-"""The relay of a test's system. It only takes the outbox rows that the test itself has inserted."""
+"""Relays SQL outbox rows to a test's system. It only handles rows that the test itself has inserted."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from dida.testing.lock import SystemLock
 
 
 class LocalOutbox:
-    """The rows that have not been relayed yet, in the order of their inserts. `lock` is that of the system."""
+    """A queue of the outbox rows that have not been relayed yet, in insertion order. `lock` is the test system's."""
 
     def __init__(self, lock: SystemLock) -> None:
         self._lock = lock
@@ -23,7 +23,11 @@ class LocalOutbox:
         self._rows.append((exists, start))
 
     def relay(self, is_waiting: bool = False) -> None:
-        """Start the runs of the rows that exist. A step's rows stay until it ends, unless it waits for a result."""
+        """Start the run of each queued row that exists in the database.
+
+        It does nothing inside the body of an SQL step. Inside another step, it only acts if that `is_waiting` for a
+        result.
+        """
         is_in_step = collector.get() is not None
         if not self._rows or sql_body.get() is not None or (is_in_step and not is_waiting):
             return

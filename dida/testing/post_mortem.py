@@ -17,7 +17,7 @@ MAX_KEPT = 100
 
 
 class StepErrors:
-    """The latest exceptions of steps. They keep their frames alive, so they are only collected on request."""
+    """Remembers the latest exceptions of steps. They keep their frames alive, so this only begins with `collect`."""
 
     def __init__(self) -> None:
         self._errors: deque[BaseException] = deque(maxlen=0)
@@ -27,11 +27,11 @@ class StepErrors:
         self._errors = deque(maxlen=MAX_KEPT)
 
     def add(self, error: BaseException) -> None:
-        """Take the exception that has failed an attempt."""
+        """Record the exception that has failed an attempt."""
         self._errors.append(error)
 
     def behind(self, reported: BaseException) -> BaseException | None:
-        """Return the exception that a `RunFailed` describes, or of which a result backend has raised a copy."""
+        """Return the step's original exception for a `RunFailed`, or for a copy raised by a result backend."""
         for error in reversed(self._errors):
             described = raised(error)
             if isinstance(reported, RunFailed):
@@ -46,7 +46,7 @@ step_errors = StepErrors()
 
 
 def library_depth(frames: TracebackType | None) -> int:
-    """Return how many frames of libraries follow the application's last one, or 0 if it has none."""
+    """Count the library frames at the end of a traceback. Return 0 if it has no application frame."""
     files = [frame.f_code.co_filename for frame, _ in walk_tb(frames)]
     return next((depth for depth, file in enumerate(reversed(files)) if not _is_library(file)), 0)
 

@@ -12,7 +12,7 @@ from dida.testing.app import app_for
 
 
 def declared_schedule(folder: str, name: str) -> ChangeSchedule:
-    """Return the settings of a table in `dida.toml`, or of a beat entry. Raises UserError."""
+    """Return the named schedule from `dida.toml`, or from Celery's beat entries. Raises UserError."""
     tables = project_around(Path(folder)).schedules
     if name in tables:
         return Declared(Project(schedules={name: tables[name]})).schedule(name)

@@ -1,4 +1,4 @@
-"""Which links a scheduler examines, and when a broken one delays its work."""
+"""Monitors a scheduler's links to other nodes, and reports the broken ones and whether they delay work."""
 
 from __future__ import annotations
 
@@ -19,11 +19,14 @@ from dida.scheduler.core.machine import SchedulerMachine
 from dida.scheduler.server.workers import Worker, Workers
 
 ANSWERS_WITHIN = 15.0
-"""A worker is alive if it has answered the pings of several rounds within so many seconds."""
+"""A worker counts as alive if it has answered `ROUNDS` pings within this many seconds."""
 
 
 class SchedulerLinks:
-    """A standby has no work of its own, so only its link to the leader can delay any. The router reports that."""
+    """Tracks which nodes this scheduler cannot reach, and whether that delays work.
+
+    A standby has no work of its own, so only its link to the leader can cause a delay. The router reports that link.
+    """
 
     def __init__(
         self,
@@ -41,14 +44,14 @@ class SchedulerLinks:
         self._missing: dict[Address, ReconnectingClient] = {}
         """The links to the workers that did not answer at the last tick."""
         self._answers: dict[Address, deque[float]] = {}
-        """For those workers, when they have last answered a ping on a new connection."""
+        """For each worker in `_missing`, the times of its latest answers to pings on a new connection."""
         self._now = reactor.seconds
         self.watch.on_answer = self._on_answer
         storage.on_failure = self.watch.on_failure
         storage.on_delay = self._on_storage_delay
 
     def tick(self) -> None:
-        """Examine the workers that do not answer. A silent one keeps its connection, and with that its steps."""
+        """Probe the workers that are silent or disconnected. A silent worker keeps its connection and its steps."""
         before, self._missing = self._missing, {}
         for worker in self._workers:
             if worker.silent or (worker.link.client is None and not worker.left):
@@ -63,13 +66,13 @@ class SchedulerLinks:
             self._answers.setdefault(address, deque(maxlen=ROUNDS)).append(self._now())
 
     def _is_unused(self, worker: Worker) -> bool:
-        """Return True for a worker that keeps answering pings, and yet is given up, as behind a wrong MTU."""
+        """Return True if a worker keeps answering pings but the leader cannot use it, as happens with a wrong MTU."""
         answers = self._answers.get(worker.address, deque())
         is_alive = len(answers) == ROUNDS and answers[0] > self._now() - ANSWERS_WITHIN
         return is_alive and not (worker.there or worker.stranger or self._machine.election.standby)
 
     def status(self) -> dict[str, Any]:
-        """Return the members of `status`."""
+        """Return the `unreachable` field of the `status` reply, or an empty dict if no link is broken."""
         links = {link.url: link for link in self.watch.broken()}
         cut_off = {url: link.id for url, link in links.items() if self.watch.role_at(Address.parse(url)) == "worker"}
         cut_off |= {str(worker.address): worker.id for worker in self._workers if worker.cannot_report}

@@ -1,4 +1,4 @@
-"""Passes remote control on to the workers (`dida.protocols.wire.control`)."""
+"""Forwards remote-control requests to the workers (`dida.protocols.wire.control`)."""
 
 from __future__ import annotations
 
@@ -31,9 +31,9 @@ from dida.scheduler.runs.run_view import RunView
 from dida.scheduler.server.workers import Workers
 
 GATHER = 0.02
-"""The seconds for which further replies may join the first one."""
+"""Seconds to wait for more workers' replies after the first one, so that they share a page."""
 PAGE_CHARACTERS = 250_000
-"""No further reply is added to a page of that size."""
+"""The size at which a page of workers' replies is full."""
 STATS_TIMEOUT = 1.0
 
 
@@ -46,13 +46,13 @@ class RemoteControl:
         self._deadlines = deadlines
 
     async def broadcast(self, request: Broadcast) -> Ok:
-        """Reply, with the reason for each worker that has not confirmed the command."""
+        """Send a command to the requested workers. The reply gives a reason for each one that did not confirm it."""
         command = StartCommand(request.id, request.name, request.arguments, self._catalog.declared.current)
         outcomes = await self._ask_each(request.workers, command, min(HOP_TIMEOUT, request.deadline / 2))
         return ok(failed={id: _why(each) for id, each in outcomes.items() if not isinstance(each, Ok)})
 
     async def stats(self, request: WorkerStats) -> Ok:
-        """Leave out the workers that are silent, or of an earlier release."""
+        """Collect the workers' statistics, omitting workers that do not answer or are too old for the request."""
         outcomes = await self._ask_each(list(self._workers.reachable), OwnStats(request.totals), STATS_TIMEOUT)
         found = {id: dict(each.object) for id, each in outcomes.items() if isinstance(each, Ok)}
         for id, share in self._catalog.pool_shares(self._workers.reachable).items():
@@ -61,7 +61,7 @@ class RemoteControl:
         return ok(workers=found)
 
     async def stacks(self, run: RunView) -> Ok:
-        """Reply with where a run's task is, or with a note on why it is nowhere."""
+        """Reply with the stack traces of a run's executing task, or with a note on why there are none."""
         if run.state != GOING_ON:
             return ok(run=run.id, stacks=[], note="the run has ended")
 
@@ -81,7 +81,10 @@ class RemoteControl:
         return ok(run=run.id, stacks=stacks, note="" if stacks else _why_no_stack(run))
 
     def replies(self, request: CollectReplies) -> Deferred[Reply]:
-        """Reply soon after the first worker has. One that is not connected may come back, so it has not failed."""
+        """Collect the workers' replies to a command, until shortly after the first one arrives or the wait expires.
+
+        A disconnected worker may come back, so it is not reported as failed.
+        """
         page: Deferred[Reply] = Deferred()
         replies: dict[str, str] = {}
         failed: dict[str, str] = {}

@@ -1,4 +1,4 @@
-"""Carries out each `delete-runs` once, although it takes several steps, during which its repetition may arrive."""
+"""Executes each `delete-runs` request only once, even if a retry arrives while it is still in progress."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ from dida.scheduler.server.history import History
 
 
 class Deletions:
-    """The deletions that one scheduler is working on."""
+    """Handles one scheduler's `delete-runs` requests, and serializes the retries of each."""
 
     def __init__(self, machine: SchedulerMachine, driver: Driver, history: History) -> None:
         self._machine = machine
         self._driver = driver
         self._history = history
         self._locks: defaultdict[str, DeferredLock] = defaultdict(DeferredLock)
-        """For each call, by its receipt. A copy that overtook it could otherwise let its client go on too early."""
+        """A lock for each call in progress, by receipt id. A retry that overtook the original could reply too early."""
 
     async def delete(self, request: DeleteRuns) -> Ok:
-        """Erase a page of runs, unless the same call has done so. Raises DidaError, and NotLeading."""
+        """Delete a page of runs, or repeat the first reply if this is a retry. Raises DidaError and NotLeading."""
         if not (receipt := receipt_of(request)):
             return await self._delete(request)
 

@@ -1,4 +1,4 @@
-"""The leader's verbs for deployments. A bundle becomes current only after the workers have imported it."""
+"""Handles deployment requests on the leader. A code bundle becomes current only after workers have imported it."""
 
 from __future__ import annotations
 
@@ -52,14 +52,14 @@ from dida.scheduler.server.presence import ANNOUNCE_EVERY
 from dida.scheduler.server.workers import Workers
 
 COLLECT_EVERY = 10.0
-"""Seconds between two searches for bundles that nothing needs."""
+"""Seconds between garbage collections of unused bundles."""
 
 _log = Logger("dida.scheduler.deploying")
 
 
 @define
 class Checked:
-    """What the workers have said of a bundle that they can import."""
+    """The combined result of the workers' successful trial imports of a bundle."""
 
     manifest: Manifest
     warnings: list[str] = Factory(list)
@@ -69,7 +69,7 @@ class Checked:
 
 @define(eq=False)
 class Deploying:
-    """Its methods raise NotLeading unless this scheduler leads."""
+    """Uploads, checks, activates and lists code bundles. Requests raise NotLeading unless this scheduler leads."""
 
     _reactor: Any
     _machine: SchedulerMachine
@@ -84,10 +84,10 @@ class Deploying:
     """The versions whose installation has neither succeeded nor failed yet."""
     _collected: float = float("-inf")
     _warned: float = 0.0
-    """The time of the last shadowed edit that a client was told of."""
+    """The time of the latest file edit that a client was warned about (see `notes`)."""
 
     async def answer(self, request: Request) -> Reply:
-        """Answer one of the verbs. Raises DidaError."""
+        """Answer a deployment request. Raises DidaError."""
         if isinstance(request, ListDeployments):
             return Ok((), await self._listing(request.detail))
         if isinstance(request, Upload | Install):
@@ -167,7 +167,7 @@ class Deploying:
         return reply
 
     def _check_no_images(self) -> None:
-        """Raise BadRequest if deployed code would override that of a `dida worker`."""
+        """Raise BadRequest if a `dida worker` is reachable, because a deployment would override its image's code."""
         ids = sorted(each.id for each in self._workers if each.ephemeral and each.reachable)
         if ids:
             more = f" and {len(ids) - 1} more" if ids[1:] else ""
@@ -207,7 +207,10 @@ class Deploying:
         return progress
 
     async def _await_installation(self, version: str, seconds: float) -> float:
-        """Return how many of the seconds are left for the check. The workers go on if they take too long."""
+        """Wait for the workers to install a bundle's requirements, and return the seconds left for the import check.
+
+        Raises Unavailable if that takes too long. The workers then continue to install.
+        """
         ends = self._reactor.seconds() + seconds
         for_check = min(seconds / 2, DEPLOY_TIMEOUT * 0.9)
         while progress := await self._install(version, for_check):
@@ -272,7 +275,10 @@ class Deploying:
         return Checked(manifest, warnings, installers)
 
     async def _let_standbys_notice(self) -> None:
-        """Another scheduler starts runs by itself until its next announcement shows it that there is a ledger."""
+        """Wait long enough for any other scheduler to learn that a ledger now exists.
+
+        It learns this at its next announcement, and starts runs by itself until then.
+        """
         storage = self._storage
         for member in storage.replicas.living[:1]:
             with suppress(DidaError):
@@ -288,11 +294,11 @@ class Deploying:
 
     @property
     def notes(self) -> list[str]:
-        """The warning about an edit in a worker's folder that the deployment shadows, if there is one."""
+        """A warning, if any, that an edit in a worker's folder has no effect because deployed code overrides it."""
         return [text] if (text := self._newest_edit()[1]) else []
 
     def with_warning(self, started: Any) -> Any:
-        """Add that warning to the reply to the first run after each edit."""
+        """Add the warning about an overridden file edit to a run's reply, once per edit."""
         time, text = self._newest_edit()
         if time <= self._warned or "warning" in started.object:
             return started
@@ -322,7 +328,7 @@ class Deploying:
 
 
 def _refused(refusals: dict[str, list[str]]) -> BadRequest:
-    """`refusals` are reasons, each with the workers that have given it."""
+    """Build the error for a refused deployment. `refusals` maps each reason to the workers that gave it."""
     reasons = (f"on {', '.join(workers)}: {why}" for why, workers in list(refusals.items())[:5])
     return BadRequest(f"nothing was deployed; {'; '.join(reasons)}")
 

@@ -12,7 +12,7 @@ _LONG_TEXT = Text().with_variant(LONGTEXT(collation=MYSQL_COLLATION), "mysql", "
 
 
 def tables(metadata: MetaData) -> tuple[Table, Table]:
-    """Add the outbox and the receipts to the application's metadata, and return them.
+    """Add the outbox and receipts tables to the application's metadata, and return them.
 
     They belong to the connection's default schema, even if the metadata has another one.
     """

@@ -1,9 +1,9 @@
-"""Makes one backup.
+"""Creates one backup of a running system.
 
-The history is copied first, so it shows no run as done whose writes the records lack. Durable runs that end in between
-are still in the ledger. The blobs come last, and the store is held against the sweep from the start. All blobs in the
-store are copied, because an application may keep a reference to one anywhere. Those that the store has lost are
-carried forward from earlier backups.
+The history is copied first, so it never shows a run as done whose writes are missing from the records. Durable runs
+that end in between are still in the ledger. The blobs come last, and their garbage collection is suspended from the
+start. All blobs in the store are copied, because an application may keep a reference to one anywhere. Blobs that the
+store has lost are carried forward from earlier backups.
 """
 
 from __future__ import annotations
@@ -55,9 +55,9 @@ _NEW_BYTES = "SELECT total(size) FROM (SELECT * FROM wanted EXCEPT SELECT * FROM
 
 
 def is_made(repository: Repository, system: str, scheduled: float, has_passphrase: bool) -> bool:
-    """Return True if a system's newest scheduled backup is the one for that nominal time.
+    """Return True if the system's newest scheduled backup is already the one due at the time `scheduled`.
 
-    One that has lost the keys does not count for a server that has the passphrase, which therefore repeats it.
+    If it lacks keys that an earlier backup had, it does not count for a server with the passphrase, which repeats it.
     """
     times = (it.scheduled for it in backups_of(repository, system) if it.scheduled is not None)
     if next(times, None) != scheduled:
@@ -81,7 +81,7 @@ def first_backup(newest_first: Iterable[Manifest]) -> str:
 
 
 def _may_have_expired(previous: Manifest, groups: Iterable[Group], grace: float) -> bool:
-    """Return False if a blob that was kept at the previous backup must still be there, even if it was deleted."""
+    """Return True if a blob that was marked as kept at the previous backup could have been deleted and swept since."""
     if [group.lineage for group in previous.groups] != [group.lineage for group in groups]:
         return True  # The system was recovered, or has begun afresh.
     return not 0 <= time_of_day() - previous.time < (1 + RENEWAL) * grace
@@ -166,7 +166,9 @@ class Creation:
         return manifest
 
     def _open(self, stack: ExitStack, setup: Setup) -> Callable[[], None]:
-        """Choose a name, and keep pruners away. Return the check of the lease."""
+        """Name the backup, take its lease, and wait for any pruning to finish. Return a function that
+        checks the lease.
+        """
         repository = self._repository
         if warning := possibly_unmounted(repository.where):
             self.warnings.append(warning)
@@ -279,7 +281,10 @@ class Creation:
     def _carry_forward(
         self, scheduler: Address, vanished: VanishedBlobs, system: str, groups: Iterable[Group], grace: float | None
     ) -> Iterator[tuple[str, str, int]]:
-        """Yield the same for the files that the store has lost, once the others are copied."""
+        """Yield the name, hash and size of each file that the blob store has lost but the destination still has.
+
+        It must run after `_copy_blobs`.
+        """
 
         def lease_time(digest: str) -> float:
             return float(self._source.ask(scheduler, BackupBlobs("lease", self._name, digest))["time"])

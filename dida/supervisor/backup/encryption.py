@@ -15,7 +15,7 @@ from dida.protocols.wire.backups import Secrets
 PASSPHRASE = "DIDA_BACKUP_PASSPHRASE"  # noqa: S105 - the name of a variable
 SALT_BYTES = 16
 NONCE = bytes(12)
-"""It can be constant, because every message has its own salt and therefore its own key."""
+"""The AES-GCM nonce. It can be constant, because every message has its own salt and therefore its own key."""
 
 
 def _cipher(passphrase: str, salt: bytes) -> Any:
@@ -27,7 +27,7 @@ def _cipher(passphrase: str, salt: bytes) -> Any:
 
 
 def encrypt(secrets: Secrets, passphrase: str, authority: str) -> bytes:
-    """Return the secrets in a form that opens only together with that certificate of the authority."""
+    """Encrypt the secrets with a passphrase. Decryption also needs `authority`, the same CA certificate."""
     salt = os.urandom(SALT_BYTES)
     return salt + bytes(_cipher(passphrase, salt).encrypt(NONCE, msgspec.json.encode(secrets), authority.encode()))
 

@@ -1,4 +1,4 @@
-"""Looks for what is left of a system before it is recovered."""
+"""Checks before a recovery that the original system's servers are no longer serving."""
 
 from __future__ import annotations
 
@@ -51,9 +51,10 @@ def _ask_all(nodes: Iterable[Address], access: Access, request: Request) -> dict
 
 
 def check_stopped(setup: Setup, secrets: Secrets | None, groups: list[Group], known: list[Setup]) -> list[Generation]:
-    """Raise UserError if a former server is serving. Return the generations that the remaining machines know.
+    """Raise UserError if a server of the original system is still serving.
 
-    `known` has the system's settings in all its backups, since later ones may name other servers.
+    Otherwise return the generations recorded in its backups or reported by its remaining machines. `known` has the
+    system's settings from all its backups, since later ones may name other servers.
     """
     generations = [each.generation for each in known]
     storage = {Address.parse(url) for group in groups for url in group.members}

@@ -1,4 +1,4 @@
-"""What is wrong with a system's backups although they succeed. Each sentence says how to clear the problem."""
+"""Warnings about backups that succeed but have a problem. Each warning says how to fix it."""
 
 from __future__ import annotations
 
@@ -12,7 +12,9 @@ from dida.supervisor.backup.repository import Manifest, sequence_of
 
 
 def lost_keys(newest_first: Iterable[Manifest], where: str) -> str:
-    """Return a sentence if a scheduled backup lacks the keys that an earlier backup has, and no later one has them."""
+    """Return a warning if the latest scheduled backups lack keys that an earlier backup has; otherwise
+    an empty string.
+    """
     keyless = None
     for backup in newest_first:
         if backup.secrets and keyless and backup.setup.authority == keyless.setup.authority:
@@ -28,7 +30,7 @@ def lost_keys(newest_first: Iterable[Manifest], where: str) -> str:
 
 
 def lost_blobs(backup: Manifest, where: str) -> str:
-    """Return a sentence if blobs had vanished from the store when that backup was made."""
+    """Return a warning if the blob store had lost blobs when the backup was made; otherwise an empty string."""
     if not backup.vanished_blobs:
         return ""
     count = "a blob," if backup.vanished_blobs == 1 else f"{backup.vanished_blobs:,} blobs, such as"
@@ -40,14 +42,14 @@ def lost_blobs(backup: Manifest, where: str) -> str:
 
 
 def have_vanished(seen: Sequence[str], seen_time: float, names: Sequence[str], newest: Manifest | None) -> bool:
-    """Return True if a destination has none of the backups that it had, nor a successor that may have pruned them."""
+    """Return True if all backups `seen` earlier are gone, and no newer backup exists that could have pruned them."""
     if not seen or not set(seen).isdisjoint(names):
         return False
     return newest is None or newest.time <= seen_time or sequence_of(newest.name) <= sequence_of(seen[-1])
 
 
 def lost_backups(where: str) -> str:
-    """Return the sentence for such a destination."""
+    """Return the warning for a destination whose earlier backups have vanished."""
     remedy = "check its lifecycle rules" if "://" in where else "mount it again if it is not mounted"
     return (
         f"the earlier backups have vanished from {where}: {remedy}; to go on without them, run"
@@ -56,7 +58,7 @@ def lost_backups(where: str) -> str:
 
 
 def possibly_unmounted(where: str) -> str:
-    """Return a warning if a destination is or lies in a missing or empty directory, as an unmounted one does."""
+    """Return a warning if the destination looks unmounted: it is empty, or its parent is missing or empty."""
     if "://" in where:
         return ""
     with suppress(OSError):  # Using the destination reports that.

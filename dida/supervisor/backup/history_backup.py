@@ -1,7 +1,7 @@
-"""Backups of a scheduler's archive.
+"""Backs up and restores a scheduler's archive of finished runs.
 
-A backup is an archive without a name. Once restored it gets a new one, so the other schedulers do not take it for the
-archive that it was made from, and send it the runs and tombstones that they have had from that one since.
+A backup is a copy of the archive without its identity. A restored archive gets a new one, so the other schedulers do
+not mistake it for the original, and send back the runs and tombstones that they have since received from the original.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ def _commit(new: Path, file: Path) -> None:
 
 
 def scheduler_of(file: Path) -> str | None:
-    """Return the id of the scheduler that a file is a backup of; None if it is something else."""
+    """Return the id of the scheduler whose archive a file backs up, or None if the file is not such a backup."""
     with suppress(sqlite3.Error), _reading(file) as db:
         return str(db.execute("SELECT scheduler FROM backup").fetchone()[0])
     return None
@@ -83,7 +83,7 @@ def note_recovery(folder: Path, now: float) -> None:
 
 
 def restore(file: Path, folder: Path, id: str) -> int:
-    """Make a backup the archive of a scheduler that is not running. Return the number of its runs."""
+    """Restore a backup file as the archive of a stopped scheduler. Return the number of its runs."""
     with explained(file):
         runs = _count(file)
     with closing(wait_for_folder(str(folder), "scheduler", id)), explained(folder):

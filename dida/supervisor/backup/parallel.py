@@ -10,13 +10,13 @@ from typing import Any, TypeVar
 T = TypeVar("T")
 
 THREADS = 4
-"""Each may hold some parts of an upload in memory."""
+"""The number of copying threads. Each may hold some parts of an upload in memory."""
 MAX_PENDING = 64
-"""The most calls whose results have not been taken, so that memory does not grow with the number of blobs."""
+"""The limit on submitted calls with uncollected results, so that memory does not grow with the number of blobs."""
 
 
 class Copiers:
-    """The threads of one `with` block. None writes after its end, so the caller can clean up after a failure."""
+    """A thread pool for copying blobs. Leaving its `with` block stops all writes, so the caller can clean up."""
 
     def __init__(self) -> None:
         self._threads = ThreadPoolExecutor(THREADS)
@@ -40,7 +40,9 @@ class Copiers:
             yield pending.popleft().result()
 
     def interruptible(self, chunks: Iterable[bytes]) -> Iterator[bytes]:
-        """Pass chunks on until the block ends, so that an error or Ctrl-C does not wait for a large blob."""
+        """Yield the chunks, but raise CancelledError once the pool is closing, so that an error or Ctrl-C does not wait
+        for a large blob.
+        """
         for chunk in chunks:
             if self._has_ended:
                 raise CancelledError

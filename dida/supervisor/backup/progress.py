@@ -1,4 +1,4 @@
-"""What goes on beside a long copy: lines of progress, and the renewal of leases."""
+"""Progress reports and lease renewals, which run in background threads during a long copy."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def _repeating(action: Callable[[], object], seconds: float) -> Iterator[None]:
 
 @contextmanager
 def leased(renew: Callable[[], object], release: Callable[[], object]) -> Iterator[Callable[[], None]]:
-    """Hold a lease during the block. Yield a function that raises Unavailable if it may ever have run out."""
+    """Hold and renew a lease during the block. Yield a check that raises Unavailable if it may ever have expired."""
     renewed = monotonic()
 
     def check() -> None:
@@ -69,7 +69,7 @@ class Progress:
 
     @contextmanager
     def stage(self, what: str, total: int = 0) -> Iterator[None]:
-        """Report on the block, which handles `total` bytes if that is known."""
+        """Report progress periodically while the block runs. `total` is the expected number of bytes, if known."""
         self._bytes = 0
         end = f"of {total / 2**20:,.1f} MiB" if total else "MiB so far"
 
@@ -80,7 +80,7 @@ class Progress:
             yield
 
     def counted(self, chunks: Iterable[bytes]) -> Iterator[bytes]:
-        """Pass chunks on, and count them. Any thread may do so."""
+        """Yield the chunks, and add their sizes to the progress. Thread-safe."""
         for chunk in chunks:
             with self._lock:
                 self._bytes += len(chunk)

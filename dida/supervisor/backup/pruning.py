@@ -1,7 +1,7 @@
-"""Deletes old scheduled backups, the contents that only they had, and what interrupted backups have left.
+"""Deletes old scheduled backups, the blob contents that only they used, and the leftovers of interrupted backups.
 
-A new backup relies on contents that are there already. It takes its lease and then looks for that of a pruner, and a
-pruner does the reverse, so one of them sees the other.
+A new backup reuses stored contents, so it must not overlap with pruning. Each side takes its own lease and then looks
+for the other's, so at least one of them sees the other.
 """
 
 from __future__ import annotations
@@ -24,9 +24,10 @@ def _has_begun_afresh(earlier: Manifest, later: Manifest) -> bool:
 
 
 def prune(repository: Repository, system: str, keep: int) -> None:
-    """Keep a system's newest scheduled backups. Those made by hand or by other systems stay.
+    """Delete a system's scheduled backups except for the newest `keep`, and then the files that no backup uses.
 
-    So do the newest one with keys, and the last one before the storage began afresh, as it does without its disk.
+    Manual backups and those of other systems stay. So do the newest backup with keys, and the last one before the
+    storage restarted empty, as it does without its disk. Unused files stay while a backup is being written.
     """
     files = repository.files
     own = [it for it in repository.newest_first() if it.scheduled is not None and it.setup.system == system]

@@ -54,7 +54,7 @@ class Group(Struct, frozen=True):
 
     shard: str
     replica: int
-    """The lowest number of a member."""
+    """The lowest replica number among its members."""
     members: list[str]
     lineage: str
     records: int
@@ -69,7 +69,7 @@ class Manifest(Struct, frozen=True, kw_only=True):
     time: float
     """When its records were read, in seconds since 1970."""
     scheduled: float | None = None
-    """The nominal time for which `[backup]` has made it."""
+    """The time at which the `[backup]` schedule made it due; None for a manual backup."""
     setup: Setup = Setup()
     secrets: bytes = b""
     groups: list[Group] = []
@@ -79,7 +79,7 @@ class Manifest(Struct, frozen=True, kw_only=True):
     blobs: int = 0
     blob_bytes: int = 0
     vanished_blobs: int = 0
-    """The number of blobs that the store had lost. Those that the destination had were carried forward."""
+    """The number of blobs that the blob store had lost. Any copies at the destination were carried forward."""
     vanished_example: str = ""
     first_backup: str = ""
     """The name of the system's first backup here, which may have been pruned. Release 0.4 does not record it."""
@@ -110,10 +110,10 @@ def sequence_of(name: str) -> int:
 
 
 class Repository:
-    """Creating it only checks the form of the destination."""
+    """A backup destination: a directory or a bucket. The constructor only checks the form of its location."""
 
     def __init__(self, place: str, owner: Owner | None = None) -> None:
-        """`owner` gets the directory if root creates it."""
+        """If root creates the directory, it is given to `owner`."""
         self._owner = owner
         self.files: Files
         self.contents: Files
@@ -150,7 +150,10 @@ class Repository:
         return f"{max(map(sequence_of, self.names()), default=0) + 1:06}-{token_hex(3)}"
 
     def is_leased(self, extension: str, own_lease: str) -> bool:
-        """Return True if a lease of that kind is in force. The caller's own lease tells the destination's time."""
+        """Return True if an unexpired lease file with this extension exists.
+
+        The modification time of the caller's `own_lease` serves as the current time on the destination's clock.
+        """
         times = self.files.listing()
         oldest = times.get(own_lease, 0.0) - HOLD_SECONDS
         return any(OWN_FILE.fullmatch(it) and it.endswith(extension) and times[it] > oldest for it in times)
@@ -177,7 +180,10 @@ class Repository:
                 warn(plain(problem))
 
     def select(self, at: str | None) -> list[str]:
-        """Return the backup with the name or number `at`, or else all, oldest first. Raises UserError for none."""
+        """Return the name of the backup with the name or number `at`, or all names, oldest first, if `at` is None.
+
+        Raises UserError if there is no such backup.
+        """
         names = self.names()
         if not names:
             raise UserError(f"there are no backups in {self.where}: give the DEST of dida backup create")
@@ -189,14 +195,14 @@ class Repository:
         return matching
 
     def commit(self, manifest: Manifest) -> None:
-        """Make a backup exist, once all its files are written."""
+        """Write the manifest, which completes a backup. Its other files must already be written."""
         text = msgspec.json.encode(manifest)
         envelope = _Envelope(FORMAT, sha256(text).hexdigest(), msgspec.Raw(text))
         self.contents.sync()
         self.files.write(f"{manifest.name}.json", msgspec.json.encode(envelope))
 
     def write_lines(self, file: str, lines: Iterable[bytes]) -> str:
-        """Write a file of a backup, and return its hash."""
+        """Write lines to a gzipped file of a backup, and return the file's hash."""
         digest = sha256()
         with self.files.draft() as draft:
             for chunk in filter(None, _compressed(lines)):
@@ -206,7 +212,7 @@ class Repository:
         return digest.hexdigest()
 
     def read_lines(self, file: str) -> Iterator[Any]:
-        """Yield the values in such a file."""
+        """Yield the decoded values of a backup's gzipped file of JSON lines."""
         with _opened(self.files, file) as stream, gzip.GzipFile(fileobj=stream, mode="rb") as lines:
             try:
                 yield from map(msgspec.json.decode, lines)
@@ -280,7 +286,7 @@ def chunks_in(files: Files, name: str) -> Iterator[bytes]:
 
 
 def _stored_chunks(files: Files, name: str) -> Iterator[bytes]:
-    """Yield a file of a backup. Raises Damaged if that file cannot be read, and Unavailable if its server is down."""
+    """Yield a backup's file in chunks. Raises Damaged if it is unreadable, and Unavailable if its server is down."""
     try:
         yield from chunks_in(files, name)
     except Unavailable as problem:
@@ -291,7 +297,7 @@ def _stored_chunks(files: Files, name: str) -> Iterator[bytes]:
 
 
 def hash_of(chunks: Iterable[bytes]) -> str:
-    """Return the SHA-256 of a content."""
+    """Return the SHA-256 of the concatenated chunks, in hex."""
     digest = sha256()
     for chunk in chunks:
         digest.update(chunk)

@@ -1,4 +1,4 @@
-"""Turns a verified backup, or a survivor's records, into data directories and a blob store."""
+"""Builds data directories and a blob store from a verified backup, or from a surviving server's records."""
 
 from __future__ import annotations
 
@@ -54,14 +54,14 @@ from dida.supervisor.backup.progress import Progress
 from dida.supervisor.backup.repository import Manifest, MissingFile, Repository, chunks_in, copy_checked, hash_of
 
 PLAUSIBLE_MICROSECONDS = range(2**50, 2**52)
-"""The years 2005 to 2112. Version numbers may be twice as high."""
+"""The believable clock readings, in microseconds: the years 2005 to 2112. Version numbers may be twice as high."""
 HISTORY_PAGES = 32
-"""The pages of a backup's history, of about 256 KiB each, that are restored in one transaction."""
+"""How many pages of a backup's history, of about 256 KiB each, are restored in one transaction."""
 HISTORY_CACHE_KIB = 64 * 1024
 
 
 def load_records(repository: Repository, manifest: Manifest, group: int) -> Recovered:
-    """Return the state of a storage group, counted from 1."""
+    """Load the state of a storage group from a backup. Groups are numbered from 1."""
     recovered = Recovery(Config(), archive.NOBODY, 0.0).recovered
     recovered.state.store.keep(manifest.groups[group - 1].versions)
     snapshot = Snapshot.for_state(recovered.state)
@@ -79,13 +79,16 @@ def _rows(state: ReplicaState, prefix: str = "") -> dict[str, str]:
 
 
 def _table(state: ReplicaState, *kinds: type[Row]) -> Table:
-    """Decode only the rows of some kinds, which saves seconds. Raises BadRequest for rows of a later release."""
+    """Return a ledger table with only these kinds of rows, which saves seconds of decoding.
+
+    Raises BadRequest for rows of a later release.
+    """
     skipped = {tag for kind, tag in TAGS.items() if kind not in kinds}
     return Table({key: text for key, text in _rows(state).items() if key.partition("/")[0] not in skipped})
 
 
 def write_rows(state: ReplicaState, writes: Writes) -> None:
-    """Change rows of the ledger in a state that no node is using."""
+    """Write ledger rows directly into a replica's state, which no running node may be using."""
     for key, text in writes.items():
         old = state.store.newest(LEDGER + key)
         number = max(old.number if old else 0, state.tombstones.highest_deleted_row) + 1
@@ -93,7 +96,10 @@ def write_rows(state: ReplicaState, writes: Writes) -> None:
 
 
 def replace_leader(state: ReplicaState, url: str) -> None:
-    """Make the ledger name that scheduler, or none. Otherwise requests would be forwarded to the former leader."""
+    """Record the scheduler at `url` as the ledger's leader, or no leader if `url` is empty.
+
+    Otherwise requests would be forwarded to the former leader.
+    """
     rows = _rows(state, LEADER) | _rows(state, STAGED)
     if LEADER not in rows:
         return
@@ -133,10 +139,11 @@ def pause(state: ReplicaState) -> int:
 
 
 def skip_lost_versions(state: ReplicaState, now: float, rng: Random) -> None:
-    """Make future versions differ from all that were assigned after this state was saved. Existing ones stay.
+    """Advance the version counter past any version that the original system assigned after this state was saved.
 
-    Numbers continue from the time in microseconds. No record is updated that often, so this is also beyond the numbers
-    of an earlier recovery from the same backup. If the clock is evidently wrong, a random leap takes its place.
+    Existing versions stay. Numbers continue from the time in microseconds. No record is updated that often, so this
+    also exceeds the numbers of an earlier recovery from the same backup. If the clock is evidently wrong, a random leap
+    is used instead.
     """
     numbers = (state.store.versions(key)[0].number for key in state.store)
     highest = max(state.tombstones.version_floor, state.tombstones.highest_deleted, max(numbers, default=0))
@@ -181,7 +188,7 @@ def _described(key: str) -> str:
 
 
 def write_storage(recovered: Recovered, folder: Path, owner: dict[str, Any]) -> None:
-    """Create the directory of a storage node that begins a new lineage alone."""
+    """Write the data directory of a storage node that starts alone from the recovered state, as a new lineage."""
     with archive.explained(folder), staging_directory(folder) as between:
         file = Path(between, "records")
         archive.save(recovered, owner, file)
@@ -189,17 +196,17 @@ def write_storage(recovered: Recovered, folder: Path, owner: dict[str, Any]) -> 
 
 
 def has_format_row(state: ReplicaState) -> bool:
-    """Return True if a group has a ledger of format 7 or later, which no earlier release leads."""
+    """Return True if the state has a ledger of format 7 or later, which schedulers of earlier releases cannot lead."""
     return state.store.current(f"{LEDGER}Format/ledger") is not None
 
 
 def write_history(repository: Repository, manifest: Manifest, folder: Path, compress: bool = False) -> None:
-    """Create the directory of the scheduler whose id is its name.
+    """Restore a backup's history into a new scheduler directory, whose name is the scheduler's id.
 
     The scheduler also gets the ids of the newest plain runs, which are not in the ledger. Otherwise a repeated
     idempotency key would start such a run again, instead of finding it in the history.
 
-    A history that was compressed must be so again, or it may not fit the archive's size.
+    A history that was compressed must be compressed again, or it may exceed the archive's size limit.
     """
     plain: list[tuple[int, str]] = []
     table = RunTable(DataFolder(str(folder), "scheduler", folder.name), 0, 0)
@@ -224,9 +231,9 @@ def _is_plain(entry: history.Entry) -> bool:
 
 
 def _merged_pages(pages: Iterable[Any]) -> Iterator[list[history.Entry]]:
-    """Yield the entries of several pages at once, since each transaction rewrites much of the indexes.
+    """Merge pages of history entries into larger batches, since each transaction rewrites much of the indexes.
 
-    The archive compares an entry only with those of earlier transactions, so a run must not be in one twice.
+    No batch has a run twice, because the archive compares an entry only with those of earlier transactions.
     """
     entries: dict[str, history.Entry] = {}
     for count, page in enumerate(pages):
@@ -242,11 +249,14 @@ def _merged_pages(pages: Iterable[Any]) -> Iterator[list[history.Entry]]:
 def write_blobs(
     repository: Repository, manifest: Manifest, place: str, progress: Progress, skipped: Collection[str] = ()
 ) -> set[str]:
-    """Add the backup's blobs to a store, unless it has them intact. Return the `skipped` ones that it lacks."""
+    """Copy a backup's blobs into the store at `place`, unless they are already there and intact.
+
+    Blobs in `skipped` are not copied. Return the names of those among them that the store lacks.
+    """
     store = store_at(prepare(place)).files
 
     def restore(name: str, digest: str, size: int) -> str | None:
-        """Return the file's name if it stays lost."""
+        """Restore one file. Return its name if it is skipped and the store has no intact copy."""
         if name == digest:
             store.touch(name + LEASE)
         with suppress(MissingFile):

@@ -33,13 +33,15 @@ Answers = dict[Address, Mapping[str, Any]]
 
 PROBE_TIMEOUT = 3.0
 TIMEOUT = 90.0
-"""Seconds for a reply with data."""
+"""Seconds to wait for a reply that carries data."""
 FAILOVER_TIMEOUT = 15.0
 """Seconds for which a backup waits for a view change or an election."""
 
 
 def _despite_failover(attempt: Callable[[], T]) -> T:
-    """Repeat an attempt for a while. That time begins again whenever the node reports `progress`."""
+    """Retry `attempt` after Unavailable or TimedOut, for `FAILOVER_TIMEOUT`. New `progress` in an error restarts the
+    timer.
+    """
     ends = monotonic() + stretched(FAILOVER_TIMEOUT)
     progress = None
     while True:
@@ -55,7 +57,7 @@ def _despite_failover(attempt: Callable[[], T]) -> T:
 
 
 class Source:
-    """The system to which those URLs belong. Creating it finds the nodes."""
+    """The running system that a backup reads. The constructor discovers its nodes, starting from `urls`."""
 
     def __init__(self, connections: Connections, urls: Sequence[str]) -> None:
         self._connections = connections
@@ -75,12 +77,12 @@ class Source:
             raise Unavailable(f"no backup was made: {plain(self._problem)}: start the system, or give --url")
 
     def ask(self, node: Address, request: Request, timeout: float = TIMEOUT) -> Mapping[str, Any]:
-        """Return the object of a node's reply."""
+        """Send a node a request, and return the JSON object of its `ok` reply."""
         request = msgspec.structs.replace(request, deadline=timeout)
         return expect_ok(self._connections.ask(node, request, timeout)).object
 
     def _probe(self, node: Address, request: Request) -> Mapping[str, Any]:
-        """Ask a node that may be gone. If it has taken the connection but is late, it gets a second try."""
+        """Ask a node that may be down, with a short timeout. Retry once if it accepts the connection but is slow."""
         try:
             return self.ask(node, request, PROBE_TIMEOUT)
         except DidaError as problem:
@@ -89,7 +91,7 @@ class Source:
         return self.ask(node, request, stretched(PROBE_TIMEOUT))
 
     def ask_all(self, nodes: Iterable[Address], request: Request) -> Answers:
-        """Return the replies of the nodes that give one."""
+        """Ask several nodes in parallel, and return the replies of those that answer."""
         with ThreadPoolExecutor(32) as threads:
             asked = {node: threads.submit(self._probe, node, request) for node in sorted(nodes, key=str)}
         answers = {}
@@ -105,7 +107,7 @@ class Source:
         return answers
 
     def leader(self) -> Address | None:
-        """Return the scheduler that has the newest history; None if the system has no scheduler."""
+        """Return the leading scheduler, which has the newest history; None if the system has no scheduler."""
 
         def find() -> Address:
             for node, status in self.ask_all(self.nodes["schedulers"], Status()).items():
@@ -116,7 +118,7 @@ class Source:
         return _despite_failover(find) if self.nodes["schedulers"] else None
 
     def setup(self, with_secrets: bool) -> tuple[Setup, Secrets | None]:
-        """Return the settings and the identity, which are empty unless `dida up` has started the system."""
+        """Return the system's settings and, if requested, any secrets. Both are empty unless `dida up` started it."""
         hosts = {node.host for node in self.nodes["storage"]}
         servers = [node for node in self.nodes["pcs"] if node.host in hosts]
         setups = {node: decoding.convert(it, Setup) for node, it in self.ask_all(servers, BackupSetup()).items()}
@@ -180,7 +182,10 @@ class Source:
     def blob_files(
         self, scheduler: Address, id: str, action: Literal["list", "needed"] = "list"
     ) -> Iterator[tuple[str, int]]:
-        """Yield the name and size of each file in the blob store; or each blob that runs need, with a size of 0."""
+        """Yield the name and size of each file in the blob store.
+
+        With the action `needed`, yield the blobs that runs need instead, each with a size of 0.
+        """
         offset = 0
         while True:
             page = self.ask(scheduler, BackupBlobs(action, id, offset=offset))["files"]
@@ -190,7 +195,7 @@ class Source:
             offset += len(page)
 
     def blob_content(self, scheduler: Address, id: str, name: str, size: int) -> Iterator[bytes]:
-        """Yield the content of such a file. Raises MissingFile."""
+        """Yield a file of the blob store in chunks, read through the scheduler. Raises MissingFile."""
         offset = 0
         while offset < size:
             piece = b64decode(self.ask(scheduler, BackupBlobs("read", id, name, offset)).get("data", ""))

@@ -1,4 +1,4 @@
-"""Describes a backup for people and for programs."""
+"""Formats a backup's details as text or JSON."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 def moment(time: float) -> str:
-    """Return a time that is given in seconds since 1970."""
+    """Format a Unix timestamp as a UTC date and time."""
     return f"{EPOCH + timedelta(seconds=time):%Y-%m-%d %H:%M:%S} UTC"
 
 
 def age(time: float) -> str:
-    """Return a time together with how long ago it was."""
+    """Format a Unix timestamp together with how long ago it was."""
     seconds = utc().timestamp() - time
     if seconds < -1:
         return f"{moment(time)}, which is in the future by this machine's clock"
@@ -32,12 +32,12 @@ def counted(number: int, noun: str) -> str:
 
 
 def contents(it: Manifest) -> str:
-    """Return in words how much a backup has."""
+    """Describe how many records, archived runs and blobs a backup has."""
     return f"{counted(it.records, 'record')}, {counted(it.runs, 'archived run')}, {counted(it.blobs, 'blob')}"
 
 
 def members(manifest: Manifest) -> dict[str, Any]:
-    """Return what `-o json` prints of a backup."""
+    """Return the fields that `-o json` prints for a backup."""
     names = ("name", "time", "scheduled", "records", "runs", "blobs", "blob_bytes")
     more = {"keys": bool(manifest.secrets), "system": manifest.setup.system}
     return {name: getattr(manifest, name) for name in names} | more

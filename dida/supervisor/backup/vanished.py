@@ -26,7 +26,10 @@ CREATE TABLE recorded (name TEXT PRIMARY KEY) WITHOUT ROWID;               -- bl
 
 
 class VanishedBlobs:
-    """Collects evidence during one backup. `db` has its tables `wanted` (the store) and `stored` (the destination)."""
+    """Works out, during one backup, which files the blob store has lost.
+
+    `db` must have the tables `wanted` (the blob store's files) and `stored` (the destination's contents).
+    """
 
     def __init__(self, db: sqlite3.Connection, repository: Repository) -> None:
         self._db = db
@@ -34,7 +37,7 @@ class VanishedBlobs:
         db.executescript(_TABLES)
 
     def load_previous(self, system: str) -> Manifest | None:
-        """Return the system's newest backup whose list of blobs can be read."""
+        """Load the file list of the system's newest backup that has a readable one, and return its manifest."""
         for manifest in self._repository.newest_first():
             if manifest.setup.system == system:
                 files = (line[:2] for line in self._repository.read_lines(f"{manifest.name}.blobs"))
@@ -48,23 +51,23 @@ class VanishedBlobs:
         return None
 
     def expect(self, needed: Iterable[str]) -> None:
-        """Note the blobs that runs need, and those that were listed as kept. A later listing must have them all."""
+        """Record the blobs that the store must still have later: those that runs need, and those now marked as kept."""
         self._db.executemany("REPLACE INTO needed VALUES (?)", zip(needed))
         self._db.execute("REPLACE INTO kept SELECT substr(name, 1, 64) FROM wanted WHERE instr(name, ?)", (KEPT,))
 
     def on_record(self, digests: Iterable[str]) -> None:
-        """Note the blobs that a user's record names."""
+        """Record the blobs that a user's record refers to."""
         self._db.executemany("REPLACE INTO recorded VALUES (?)", zip(digests))
 
     def on_saved(self, name: str, digest: str) -> None:
-        """Note a file that the store has."""
+        """Record a file that is in the blob store and has been backed up."""
         self._db.execute("REPLACE INTO saved VALUES (?, ?)", (name, digest))
 
     def find(self, lease_time: Callable[[str], float], since: float, may_have_expired: bool) -> None:
-        """Decide which files have vanished since the time of the previous backup.
+        """Decide which files have vanished since the previous backup, which was made at `since`.
 
         `lease_time` returns 0 for a blob without a lease. Deleting a kept blob renews its lease, and the sweep deletes
-        a lease with its blob. `may_have_expired` is False if the grace period has left no time for both.
+        a lease with its blob. `may_have_expired` is False if the grace period is too long for both to have happened.
         """
         self._expect_parts()
         self._db.execute("REPLACE INTO vanished SELECT name, name FROM kept WHERE name NOT IN (SELECT name FROM saved)")
@@ -91,7 +94,9 @@ class VanishedBlobs:
         return self._db.execute("SELECT vanished.name, digest, size FROM vanished JOIN stored ON stored.name = digest")
 
     def summary(self) -> Mapping[str, Any]:
-        """Return the manifest's fields: the number of affected blobs, and the vanished files of one of them."""
+        """Return the manifest's fields about vanished blobs: their number, and the missing files of one
+        as an example.
+        """
         count, first = self._db.execute(
             "SELECT count(DISTINCT substr(name, 1, 64)), min(name) FROM vanished"
         ).fetchone()
@@ -100,7 +105,7 @@ class VanishedBlobs:
         return {"vanished_blobs": count, "vanished_example": example}
 
     def _expect_parts(self) -> None:
-        """Add the blobs that the content of a needed blob names."""
+        """Mark as needed every blob that a needed blob refers to, recursively."""
         waiting = [name for (name,) in self._db.execute("SELECT name FROM needed")]
         query = "SELECT digest FROM saved WHERE name = :name UNION SELECT digest FROM previous WHERE name = :name"
         while waiting:

@@ -25,12 +25,15 @@ class Verdict(Struct, frozen=True):
     missing_blobs: list[LostBlob] = []
 
     def lines(self) -> list[str]:
-        """Return the result for people."""
+        """Format the result as lines of text."""
         return [f"{self.name} {self.summary}", *(f"  {blob.reason}" for blob in self.missing_blobs)]
 
 
 def verify_backups(repository: Repository, at: str | None, passphrase: str, progress: Progress) -> Iterator[Verdict]:
-    """Verify the backup `at`, or else all. Raises DidaError if there is none, or the destination is unavailable."""
+    """Verify the backup named `at`, or all if it is None, and yield a verdict for each.
+
+    Raises DidaError if there is no such backup, or the destination is unavailable.
+    """
     intact: set[str] = set()
     for name in repository.select(at):
         try:

@@ -1,4 +1,4 @@
-"""What runs in the foreground: the process of `dida worker`, and the work log that it and `dida up` print.
+"""The foreground process of `dida worker`, and the log of task activity (the work log) that it and `dida up` print.
 
 Read `process` first.
 """

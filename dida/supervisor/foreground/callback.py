@@ -1,4 +1,4 @@
-"""Decides when a worker that no scheduler has called back gives up."""
+"""Makes a new worker give up if no scheduler connects back to it in time."""
 
 from __future__ import annotations
 
@@ -12,14 +12,17 @@ CALLBACK_TIMEOUT = 20.0
 
 
 class CallbackDeadline:
-    """The time limit for the first call to the worker at `address`. It runs only while a scheduler answers."""
+    """The time limit for a scheduler to connect back to the worker at `address`.
+
+    It only counts while some scheduler answers the worker's registration.
+    """
 
     def __init__(self, address: Address) -> None:
         self._address = address
         self._since: float | None = None
 
     def check(self, states: Mapping[str, str], now: float) -> None:
-        """Raise Unavailable if the time is up. `states` are those of the worker's `Registration`."""
+        """Raise Unavailable if the time is up. `states` has the worker's registration state at each scheduler."""
         answers = {scheduler: state for scheduler, state in states.items() if state != NOT_REACHED}
         if not answers:
             self._since = None

@@ -1,4 +1,4 @@
-"""Follows the work logs of a system's workers, with one thread and one open request for each."""
+"""Follows the workers' logs of task activity, with one thread and one long poll for each worker."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from dida.protocols.wire.logs import ReadWorkLog
 from dida.protocols.wire.work_events import WorkEvent, WorkPage
 
 WAIT = 25.0
-"""Seconds for which a worker holds a request while nothing happens."""
+"""Seconds for which a worker holds a long poll open if it has no new events."""
 BATCH_INTERVAL = 0.05
 LIST_INTERVAL = 5.0
 RETRY_INTERVAL = 0.2
@@ -47,7 +47,7 @@ class Follower:
         self._threads: dict[str, Thread] = {}
 
     def start(self, urls: Mapping[str, str]) -> None:
-        """Begin with these workers, by id. They need not be running yet."""
+        """Start following the workers in `urls`, which maps ids to URLs. They need not be running yet."""
         self._follow(urls)
         Thread(target=self._keep_listing, name="workers", daemon=True).start()
 
@@ -58,7 +58,7 @@ class Follower:
             self._batches.put(Batch())
 
     def take(self, timeout: float | None) -> Batch | None:
-        """Return the next batch, or None after the last one. An empty one comes within `timeout` seconds."""
+        """Return the next batch, an empty batch after `timeout` seconds, or None once stopped and drained."""
         is_stopped = self._stopped.is_set()
         try:  # on Windows, Ctrl-C does not interrupt the wait
             return self._batches.get(not is_stopped, LIST_INTERVAL if timeout is None else timeout)

@@ -1,4 +1,4 @@
-"""Shows the work of other processes, for `dida up` and `dida logs --follow`."""
+"""Formats the workers' task activity as text, for `dida up` and `dida logs --follow`."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from dida.supervisor.foreground.follower import Follower
 
 
 def work_as_text(follower: Follower) -> Iterator[str]:
-    """Yield whole lines of the work log, with floods summarized, until the follower is stopped."""
+    """Yield the workers' events as whole lines of text, summarizing bursts, until the follower is stopped."""
     floods = Floods()
     is_narrow = sys.stdout.isatty()
     while batch := follower.take(None if floods.due is None else max(0.0, floods.due - monotonic())):

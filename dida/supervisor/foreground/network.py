@@ -16,7 +16,10 @@ PORTS_TRIED = 200
 
 
 def listen(host: str, port: int | None, first: int, flag: str) -> socket.socket:
-    """Listen on that port, or else on the first free one. An empty host means all addresses. Raises UserError."""
+    """Return a socket that listens on `port` or, without one, on the first free port from `first`.
+
+    An empty host means all addresses. Raises UserError.
+    """
     is_dual = not host and socket.has_dualstack_ipv6()
     family = socket.AF_INET6 if is_dual or ":" in host else socket.AF_INET
     code = errno.EADDRINUSE
@@ -33,7 +36,7 @@ def listen(host: str, port: int | None, first: int, flag: str) -> socket.socket:
 
 
 class ServerAddresses:
-    """The addresses to which the servers' names have last resolved.
+    """Tracks the IP addresses of the servers' host names, to detect changes.
 
     A replaced container may vanish without closing its connections, which TCP would take a minute to find out.
     """
@@ -42,7 +45,9 @@ class ServerAddresses:
         self._known: dict[str, set[str]] = {}
 
     def abandoned(self, names: Iterable[str]) -> set[str]:
-        """Resolve the names, which blocks, and return the addresses that they have lost since the last call."""
+        """Resolve the names, and return the addresses that they had at the last call but no longer
+        have. This blocks.
+        """
         before = self._known
         self._known = {name: _resolve(name) or before.get(name, set()) for name in names}
         earlier = {address for name in self._known for address in before.get(name, ())}

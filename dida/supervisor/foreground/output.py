@@ -24,18 +24,18 @@ CHUNK_BYTES = 1024 * 1024
 
 @implementer(ILogObserver)
 class Output:
-    """A log that never waits for its reader, on standard output by default. Any thread may use it."""
+    """A thread-safe log writer that never blocks on a slow reader. It writes to standard output by default."""
 
     def __init__(self, is_json: bool, descriptor: int | None = None) -> None:
         self._descriptor = STDOUT if descriptor is None else descriptor
         self._is_terminal = os.isatty(self._descriptor)
-        """Unlike a pipe, a writable terminal may have room for only one byte."""
+        """True if the output is a terminal. Unlike a pipe, a writable terminal may have room for only one byte."""
         self.is_json = is_json
         self.node = ""
         """The worker's id, once a server has chosen it."""
         self._lock = Condition()
         self._pending = bytearray()
-        """It is not empty for exactly as long as the thread runs."""
+        """The bytes not yet written. The background thread runs exactly while there are some."""
         self._dropped = 0
 
     def show(self, event: WorkEvent) -> None:
@@ -62,7 +62,7 @@ class Output:
         return work_log.notice_as_text(time, level, text)
 
     def write(self, text: str) -> None:
-        """Write whole lines."""
+        """Write whole lines without blocking. They are buffered if necessary, and dropped if the buffer is full."""
         data = text.encode(errors="backslashreplace")
         with self._lock:
             if self._dropped or len(self._pending) >= MAX_PENDING_BYTES:
@@ -96,7 +96,10 @@ class Output:
 
 
 def _write_some(descriptor: int, data: bytearray, timeout: float | None) -> int:
-    """Return how many bytes were written or discarded. A writable pipe takes PIPE_BUF of them without blocking."""
+    """Write once the descriptor is writable, and return the number of bytes written, or discarded after an error.
+
+    A writable pipe takes PIPE_BUF bytes without blocking.
+    """
     try:
         _, writable, _ = select.select([], [descriptor], [], timeout)
         return os.write(descriptor, data) if writable else 0

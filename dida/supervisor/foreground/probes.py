@@ -1,4 +1,4 @@
-"""Answers a platform's probes over plain HTTP. They need no token, and reveal only the worker's phase."""
+"""Answers liveness and readiness probes over plain HTTP. They need no token, and reveal only the worker's phase."""
 
 from __future__ import annotations
 

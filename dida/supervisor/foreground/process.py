@@ -42,7 +42,7 @@ _log = Logger("dida.foreground.process")
 
 
 class WorkerProcess:
-    """One worker in the foreground. `folder` is that of its certificate, and `port` is None for the first free one."""
+    """Runs one worker in the foreground. `folder` holds its certificate, and a `port` of None picks a free one."""
 
     def __init__(
         self,
@@ -54,9 +54,9 @@ class WorkerProcess:
         output: Output,
     ) -> None:
         self.error: BaseException | None = None
-        """Why it has ended, unless it was asked to."""
+        """The error that stopped the worker, or None after a requested stop."""
         self.must_restart = False
-        """True if it has ended in order to follow a recovery."""
+        """True if the worker has stopped in order to restart, because the cluster was recovered."""
         self._reactor = reactor
         self._settings = settings
         self._certificate = certificate
@@ -74,12 +74,12 @@ class WorkerProcess:
         return cast(WorkerNode, self._service.node)
 
     def obstacle(self) -> str:
-        """Return why the worker is not ready, or nothing."""
+        """Return why the worker is not ready, or an empty string if it is."""
         is_drained = self._service is not None and self._node.departure.begun
         return "stopping" if self._is_stopping or is_drained else self._phase
 
     def start(self) -> None:
-        """Begin, on a running reactor. The reactor stops when the worker has ended."""
+        """Start the worker on a running reactor. The reactor stops when the worker does."""
         hangup = [] if signal.getsignal(signal.SIGHUP) == signal.SIG_IGN else [signal.SIGHUP]  # nohup ignores it
         for number in (signal.SIGTERM, signal.SIGINT, *hangup):
             signal.signal(number, lambda number, frame: self._reactor.callFromThread(self._on_signal, number))
@@ -175,14 +175,14 @@ class WorkerProcess:
             await deferLater(self._reactor, RESOLVE_INTERVAL)
 
     def _publish_servers(self) -> None:
-        """Let new runners, and this worker after a restart, find the servers that DIDA_URL did not name."""
+        """Add the cluster's current servers to DIDA_URL, for new runners and for this worker after a restart."""
         current = [str(address) for _, address in self._certificate.settings.on_servers("pcs")]
         urls = ",".join(dict.fromkeys([*current, *self._given_urls]))
         if urls != os.environ.get("DIDA_URL"):
             os.environ["DIDA_URL"] = urls
 
     def _in_thread(self, call: Callable[[], T]) -> Deferred[T]:
-        """Unlike a thread of the reactor's pool, this one does not hold up the exit."""
+        """Run a function in a daemon thread. Unlike a thread of the reactor's pool, it does not delay the exit."""
         result: Deferred[T] = Deferred()
 
         def run() -> None:
@@ -206,7 +206,9 @@ class WorkerProcess:
         self._stop()
 
     def _on_recovery(self) -> None:
-        """Start afresh, since the recovered cluster's terms and views may be lower than those that the worker knows."""
+        """Restart the worker after the cluster was recovered, since its terms and views may now be
+        lower than before.
+        """
         if not self._is_stopping:
             _log.warn("the cluster was recovered from a backup: this worker starts again")
             self._publish_servers()

@@ -1,4 +1,4 @@
-"""The settings of `dida worker`: its flags, over the image's `dida.toml`, over the cluster's `[worker]` table."""
+"""The settings of `dida worker`. Flags override the image's `dida.toml`, which overrides the cluster's `[worker]`."""
 
 from __future__ import annotations
 
@@ -20,11 +20,14 @@ from dida.worker.runner.process.inspection import Check, check_code
 from dida.worker.server.own_app import AppOrigin
 
 CHECK_TIMEOUT = 600.0
-"""The default for the seconds of a trial import. It is generous, since the worker's own import has the real limit."""
+"""The default timeout of a trial import, in seconds. It is generous, since the real import has its own limit."""
 
 
 class WorkerSettings:
-    """The project in a directory. `flags` are named like the keys of `[worker]`. Raises UserError."""
+    """A worker's settings, from the `dida.toml` in `directory` and from command-line flags.
+
+    `flags` are named like the keys of `[worker]`. Raises UserError.
+    """
 
     def __init__(self, directory: Path, flags: Mapping[str, Any]) -> None:
         config = directory / CONFIG
@@ -39,7 +42,7 @@ class WorkerSettings:
         self.table = _with_hyphens(project.worker) | dict(flags)
 
     def options(self, defaults: Mapping[str, Any], identity: Mapping[str, object]) -> Options:
-        """Return the plugin's options, given the cluster's `defaults` and the options that identify this worker."""
+        """Return the worker service's options, merged with the cluster's `defaults` and this worker's `identity`."""
         table = {"metrics": "url"} | _with_hyphens(defaults.get("worker", {})) | self.table
         own = [f"--{name}={value}" for name, value in identity.items()]
         options = Options()

@@ -1,4 +1,4 @@
-"""Gives up standard streams that nobody reads, so that the last lines of a command cannot block its exit."""
+"""Discards output to standard streams that nobody reads, so that a command's last lines cannot block its exit."""
 
 from __future__ import annotations
 

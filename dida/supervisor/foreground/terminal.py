@@ -23,7 +23,10 @@ from dida.supervisor.reporter import Reporter
 
 
 class Terminal:
-    """A `Reporter` and a `WorkDisplay`. Until `stop_blocking` is called, it passes all lines to `console`."""
+    """Prints the supervisor's messages and the workers' activity, as both a `Reporter` and a `WorkDisplay`.
+
+    Until `stop_blocking` is called, it passes all lines to `console`.
+    """
 
     def __init__(self, console: Reporter) -> None:
         self._console = console
@@ -70,7 +73,9 @@ class Terminal:
         self._outputs = {STDOUT: output, STDERR: errors}
 
     def close(self) -> None:
-        """Write what is left. A stream that is not read is given up, so that nothing can block the exit."""
+        """Flush the remaining output. Output to a stream that nobody reads is discarded, so that it cannot block the
+        exit.
+        """
         if self._follower is not None:
             self._follower.stop()
         if self._printer.is_alive():

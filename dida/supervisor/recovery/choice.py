@@ -16,8 +16,9 @@ def choose(
 ) -> tuple[Manifest, list[Manifest]]:
     """Return the backup to recover, and all backups of its system, newest first. Raises DidaError.
 
-    Among several systems, the newest backup is the default only if it is this directory's, and every other system
-    has made a backup since this one began. Otherwise this one may be an empty server that has replaced the other.
+    If the destination has backups of several systems, `at` is usually required. The newest backup is the default only
+    if it is of `own_system`, and every other system has made a backup since this one's first. Otherwise this system may
+    be an empty server that has replaced another.
     """
     chosen = repository.manifest(repository.select(at)[-1])
     systems: dict[str, list[Manifest]] = {}
@@ -35,13 +36,16 @@ def choose(
 
 
 def _may_have_replaced(system: str, systems: Mapping[str, Sequence[Manifest]]) -> bool:
-    """Return True if another system's backups end before those of this one begin."""
+    """Return True if some other system made its last backup before `system` made its first."""
     began = sequence_of(first_backup(systems.get(system, ())))
     return any(sequence_of(backups[0].name) < began for other, backups in systems.items() if other != system)
 
 
 def alternatives(chosen: Manifest, backups: Sequence[Manifest], wants_keys: bool) -> Iterator[str]:
-    """Yield a warning for what the chosen backup lacks and another has. `backups` are its system's, newest first."""
+    """Yield a warning if another backup has keys or records that the chosen one has lost.
+
+    `backups` are those of the same system, newest first.
+    """
     with_keys = next((each for each in backups if each.secrets), None)
     if wants_keys and with_keys and not chosen.secrets:
         yield (

@@ -1,4 +1,4 @@
-"""Gives a recovered machine its keys: under the cluster's old authority if its key is known, or else a new one."""
+"""Creates a recovered machine's keys, under the cluster's old CA if its key is known, or else under a new CA."""
 
 from __future__ import annotations
 
@@ -19,7 +19,10 @@ from dida.supervisor.reporter import Reporter
 
 
 def create(folder: Path, data: Path, target: Target, setup: Setup, secrets: Secrets | None, new: Generation) -> int:
-    """Fill `folder`, whose entries will move up into `.dida`, and mark `data`. Return the number of the server."""
+    """Write the recovered machine's keys and membership into `folder`, and return its server number.
+
+    The entries of `folder` later move up into `.dida`. In a cluster, `data` is marked as belonging to it.
+    """
     if target.cluster is None:
         Generations(folder).adopt(new)
         if setup.authority:

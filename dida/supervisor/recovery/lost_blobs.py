@@ -24,7 +24,7 @@ class LostBlobs:
         self._users: defaultdict[str, set[str]] = defaultdict(set)
 
     def refuse(self) -> None:
-        """Raise Damaged if there are any."""
+        """Raise Damaged if any blob cannot be restored."""
         if self.by_name:
             first = next(iter(self.by_name.values()))
             raise Damaged(
@@ -33,12 +33,12 @@ class LostBlobs:
             )
 
     def find_users(self, state: ReplicaState) -> None:
-        """Note the records and runs of a storage group that refer to them."""
+        """Find the records and runs in a storage group that refer to the lost blobs, for `report`."""
         for digest, user in blob_users(state, self.by_name):
             self._users[digest].add(user)
 
     def report(self, names: Iterable[str], reporter: Reporter) -> None:
-        """Describe those with these names."""
+        """Tell the user about the named lost blobs, and what refers to each."""
         for name in sorted(names):
             blob = self.by_name[name]
             reporter.say(f"lost     blob {name} ({counted(blob.size, 'byte')}): {blob.reason}")

@@ -1,4 +1,4 @@
-"""Decides with which settings a backup is recovered: those of the project here, or else those in the backup."""
+"""Chooses the settings for a recovery: those of the local project, or else those saved in the backup."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ SAVED_FLAGS = ("storage_nodes", "worker_nodes", "scheduler_nodes", "ports", "htt
 
 @frozen
 class Target:
-    """Where a system is recovered."""
+    """The settings, directories and blob store into which a system is recovered."""
 
     project: Project
     data: Path
@@ -39,7 +39,7 @@ class Target:
     config: str
     """The text of `dida.toml`, if it must be written."""
     name: str
-    """That of this machine, in a cluster."""
+    """This machine's name in the cluster; empty without a cluster."""
     cluster: ClusterSettings | None
     replaced: dict[str, dict[str, str]]
     paused_backups: tuple[str, ...]
@@ -51,12 +51,15 @@ class Target:
 
     @property
     def has_own_blobs(self) -> bool:
-        """True unless the blobs go to the place that the setting `blobs` names."""
+        """True if the blobs go to the system's default location, and not to one configured with `blobs`."""
         return not self.project.blobs or self.project.blobs in self.replaced["blobs"]
 
 
 def target_of(folder: Path, manifest: Manifest, host: str | None, is_new: bool, keeps_identity: bool) -> Target:
-    """Return the target in the project whose `.dida` is `folder`. It changes nothing, and raises UserError."""
+    """Work out where and with which settings to recover a backup, in the project whose `.dida` is `folder`.
+
+    It changes nothing. Raises UserError.
+    """
     setup = manifest.setup
     cluster = setup.cluster
     defaults = cluster.defaults if cluster else {}
@@ -111,7 +114,7 @@ def target_of(folder: Path, manifest: Manifest, host: str | None, is_new: bool, 
 
 
 def is_elsewhere(path: Path) -> bool:
-    """Return True for a link or a mount point, whose contents another system may share."""
+    """Return True if a path is a symlink or a mount point, so that another system may share its contents."""
     return path.is_symlink() or path.is_mount()
 
 
@@ -134,7 +137,10 @@ def _sharding(project: Project) -> tuple[int, object] | None:
 
 
 def _data_directory(folder: Path, configured: str, is_new: bool) -> str:
-    """A new cluster takes no directory outside its project that has contents, which may be those of production."""
+    """Return the data directory to recover into.
+
+    A new cluster avoids a non-empty directory outside its project, which may hold production data.
+    """
     last = os.fsdecode(StateFolder(folder).last_data.read_bytes()) if StateFolder(folder).last_data.exists() else ""
     data = configured or last or CLUSTER_DATA
     is_outside = not Path(data).resolve().is_relative_to(folder.parent.resolve())

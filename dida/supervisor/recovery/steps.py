@@ -52,7 +52,7 @@ from dida.supervisor.settings import settings
 
 STAGING = "recovery.new"
 LONG_AGO = 86_400.0
-"""The age of the recovered data, in seconds, beyond which its effects are pointed out."""
+"""If the recovered data is older than this many seconds, the user is told about overdue timers and old history."""
 
 
 def from_backup(
@@ -65,7 +65,10 @@ def from_backup(
     is_new: bool = False,
     skip_missing_blobs: bool = False,
 ) -> None:
-    """Recover into the project whose `.dida` is `folder`, as a separate system if `is_new`. Raises DidaError."""
+    """Recover a system from a backup at `dest` into the project whose `.dida` is `folder`. Raises DidaError.
+
+    With `is_new`, it becomes a separate copy of the original.
+    """
     facts.require(folder, Action.RECOVER_FROM_BACKUP)
     repository = Repository(dest)
     progress = Progress(partial(reporter.warn, prefix=""))
@@ -135,7 +138,7 @@ def _suggesting_another() -> Iterator[None]:
 
 
 def from_survivor(folder: Path, host: str | None, reporter: Reporter) -> None:
-    """Make this server a cluster of its own, with the records that it has. Raises DidaError."""
+    """Recover a cluster from this surviving server's records, with it as the only server. Raises DidaError."""
     membership = MachineFolder(StateFolder(folder).membership)
     instead = instead_of_survivor(standing_of(facts.require(folder, Action.RECOVER_FROM_SURVIVOR)))
     machine = membership.machine
@@ -194,7 +197,10 @@ def _compare_with_backups(folder: Path, system: str, last_served: float, reporte
 
 
 def _next_generation(target: Target, system: str, heard: Sequence[Generation], known: Sequence[Setup]) -> Generation:
-    """The clock puts two recoveries in order that know nothing of each other."""
+    """Return the recovered system's new generation, numbered above all those in `heard`.
+
+    The number is at least the Unix time, which orders two recoveries that know nothing of each other.
+    """
     number = max([int(utc().timestamp()), *(each.number + 1 for each in heard)])
     servers = {name for each in known if each.cluster for name in each.cluster.servers}
     if servers:
@@ -233,7 +239,7 @@ def _keep_history(scheduler: Path, reporter: Reporter) -> None:
 
 @contextmanager
 def _replacing(folder: Path, data: Path, old: list[Path], reporter: Reporter) -> Iterator[tuple[Path, Path]]:
-    """Yield two empty directories, whose entries then move into `.dida` and the data directory."""
+    """Yield two staging directories. After the block, move their entries into `.dida` and the data directory."""
     with ExitStack() as stack, archive.explained(data):
         stack.enter_context(claim(folder))
         for path in old:  # nodes that were started by hand may still be running

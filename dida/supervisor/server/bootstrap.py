@@ -1,4 +1,4 @@
-"""Makes a server a member, by taking the steps that `dida.machine.cluster.standing.next_step` decides on."""
+"""Makes a server found or join its cluster, as `dida.machine.cluster.standing.next_step` decides."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ from dida.supervisor.server.volume import Volume
 from dida.supervisor.store_owner import check_no_earlier_cluster
 
 INTERVAL = 0.5
-"""The seconds between two surveys."""
+"""Seconds between rounds of asking the other servers for their state."""
 
 
 @define
@@ -56,14 +56,14 @@ class Bootstrap:
     _previous: Survey = Factory(dict)
 
     def run(self) -> None:
-        """Return once this server is a member, and its name leads to it."""
+        """Block until this server is a member of a cluster, and its host name resolves to this machine."""
         notice = WaitingNotice(self._reporter)
         while (wait := self.run_once()) is not None:
             notice.show(wait.reason)
             sleep(INTERVAL)
 
     def run_once(self) -> Wait | None:
-        """Take the next step, and return None if the server can start."""
+        """Try once to found or join the cluster. Return what to wait for, or None if the server can start."""
         volume = self._volume
         if running_pid(volume.folder) is not None:
             return Wait("for another command to release this directory")
@@ -90,7 +90,10 @@ class Bootstrap:
         return None
 
     def _survey(self, facts: Facts) -> Survey:
-        """Ask the other servers. A member, which the cluster may be waiting for, takes only the answers it needs."""
+        """Ask the other servers for their state, in parallel.
+
+        An existing member stops once it has enough answers, because the cluster may be waiting for it.
+        """
         others = [name for name in self._volume.servers if name != self._volume.name]
         threads = ThreadPoolExecutor(MAX_SERVERS)
         inquiries = {threads.submit(self._inquire, name): name for name in others}
@@ -121,7 +124,10 @@ class Bootstrap:
         return Wait(f"to join through {' or '.join(errors)}")
 
     def _found(self) -> None:
-        """Write the first membership. It exists only once `machine.json` does, so an interruption is harmless."""
+        """Create a new cluster with this server as its first member.
+
+        The membership exists only once `machine.json` does, so an interruption is harmless.
+        """
         volume = self._volume
         check_no_earlier_cluster(self._project)
         founding.check_clean_stop(volume.data, volume.folder)

@@ -1,4 +1,4 @@
-"""The wait of a new cluster's first server until a majority has joined."""
+"""Makes a new cluster's first server wait until a majority of the servers has joined."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from dida.supervisor.reporter import Reporter
 
 INTERVAL = 0.2
 USUAL_START = 15.0
-"""The seconds for which a storage node that does not serve yet is no reason to suspect a loss."""
+"""Seconds that a storage node may take to start serving before the waiting notice suggests `dida recover`."""
 
 
 def is_forming(folder: MachineFolder) -> bool:
@@ -32,7 +32,7 @@ def is_forming(folder: MachineFolder) -> bool:
 def await_majority(
     folder: MachineFolder, pcs: PcsProcess, storage_id: str, each_turn: Callable[[], None], reporter: Reporter
 ) -> None:
-    """Wait until this server's storage node serves together with those of a majority."""
+    """Block until this server's storage node is serving, with a majority of the servers alive in its view."""
     notice = WaitingNotice(reporter)
     started = monotonic()
     while awaited := awaited_for_majority(folder.machine.settings.server_list, _serving(pcs.control, storage_id)):

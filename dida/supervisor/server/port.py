@@ -32,18 +32,18 @@ PATH = "/standing"
 TIMEOUT = 3.0
 MAX_BYTES = 8192
 MAX_CONNECTIONS = 50
-"""The oldest connection is cut to make room for a further one."""
+"""The limit on open connections. Beyond it, the oldest one is closed."""
 NONCE_BYTES = 12
 
 
 class Cipher:
-    """Protects the messages between servers that have the same secret."""
+    """Encrypts and authenticates messages between servers that share a secret."""
 
     def __init__(self, secret: ServerSecret) -> None:
         self._key = AESGCM(secret.derive("server inquiry"))
 
     def encrypt(self, content: bytes, in_reply_to: bytes = b"") -> bytes:
-        """Return a message that differs from every other."""
+        """Encrypt a message with a random nonce, and bind it to the request `in_reply_to`."""
         nonce = os.urandom(NONCE_BYTES)
         return nonce + self._key.encrypt(nonce, content, in_reply_to)
 
@@ -76,7 +76,10 @@ def inquire(server: Address, asker: str, cipher: Cipher) -> Report | str:
 
 
 class ServerPort(ThreadingTCPServer):
-    """Serves in background threads until `close`. An empty host means every address. Raises UserError."""
+    """The HTTP server for health probes and other servers' inquiries. It runs in background threads until `close`.
+
+    An empty host means every address. Raises UserError.
+    """
 
     allow_reuse_address = True
     daemon_threads = True

@@ -24,11 +24,11 @@ from dida.supervisor.reporter import Reporter
 
 STARTING = "the server is starting or stopping"
 QUIET_PERIOD = 3.0
-"""The seconds for which an interruption does not count, since every change of the view causes a short one."""
+"""Seconds for which a pause in the storage node's service is tolerated, since every view change causes one."""
 
 
 class WatchStorage(Duty):
-    """Says what this server waits for whenever its storage node does not serve."""
+    """Polls this server's storage node, and reports what it is waiting for whenever it is not serving."""
 
     name = "watch its storage node"
 
@@ -42,7 +42,7 @@ class WatchStorage(Duty):
         self._served_at = -inf
         self._notice: WaitingNotice | None = None
         self.obstacle = STARTING
-        """Why the server is not ready, or nothing. Other threads read it."""
+        """Why the server is not ready; empty if it is. Other threads read it."""
 
     def run_once(self, now: float) -> None:
         try:

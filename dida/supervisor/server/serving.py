@@ -1,4 +1,4 @@
-"""The life of `dida server`: it becomes a member, and then runs the same supervisor as `dida up`."""
+"""Runs `dida server`, which founds or joins a cluster and then runs the same supervisor as `dida up`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a server's volume says, to the server itself and to the others that ask."""
+"""Reads a server's cluster membership from its volume, for itself and for other servers that ask."""
 
 from __future__ import annotations
 
@@ -36,7 +36,9 @@ class Volume:
         self.incarnation = token_hex(8)
 
     def facts(self) -> Facts:
-        """Return the facts for `dida.machine.cluster.standing`. Raises UserError."""
+        """Return the volume's state, from which `dida.machine.cluster.standing` decides what to do.
+        Raises UserError.
+        """
         facts = facts_for(self.folder, Action.UP)
         return evolve(
             facts,
@@ -48,7 +50,10 @@ class Volume:
         )
 
     def report(self, asker: str) -> Report:
-        """Return the answer to a server that has the secret. A member invites it, unless its name was removed."""
+        """Return this server's state for another, authenticated server.
+
+        A cluster member includes an invitation, unless `asker` was removed from the cluster.
+        """
         report = standing.report_of(self.facts(), self.incarnation)
         if report.volume != "member":
             return report

@@ -1,4 +1,4 @@
-"""`dida debug`: executes a real system's failed step on the host of tests.
+"""`dida debug`: executes a real system's failed step locally, with the in-process system of `dida.testing`.
 
 Read `execution` first.
 """

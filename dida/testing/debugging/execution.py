@@ -111,7 +111,7 @@ class _PrintedLive(MemoryLive):
 
 
 class _Terminal(Surroundings):
-    """The surroundings of a step whose output is not captured, and which reports to nobody."""
+    """The test workers' environment for a debugged step. Output is not captured, and no scheduler gets reports."""
 
     def __init__(self, step: FailedStep, operator: Operator, system: DebugSystem, say: Say) -> None:
         super().__init__(system.durable.now, system.durable.wall)

@@ -44,7 +44,10 @@ class FailedStep:
         return str(self.status["steps"][self.position - 1]["output"]) if self.position else ""
 
     def require_whole_input(self, reads_run_input: bool) -> None:
-        """Raise UserError if the archive has cut a value that the step gets. A later step may not need the run's."""
+        """Raise UserError if a value that the step needs is hidden, or was truncated in the history.
+
+        The run's own input is needed by the first step, and by a later one only with `reads_run_input`.
+        """
         if self.status.get("sensitive") and self.status["input"] == HIDDEN:
             why = "the history does not keep its input" if self.status.get("archived") else "it needs a runner's token"
             raise UserError(f"cannot debug the sensitive run {self.run}: {why}")
@@ -57,7 +60,7 @@ class FailedStep:
         raise UserError(f"the history keeps only part of the input of run {self.run}: debug a more recent failure")
 
     def request(self, meta: Meta, blobs: str) -> Execute:
-        """Return the request that executes it with that storage and that blob store."""
+        """Build the `Execute` request that repeats this step with the storage in `meta` and the blob store `blobs`."""
         status, context = self.status, self.status.get("step_context", {})
         parent = None
         chain = []
@@ -122,7 +125,7 @@ def _failed_call(client: Client, flow: Members) -> str | None:
         raise UserError(f"the flow {run.id} has no failed call: see dida show {run.id}, or test its code with pytest")
 
     def relevance(call: Members) -> tuple[object, ...]:
-        """The flow may have caught some failures, so prefer the one that its own reason quotes."""
+        """Rank a failed call. The flow may have caught some failures, so prefer the one that its own reason quotes."""
         reason = flow.get("reason", "")
         message = call.get("reason", "").partition(": ")[2]
         return call["kind"] == "call", call["name"] in reason, message in reason, call["number"]

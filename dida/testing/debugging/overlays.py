@@ -24,7 +24,7 @@ class RecordOverlay:
         self._copied: set[str] = set()
 
     def before_request(self, request: Request) -> None:
-        """Copy what a request reads or changes. Raises DidaError."""
+        """Copy the records that a request reads or changes from the real system, once each. Raises DidaError."""
         for key in self._keys(request):
             if key not in self._copied:
                 try:

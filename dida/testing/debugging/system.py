@@ -1,4 +1,4 @@
-"""The system that every client of a debugged step reaches in place of the real one."""
+"""A local stand-in for the real system, used by every client in a step that is being debugged."""
 
 from __future__ import annotations
 
@@ -26,13 +26,16 @@ from dida.testing.client import LocalClient, LocalSystem
 from dida.testing.debugging.overlays import BlobOverlay, RecordOverlay
 
 _OF_SOURCE = ("after", "leader")
-"""The members of a reply that only mean something in the real system."""
+"""The reply fields that are removed because they only make sense in the real system."""
 MAX_SHOWN = 1000
 """The most characters of a value that are printed."""
 
 
 class DebugSystem(LocalSystem):
-    """Reads from the `source`, keeps changes in memory, and passes what would be sent to `say`."""
+    """A local system that reads from the real one (`source`) but keeps all changes in memory.
+
+    Runs, signals and cancellations are printed through `say` instead of being sent.
+    """
 
     def __init__(self, source: Client, say: Callable[[str], None]) -> None:
         super().__init__("no operators")  # the application is imported later, when it cannot reach the source
@@ -45,7 +48,7 @@ class DebugSystem(LocalSystem):
 
     @contextmanager
     def installed(self) -> Iterator[None]:
-        """Answer all clients of this process except the source."""
+        """Redirect all clients of this process, except `source`, to this system during the block."""
         bypass_stand_in(self._source)
         substitutes[self.catalog.blobs] = self._blobs
         Driver.stand_in = self

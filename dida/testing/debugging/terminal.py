@@ -11,7 +11,7 @@ from typing import Any, TextIO, cast
 from dida.base.text import escape_controls
 
 DEBUGGER_MODULES = ("bdb", "pdb")
-"""What is written below these modules passes unchanged, because debuggers use colours and move the cursor."""
+"""Output is not escaped while one of these modules is on the stack, since debuggers use colours and move the cursor."""
 
 
 class _EscapingStream:

@@ -30,16 +30,16 @@ from dida.testing.simulator.plan import FIELDS
 from dida.testing.simulator.scenario import Simulation, plan_of
 
 TOO_LONG = 120
-"""Processor time after which a seed has failed, in seconds: the nodes are in a loop."""
+"""The CPU seconds after which a seed fails, because its nodes are presumably stuck in a loop."""
 CHUNK = 5
-"""Seeds that a process runs before it reports."""
+"""How many seeds a process runs before it reports."""
 SHOWN = 5
-"""Findings of a failing seed that are printed; the others are counted."""
+"""How many findings are printed for a failing seed. The rest are only counted."""
 
 
 @frozen
 class Failure:
-    """A seed that did not keep all promises."""
+    """A seed whose simulation has violated a guarantee, with the findings."""
 
     seed: int
     wrong: list[str]
@@ -48,7 +48,7 @@ class Failure:
 
 @define
 class Played:
-    """The results of some seeds."""
+    """The accumulated failures and statistics of several simulated seeds."""
 
     seeds: int = 0
     failed: list[Failure] = Factory(list)
@@ -98,7 +98,7 @@ def play(seeds: Sequence[int], given: Mapping[str, str]) -> Played:
 
 
 def judged(simulation: Simulation) -> list[str]:
-    """Run a simulation and return what is wrong with it; one that does not end is wrong, too."""
+    """Run a simulation and return its findings. Exceeding `TOO_LONG` counts as a failure."""
 
     def ring(number: int, frame: FrameType | None) -> None:
         raise TimeoutError(f"not at its end after {TOO_LONG} s: the nodes are in a loop")
@@ -205,7 +205,7 @@ def _say(*lines: str) -> None:
 
 
 _STAMP = re.compile(r'"(?:cluster|sender|view|deadline|at|oldest)":(?:"[^"]*"|[-+0-9.e]+),?')
-"""Members that nearly every message between nodes carries, and that a reader of a trace does not need."""
+"""Matches the JSON fields that nearly every message between nodes carries, so that a trace can omit them."""
 
 
 def _trace(text: str) -> None:
@@ -310,7 +310,7 @@ def _options() -> argparse.ArgumentParser:
 
 
 def main(words: Sequence[str] | None = None) -> int:
-    """Run the command; return 0 if every promise was kept, 1 if not, 2 if the options are invalid."""
+    """Run the command. The exit status is 0 if all guarantees held, 1 if not, and 2 for invalid options."""
     parser = _options()
     options = parser.parse_args(words)
     given = {name: getattr(options, name) for name in FIELDS if getattr(options, name) is not None}

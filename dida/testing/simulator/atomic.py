@@ -1,7 +1,8 @@
-"""Atomic steps in a simulation: they run ahead with the real code, and their commits are accounted for.
+"""Simulates atomic steps, which a worker can run speculatively within a workflow's turn ("run ahead").
 
-`deposit` adds one to a till, whether it runs ahead or on its own. `move` is a transfer between the bank's accounts, and
-declines unless it runs ahead, because simulated steps on their own have no multi-key commit.
+The real run-ahead code is used, and its commits are checked. `deposit` adds one to a counter (a till), whether it runs
+ahead or on its own. `move` is a transfer between the bank's accounts, and declines unless it runs ahead, because
+simulated steps on their own have no multi-key commit.
 """
 
 from __future__ import annotations
@@ -37,12 +38,12 @@ class AtomicSteps:
         self._deposits: set[str] = set()
         """The ids of the calls of `deposit` in committed histories."""
         self.ran_ahead: set[str] = set()
-        """The ids of the calls whose runs were first committed as ended."""
+        """The ids of the calls that ran speculatively, so that their runs were already done when first committed."""
 
     # --- workers --------------------------------------------------------------------------------
 
     def answer(self, worker: Process, turn: Turn, then: Callable[[dict[str, Any] | None], None]) -> None:
-        """Run a turn, and pass on the members of its reply."""
+        """Run a workflow's turn and any speculative steps, then call `then` with the reply's fields."""
         world = self._world
         members = world.followers.take(worker, turn)
         if members is None or turn.ahead is None:
@@ -123,7 +124,7 @@ class AtomicSteps:
             self._bank.history.append(Observation(f"the batch of {proposed}", proposed, cluster.now, reads, writes))
 
     def judge(self, jobs: Mapping[str, Job], failed: Mapping[str, int]) -> Iterator[str]:
-        """Each deposit that a history records is in a till, once."""
+        """Yield violations of the rule that each recorded `deposit` call has incremented a counter exactly once."""
         world = self._world
         alone = sum(failed.get(child, 1) for child, names in world.started.items() if names == ("deposit",))
         expected = alone + len(self._deposits & self.ran_ahead)

@@ -56,12 +56,12 @@ QUEUES = NARROW, SLOW = (
     ChangeQueue("set", "slow", rate=RATE),
 )
 RARE = ChangeQueue("set", "rare", rate=0.1)
-"""A rate whose starts are stored, since its interval is longer than a new leader waits."""
+"""A queue with so low a rate that its start times must be stored: its interval exceeds a new leader's wait."""
 SCHEDULE = ChangeSchedule("set", "ticks", operators=("looks",), every=1.0, overlap="allow", catch_up="all")
 
 
 class Audit:
-    """The ledger as it is committed. Its methods raise AssertionError."""
+    """Tracks the committed ledger in a simulation, and checks its invariants. Violations raise AssertionError."""
 
     def __init__(self, world: SimulatedRuns, releases: Releases) -> None:
         self.world = world
@@ -70,22 +70,22 @@ class Audit:
         self.after_commit: Callable[[], None] = lambda: None
         self.atomic = AtomicSteps(world, world.bank)
         self.jobs: dict[str, Job] = {}
-        """All that were ever committed, including those that have been deleted or dropped."""
+        """Every job that was ever committed, by id, including those since deleted or dropped."""
         self.open: list[str] = []
         self.leader = Leader("", "", 0, ())
         self.failovers = 0
         self.logs: dict[tuple[int, str], list[Done]] = {}
-        """By term and child: the calls of the execution whose success the leader took."""
+        """The storage calls of the successful execution that the leader accepted, by leader term and child run."""
         self.failed: dict[str, int] = {}
         """The children whose failure is recorded, with the number of updates that they had made."""
         self.waits: dict[str, Postponed] = {}
         """The latest wait of each run that has had a step postponed."""
         self.results: dict[tuple[str, str], float] = {}
-        """By key and value, when each result that was ever committed expires."""
+        """The expiry time of every result that was ever committed, by key and value."""
         self.stranded: set[str] = set()
         """The steps that may have given up their slots, because only reserved workers could be reached."""
         self._slotless: dict[tuple[int, Version | None], set[str]] = {}
-        """For each batch, the stranded steps that still had no worker when its leader first proposed it."""
+        """For each batch, the steps in `stranded` that still had no worker when its leader first proposed it."""
         self._releases = releases
         self._progress = Progress()
         self._sharing = Sharing()
@@ -94,7 +94,9 @@ class Audit:
         self._batches: dict[tuple[int, Version | None], float] = {}
         """When the first attempt at each batch was sent."""
         self._clocks: dict[str, Callable[[], float]] = {}
-        """The wall clock of each leader's life. A batch may show as committed only after its leader has restarted."""
+        """The wall clock of each leader incarnation. A batch may show as committed only after its
+        leader has restarted.
+        """
         self._last_starts: dict[str, float] = {}
         self._first_ticks: dict[str, float] = {}
 
@@ -112,7 +114,7 @@ class Audit:
                 self._proposed[row] = request, began  # that was a refused attempt at the previous batch
 
     def _still_stranded(self, leader: Leader) -> set[str]:
-        """Return the stranded steps that have no worker. Any other step counts against its queue's concurrency."""
+        """Return the steps in `stranded` that have no worker. Any other step counts against its queue's concurrency."""
         children = self.world.schedulers[leader.url].machine.runs.children
         return self.stranded - {run.id for run in children.values() if not run.unassigned}
 
@@ -176,7 +178,9 @@ class Audit:
         self.after_commit()
 
     def _check_wait(self, old: Job, job: Job, new: Postponed | None) -> None:
-        """A postponed step makes no update while it waits, and is not launched before its time."""
+        """Assert that a postponed step is not launched early, and record its update count, which must not grow
+        meanwhile.
+        """
         if new is not None:
             self.failed[old.child] = job.updates
         if not self.has(f"Postponed/{job.id}"):
@@ -208,7 +212,7 @@ class Audit:
                 del self.failed[job.child]
 
     def _on_success(self, child: str, output: str) -> None:
-        """Leave it to the checker of plain runs that the child's updates are those of the recorded execution."""
+        """Record a child run's success, so that the checker of plain runs compares its updates with that execution."""
         world = self.world
         world.told[child] = Told(DONE, output, self.logs[self.leader.term, child], world.updates_of(child))
 
@@ -292,15 +296,15 @@ class Audit:
         assert ticks == list(range(len(ticks))), f"the schedule does not have one run per tick: {ticks}"
 
     def has(self, key: str) -> bool:
-        """Return True if a row is committed, loose or in a pack."""
+        """Return True if a ledger row is committed, either as its own record or inside a pack of rows."""
         return key in self.stored.rows
 
     def table(self) -> Table:
-        """Return the committed rows, with those of the packs."""
+        """Return a table of all committed ledger rows, including the packed ones."""
         return Table(self.stored.rows)
 
     def judge(self) -> list[str]:
-        """Return what is wrong with the records that all members ended with."""
+        """Compare the storage's final records with the committed ledger, and return the violations."""
         world = self.world
         store = next(node.replica for node in world.cluster.nodes.values() if node.replica).state.store
         wrong = [late for child in self.failed if (late := self._late(child, world.stored(child, [])))]
@@ -312,7 +316,9 @@ class Audit:
         return wrong if self.open else [*wrong, *chain(*at_rest)]
 
     def _writes(self) -> Iterator[str]:
-        """In the ledger's group, the writes of a finished step are never lost, and the later steps see them."""
+        """Yield each write of a finished step that was lost, or that a later step missed. Only the ledger's group is
+        checked.
+        """
         for job in self.jobs.values():
             written: dict[str, Version] = {}
             for access in (each for step in job.steps for each in step.records if self.world.cluster.holds(each.key)):
@@ -325,7 +331,9 @@ class Audit:
                         yield f"{key} {version} is lost, though a finished step of {job.id} wrote it"
 
     def _counters(self) -> Iterator[str]:
-        """A transfer takes one from x, and then adds one to y."""
+        """Yield a violation if counter x or y disagrees with the ledger. Each transfer decrements x,
+        then increments y.
+        """
         world = self.world
         made = Counter(self.failed.get(child, 2) for child, names in world.started.items() if names == ("transfer",))
         for key, change in (("x", -made[1] - made[2]), ("y", made[2])):
@@ -335,7 +343,10 @@ class Audit:
 
 
 def _has_waited(old: Job, new: Job) -> bool:
-    """Return True if a step has waited in the ledger during a batch. One that its worker retries is not fenced."""
+    """Return True if a step waited in the ledger between these two versions of its job.
+
+    A retry by the worker itself does not count, and is recognized by its unchanged epoch.
+    """
     if old.phase == WAITING:
         return True
     return new.attempts[0] > old.attempts[0] and (new.generation, new.epoch) != (old.generation, old.epoch)

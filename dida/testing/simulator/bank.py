@@ -62,21 +62,21 @@ class Bank:
         self.accounts, self.rates = self.keys("account", 4), self.keys("rate", 2)
         self.history: list[Observation] = []
         self.written: dict[str, set[str]] = {}
-        """Tag of a commit to the accounts that it gives a value."""
+        """For each commit's tag, the accounts that it sets to a value."""
         self.refused: set[str] = set()
-        """Tags that must never be stored."""
+        """The tags of refused commits, whose values must never be stored."""
         self.stopping = False
         self.working = 0
         self._awaited: dict[Any, Script[None]] = {}
         self._tokens = count()
 
     def keys(self, prefix: str, number: int) -> list[str]:
-        """Return that many keys of the cluster's group."""
+        """Return `number` keys with this prefix that belong to the cluster's storage group."""
         mine = filter(self.cluster.holds, (f"{prefix}-{n}" for n in count()))
         return [next(mine) for _ in range(number)]
 
     def begin(self) -> None:
-        """Start the tellers; late enough for the coordinator switch to meet traffic and faults."""
+        """Start the tellers after a random delay, so that the coordinator switch happens amid traffic and faults."""
         delay = self.rng.uniform(0, self.plan.faults / 5)
         self.working = self.plan.tellers
         for number in range(self.plan.tellers):
@@ -112,7 +112,7 @@ class Bank:
             self.working -= 1
 
     def check(self, node: Node) -> None:
-        """Assert that a member shows no part of a transfer."""
+        """Assert that a node's accounts add up to the total, so that no transfer is partly visible."""
         if self.plan.tellers and node.replica is not None and node.replica.context.view is not None:
             for ledger in (False, True):
                 entries = [node.replica.state.store.current(stored_key(key, ledger)) for key in self.accounts]
@@ -143,14 +143,14 @@ class Bank:
 
 
 class Teller:
-    """One client. It sends each request to any node, and repeats it with the same id until it has an answer."""
+    """A simulated bank client. It sends each request to a random node, and retries with the same id until answered."""
 
     def __init__(self, bank: Bank, name: str) -> None:
         self.bank, self.name, self.rng = bank, name, bank.rng
         self.after: Timestamp = {}
         self.number = self.session = 0
         self.floors: dict[str, Version] = {}
-        """Versions that replies to commits have shown: no later read may be older."""
+        """For each key, the version last seen in a commit's reply. No later read may return an older one."""
 
     @property
     def tag(self) -> str:
@@ -164,7 +164,7 @@ class Teller:
                 yield from self.rng.choices(jobs, (6, 2, 3, 1, 5, 1, 1, 1))[0]()
 
     def in_ledger(self) -> bool:
-        """Choose a namespace. The ledger's is not for tellers if a scheduler uses it."""
+        """Randomly decide whether to use the ledger's key namespace. Never do so if a scheduler uses it."""
         return self.rng.random() < 0.3 and not self.bank.plan.durable
 
     def transfer(self) -> Script[None]:
@@ -233,7 +233,9 @@ class Teller:
         return checks, amounts
 
     def commit(self, checks: Checks, amounts: dict[str, int], ledger: bool = False) -> Script[bool]:
-        """Return True if it was applied. A refusal counts as an atomic read of all checked keys."""
+        """Send a transaction, and return True if it was applied. A refusal counts as an atomic read of all checked
+        keys.
+        """
         writes = {key: f"{amount} {self.tag}" if amount else None for key, amount in amounts.items()}
         self.bank.written[self.tag] = {key for key in writes if writes[key] and key in self.bank.accounts}
         invoked = self.bank.cluster.now
@@ -271,7 +273,7 @@ class Teller:
 
 
 def _known(versions: Checks, ledger: bool = False) -> dict[str, Version]:
-    """Return versions by stored key. An absent account is left out: any of its deletions may have been seen."""
+    """Return the versions by stored key, omitting absent accounts, since it is unknown which deletion was seen."""
     return {
         stored_key(key, True) if ledger else key: version or UNWRITTEN
         for key, version in versions.items()

@@ -1,4 +1,4 @@
-"""A simulated attempt's items, results and calls of `once`, on their way to the leader (`dida.worker.server.live`)."""
+"""Sends a simulated attempt's stream items, results and `once` calls to the leader, like `dida.worker.server.live`."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ from dida.worker.core.outbox import Outbox
 
 
 class Channel:
-    """Of one attempt. Its items are sent when it next calls `flush` or `once`."""
+    """One simulated attempt's channel to the leader. Emitted items are buffered until `flush` or `once`."""
 
     def __init__(self, world: SimulatedRuns, worker: Process, request: Execute) -> None:
         self._world, self._worker, self._request = world, worker, request
         self._life, self._outbox = worker.life, Outbox(request)
 
     def emit(self, text: str, *once: str) -> None:
-        """Keep an item."""
+        """Buffer a stream item."""
         self._outbox.add(json.dumps(text), once)
 
     def _ask(self, message: Emit | Once | PutResult, then: Callable[[Ok | No], None]) -> None:
@@ -41,7 +41,7 @@ class Channel:
         world.ask(self._worker, scheduler, partial(_deliver, scheduler, message), answered)
 
     def flush(self, then: Callable[[], None]) -> None:
-        """Store the items so far."""
+        """Send the buffered items to the leader, then call `then`."""
 
         def stored(reply: Ok | No) -> None:
             assert message is not None
@@ -51,7 +51,7 @@ class Channel:
         self._ask(message, stored) if (message := self._outbox.message()) else then()
 
     def once(self, name: str, value: str | None, then: Callable[[Ok | No], None]) -> None:
-        """Ask for a record, or store one."""
+        """Flush, then look up the value of `once` under `name`, or store `value` if one is given."""
         self.flush(partial(self._ask, self._outbox.once(RecordOnce(name, value)), then))
 
     def report(self, key: str, value: str, then: Callable[[Ok | No], None]) -> None:

@@ -1,16 +1,16 @@
-"""Checks whether a history keeps the promises of the storage. Each returns what is wrong, as text.
+"""Checkers that test a history of operations against the storage's guarantees. Each returns violations as text.
 
-- `linearizable`: updateIfs and latest reads of a key, by the search of Wing and Gong (1993) with Lowe's
-  cache of visited states (2017); exact, for short histories. Running out of steps is a failure.
-- `chain`: the same operations in near-linear time, for long histories of keys that only updateifs write: every
-  success names the value that it replaced, so the order is known.
+- `linearizable`: updateIfs and latest reads of a key, by the search of Wing and Gong (1993) with Lowe's cache of
+  visited states (2017); exact, for short histories. Running out of steps is a failure.
+- `chain`: the same operations in near-linear time, for long histories of keys that only updateifs write: every success
+  names the value that it replaced, so the order is known.
 - `real_time`: updateifs and latest reads of any key never go back, and see all writes that were acknowledged.
 - `sessions`: read your writes, monotonic reads, monotonic writes, writes follow reads, and causality across keys.
-- `predecessors`, `once`: what is stored in the end is an order in which each updateif replaced what it says.
+- `predecessors`, `once`: in the final store, each updateif follows the value that it expected, and none is repeated.
 - `runs`: the consistency along chains, from the provenance of their runs.
 - `nobody`, `one_value`: no reply shows what nobody wrote, or two values of one version.
 
-The module is long because it has one checker for each promise.
+The module is long because it has one checker for each guarantee.
 
 Values are unique. All but the first take time in proportion to the history (times its logarithm), so they suit
 histories of real processes, too. `lost` are the versions that died with a crashed replica.
@@ -40,11 +40,11 @@ Stored = Mapping[str, list[tuple[Version, str]]]
 
 
 def linearizable(history: History, initial: str | None) -> str | None:
-    """Return why no order of the updateIfs and latest reads of one key explains all replies; None if one does.
+    """Check that one key's updateIfs and latest reads are linearizable. Return None if so, or else the reason.
 
-    An operation of unknown outcome may take effect at any later time, or never; plain reads are left out. So of two
-    ways to one state with the same replies, one that has used up only a part of the other's is as good; those that use
-    the fewest are tried first.
+    An operation of unknown outcome may take effect at any later time, or never. Plain reads are ignored. If two search
+    paths reach the same state, one that has used only a subset of the other's unknown operations is at least as good,
+    so paths that use the fewest are tried first.
     """
     heard = (OK, NO)
     events = [
@@ -82,7 +82,7 @@ def linearizable(history: History, initial: str | None) -> str | None:
 
 
 def beginning(history: History, most: int = MAX_OPERATIONS) -> History:
-    """Return the part of a history before its `most`-th operation: linearizable if the whole is."""
+    """Truncate a history to its first `most` operations. The result is linearizable if the whole history is."""
     events = sorted(history, key=lambda e: e.invoked)
     if len(events) <= most:
         return events
@@ -111,7 +111,10 @@ def _possible(event: Event, state: str | None) -> bool:
 
 
 def chain(history: History, initial: str | None) -> list[str]:
-    """Return forks, values from nowhere and real-time inversions of one key that only updateifs write."""
+    """Check that the updateifs on one key form a single chain, and return the violations.
+
+    These are forks, values that nobody wrote, and real-time inversions. Only updateifs may write the key.
+    """
     wrong: list[str] = []
     parent: dict[str, str | None] = {}
     child: dict[str | None, str] = {}
@@ -161,7 +164,9 @@ def chain(history: History, initial: str | None) -> list[str]:
 
 
 def _back_in_time(history: History, place: dict[str | None, int]) -> list[str]:
-    """Return replies that show less of the chain than a reply that came before they were asked for."""
+    """Report stale replies: those that show an earlier value than a reply that arrived before their
+    request was sent.
+    """
     wrong = []
     answers = []
     for event in history:
@@ -181,7 +186,7 @@ def _back_in_time(history: History, place: dict[str | None, int]) -> list[str]:
 
 
 def real_time(history: Iterable[Event], lost: Collection[Shown] = ()) -> list[str]:
-    """Return updateifs and latest reads that show less than what was acknowledged before they were asked for."""
+    """Report updateifs and latest reads that missed a version which was acknowledged before they were sent."""
     wrong: list[str] = []
     floors: dict[str, tuple[list[float], list[Version]]] = {}
     events = list(history)
@@ -213,10 +218,10 @@ Context = dict[str, Version]
 
 
 def written_again(history: Sequence[Event]) -> set[Shown]:
-    """Return the versions that may have been lost for a while, although they are there in the end.
+    """Return the versions that may have been lost and then recreated by a retry.
 
     A plain write can be read before it is acknowledged, and then be lost. Its retry may make the same version again.
-    That needs a session to have heard of a loss while the write was still unanswered.
+    This is only possible if some session was told of a loss while the write was still unanswered.
     """
     losses = [event.returned for event in history if event.outcome == LOST]
     writes = [event for event in history if event.verb == "write"]
@@ -229,11 +234,13 @@ def sessions(
 ) -> list[str]:
     """Return violations of the session guarantees and of causality.
 
-    What a session saw of lost versions counts until it heard of the loss; what it learned of them through others does
-    not count. Where two sides of a partition go on, `views` has the name of each view with that of the view which it
-    changes. Then a session that hears of a loss, or is answered in a view that does not continue the one before, nor
-    the other way round, goes over to the other side, and begins again; and lost versions neither count nor are judged:
-    a session that goes over may have nothing in its timestamp any more that would show them.
+    A lost version that a session saw itself counts until the session is told of the loss. One that it only learned of
+    through other sessions does not count.
+
+    `views` is given if both sides of a partition continue, and maps each view's name to its predecessor's. A session
+    then switches sides and starts afresh when it is told of a loss, or is answered in a view that is neither an
+    ancestor nor a descendant of its last one. Lost versions are then ignored, since the timestamp of a session that
+    switches may no longer reveal them.
     """
     forks = views is not None
     place: dict[str, str] = {}
@@ -286,7 +293,7 @@ def sessions(
 
 
 def _line(view: str, views: Mapping[str, str]) -> Iterator[str]:
-    """Yield the view, and those that it continues."""
+    """Yield a view and all its predecessors, newest first."""
     while view:
         yield view
         view = views.get(view, "")
@@ -302,10 +309,10 @@ def _raise(context: Context, other: Mapping[str, Version]) -> None:
 
 
 def runs(touched: Mapping[str, Iterable[Access]]) -> list[str]:
-    """Return violations of the consistency along chains.
+    """Return violations of consistency across the steps of each run.
 
-    `touched` is what each run reports that it has read and written, in order: a run sees its own writes, reads a record
-    in one version, and sees what the writers of what it has read had seen.
+    `touched` has each run's reported reads and writes, in order. A run must see its own writes, read each record in one
+    version, and see everything that the writers of the values it reads had seen.
     """
     wrong: list[str] = []
     causes: dict[Access, Context] = {}
@@ -344,9 +351,9 @@ def runs(touched: Mapping[str, Iterable[Access]]) -> list[str]:
 
 
 def nobody(history: Iterable[Event], stored: Stored | None = None, forks: bool = False) -> list[str]:
-    """Return values that nobody wrote, or not yet, or whose writer heard that nothing was written.
+    """Report values that were read or stored although nobody had written them yet, or their write was refused.
 
-    The last does not count where two sides of a partition go on: the other side may have done it.
+    With `forks`, refusals do not count, because the other side of a partition may have applied the write.
     """
     events = list(history)
     writers = {(e.key, e.value): e for e in events if e.changes}
@@ -371,7 +378,7 @@ def nobody(history: Iterable[Event], stored: Stored | None = None, forks: bool =
 
 
 def one_value(history: Iterable[Event], lost: Collection[Shown] = ()) -> list[str]:
-    """Return versions that were shown with two values (the version of a lost update may be given again)."""
+    """Report versions that were seen with two different values. Lost versions are exempt, since they may be reused."""
     wrong = []
     values: dict[tuple[str, Version], str] = {}
     for event in history:
@@ -385,7 +392,7 @@ def one_value(history: Iterable[Event], lost: Collection[Shown] = ()) -> list[st
 
 
 def one_update(history: Iterable[Event]) -> list[str]:
-    """Return versions that two updates have made, tombstones included."""
+    """Report versions, including tombstones, that two different updates have both produced."""
     made: dict[tuple[str, Version], Event] = {}
     events = [(e, e.version) for e in history if e.changes and e.outcome == OK]
     return [
@@ -410,7 +417,7 @@ def forward(history: Iterable[Event]) -> list[str]:
 
 
 def once(stored: Stored) -> list[str]:
-    """Return updates that were executed twice: unique values have one version each."""
+    """Report updates that were applied twice. Written values are unique, so each must have only one version."""
     wrong = []
     for key, versions in stored.items():
         values = [value for _, value in versions]
@@ -419,7 +426,7 @@ def once(stored: Stored) -> list[str]:
 
 
 def predecessors(history: Iterable[Event], stored: Stored) -> list[str]:
-    """Return stored updateifs that do not stand right after the value that they compared with."""
+    """Report stored updateifs whose preceding version does not have the value that they expected."""
     wrong = []
     olds = {(e.key, e.value): e.old for e in history if e.verb == "updateif"}
     for key, versions in stored.items():

@@ -39,7 +39,9 @@ class CheckpointStarts:
         self._wrong = wrong
 
     def recover(self, node: Node, config: Config, me: Member, now: float) -> Recovered:
-        """Return what a node recovers, and report each field in which the whole log would give another state."""
+        """Recover a node's state through checkpoints, and report each field that differs from a replay of its whole
+        log.
+        """
         recovery = Recovery(config, me, now)
         ends_with_held_records = []
         for begin, end in pairwise([0, *node.write_ends]):
@@ -59,7 +61,10 @@ class CheckpointStarts:
         return recovered
 
     def _choose_ends(self, possible: Sequence[int], preferred: Sequence[int]) -> list[int]:
-        """Choose where segments end. Records are seldom held back, so half of the choices are among those places."""
+        """Randomly choose where log segments end.
+
+        About half are taken from `preferred`, the rare positions at which records are held back.
+        """
         ends = set()
         for _ in range(self._rng.randint(1, self._most)):
             choices = preferred if preferred and self._rng.random() < 0.5 else possible
@@ -70,7 +75,9 @@ class CheckpointStarts:
 def through_checkpoints(
     entries: Sequence[Entry], ends: Sequence[int], config: Config, me: Member, now: float
 ) -> Recovered:
-    """Return what a start recovers from a log whose segments end after these numbers of entries."""
+    """Write entries to a real log, with a checkpoint at each index in `ends`, and return the state
+    recovered from it.
+    """
     with TemporaryDirectory(dir=MEMORY_DISK if MEMORY_DISK.is_dir() else None) as name:
         folder = Path(name)
         with closing(Log(folder, Found(), segment=1)) as log:  # each sync ends a segment

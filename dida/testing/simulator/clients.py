@@ -1,6 +1,6 @@
-"""The clients of a simulation: sessions that do one operation after the other, and retry when they must.
+"""The simulated storage clients: sessions that perform one operation at a time, and retry when they must.
 
-The module is a little long because what a session asks and what it makes of the reply belong together.
+The module is a little long because sending requests and interpreting their replies belong together.
 """
 
 from __future__ import annotations
@@ -37,23 +37,25 @@ from dida.testing.simulator.witness import Witness
 
 INITIAL = "initial"
 DEADLINE = 1.0
-"""Time that a request may take beside the node's gossip delay twice, in seconds."""
+"""The base deadline of a request, in seconds. Twice the gossip delay is added to it."""
 SLACK = 0.1
-"""Time after its deadline that a reply may still take, in seconds: ticks, and the way."""
+"""Seconds by which a reply may miss its deadline, to allow for ticks and network delay."""
 PATIENCE = 4.0
-"""Time after which a client no longer retries, and never learns the outcome, in seconds."""
+"""Seconds after which a client stops retrying an update, and never learns its outcome."""
 CALM_OPERATIONS = 3
-"""Operations of each session in the end, when nothing goes wrong any more: then nothing may be refused."""
+"""How many operations each session performs in the final, fault-free phase, in which none may be refused."""
 
 
 def is_deleted_now_and_then(key: str) -> bool:
-    """Return True if records of that kind are created and deleted, again and again."""
+    """Return True for the keys whose records the workload repeatedly creates and deletes."""
     return key.startswith("del")
 
 
 @define(eq=False)
 class Session:
-    """A client: one operation at a time, its timestamp carried along, retries with the same id."""
+    """A simulated client's state. It sends one operation at a time, with its causal timestamp, and reuses ids on
+    retries.
+    """
 
     number: int
     node: str
@@ -62,12 +64,13 @@ class Session:
     versions: dict[str, Version] = Factory(dict)
     count: int = 0
     lives: int = 0
-    """How often its update ids have begun a new session: when an operation is given up, its id must not be
-    forgotten."""
+    """The session number in its update ids. It grows when an update is abandoned, so that the storage does not forget
+    that update's id.
+    """
     event: Event | None = None
     with_id: bool = True
     plain: bool = False
-    """True if the operation is a plain request: a session on its own, with nothing but a key and a value."""
+    """True if the current operation is sent with only a key and a value. It then counts as a session of its own."""
     tries: int = 0
     uncertain: bool = False
     """True if an earlier try may have taken effect."""
@@ -84,7 +87,7 @@ class Clients:
     """All sessions, and the history of what they did."""
 
     def __init__(self, cluster: Cluster, plan: Plan, rng: Random, fast_rng: Random, wrong: list[str]) -> None:
-        """`fast_rng` chooses the plain requests, `rng` all else: so a plan without them keeps its course."""
+        """`fast_rng` only chooses the plain requests, so that a plan without them draws the same numbers from `rng`."""
         self.cluster = cluster
         self.plan = plan
         self.rng = rng
@@ -96,11 +99,14 @@ class Clients:
         self.stopping = False
         self.witness = Witness(cluster, plan, self._report)
         self.writers: dict[str, list[Event]] = {}
-        """The sessions, as in their update ids, and those of their changes that were acknowledged."""
+        """The acknowledged updates of each session, by the session name in their update ids."""
         self._expected: dict[Any, tuple[int, int]] = {}
-        """Requests that must be answered in time if their node stays alive: its epoch and pauses at their arrival."""
+        """For each request that must be answered in time, its node's epoch and pause count when it arrived.
+
+        A node that has crashed or paused since then is excused.
+        """
         self._taken_in_view: set[Any] = set()
-        """Requests that arrived before their node had left its view."""
+        """The requests that reached their node while it was still a member of its view."""
         mine = [i for i in range(100 * plan.keys) if all(cluster.holds(f"{kind}{i}") for kind in ("cas", "mix"))]
         self.keys = [f"{kind}{i}" for kind in ("cas", "mix") for i in mine[: plan.keys]]
         if plan.deletes:
@@ -110,7 +116,7 @@ class Clients:
     # --- the course of it -----------------------------------------------------------------------
 
     def prepare(self) -> None:
-        """Give every key one value."""
+        """Write an initial value to every key, except those that the workload deletes."""
         for key in self.keys:
             if is_deleted_now_and_then(key):
                 continue
@@ -124,7 +130,10 @@ class Clients:
         self.cluster.ask(next(iter(self.cluster.nodes)), request, ("prepare", number, session, reads))
 
     def _on_prepared(self, number: int, session: str, reads: bool, reply: Reply) -> None:
-        """After `session-expired`, a read tells whether the write was made. If not, a new session makes it."""
+        """Handle the reply to a key's initial write, and retry if it failed.
+
+        After `session-expired`, a read tells whether the write was made. If not, a new session makes it.
+        """
         if isinstance(reply, Ok):
             event = self.history[number]
             event.outcome, event.version, event.returned = OK, Version.parse(reply.words[-1]), self.cluster.now
@@ -152,7 +161,9 @@ class Clients:
         self.stopping = True
 
     def settle(self) -> None:
-        """Let every session do a few more operations, at once: nothing may be refused now."""
+        """Start the final, fault-free phase, in which each session does a few more operations and none
+        may be refused.
+        """
         self.stopping = False
         self.calm = True
         for session in self.sessions:
@@ -207,7 +218,9 @@ class Clients:
         self._try(session)
 
     def _choose(self, event: Event, roll: float, value: str, old: str | None, version: Version | None) -> None:
-        """Choose what is done with a record that is deleted now and then; the session has seen that value last."""
+        """Choose an operation on a key that is repeatedly deleted. `old` and `version` are what the
+        session last saw.
+        """
         if roll < 0.25:
             event.verb, event.value = "create", value
         elif roll < 0.35:
@@ -220,7 +233,9 @@ class Clients:
             event.latest = True
 
     def _may_be_plain(self, event: Event) -> bool:
-        """Return True if the operation is a read of any version, or a write that need not be held by all."""
+        """Return True if an operation needs no options: an ordinary read, or a write that need not
+        reach all replicas.
+        """
         if event.verb == "read":
             return not event.latest and event.wanted is None
         return event.verb == "write" and not event.everywhere
@@ -279,12 +294,12 @@ class Clients:
             self.cluster.at(request.deadline + SLACK, lambda: self._due(node, token))
 
     def _due(self, node: Node, token: Any) -> None:
-        """Check at its deadline that a node that was alive all the time has answered."""
+        """At a request's deadline, report a node that has not answered although it never crashed or paused."""
         if self._expected.pop(token, None) == (node.epoch, node.pauses) and node.replica and not node.paused:
             self._report(f"{node.name} did not answer c{token[0]} in time")
 
     def _silent(self, session: Session, token: Any) -> None:
-        """Retry at another node, with the same id: no reply came in time."""
+        """Handle a request that got no reply: mark its outcome as uncertain, then retry or give up."""
         if session.token == token and session.event is not None:
             session.uncertain = True
             self._again(session)
@@ -380,7 +395,7 @@ class Clients:
             self.cluster.at(pause, lambda: self._next(session))
 
     def _note(self, session: Session, event: Event, reply: Reply) -> None:
-        """Note what the reply says."""
+        """Record a reply's outcome in the event, and update the session's known values and timestamp."""
         if isinstance(reply, Error):
             event.outcome = LOST if reply.code == errors.LOST_UPDATE else NO
             lost = reply.object.get("lost", {})
@@ -429,7 +444,7 @@ class Clients:
     # --- lies -----------------------------------------------------------------------------------
 
     def _lie(self) -> None:
-        """Send a timestamp that cannot exist, in numbers that would win for ever."""
+        """Periodically send a write with an impossibly high timestamp, which the storage must reject."""
         if self.calm or self.stopping:
             return
         node = self.rng.choice(list(self.cluster.nodes.values()))

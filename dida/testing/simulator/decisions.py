@@ -1,4 +1,4 @@
-"""The runs of a simulation that decide their ending before they act on it, as Celery's tasks do."""
+"""Simulates runs that record their outcome before they act on it, as Celery's tasks do."""
 
 from __future__ import annotations
 
@@ -16,7 +16,10 @@ from dida.testing.simulator.runs import SimulatedRuns
 
 
 class DecidingClients:
-    """Starts such runs, cancels some, and checks that each has exactly one ending. Its epilogue counts as one."""
+    """Starts Celery-style runs, cancels some, and checks that each acts on exactly one outcome.
+
+    The run's epilogue counts as one outcome.
+    """
 
     def __init__(self, world: SimulatedRuns, submit: Submit) -> None:
         self._world = world
@@ -42,7 +45,7 @@ class DecidingClients:
             self._submit(Cancel(reply.words[0]), lambda reply: None, self._world.rng.expovariate(8))
 
     def judge(self, jobs: Mapping[str, Job]) -> Iterator[str]:
-        """Yield what is wrong, given all jobs."""
+        """Yield a violation for each run that acted on no outcome, on several, or on one that contradicts its phase."""
         for job in jobs.values():
             if job.call is None or not job.call.epilogue:
                 continue

@@ -50,7 +50,7 @@ AWAY_FOR = (0.1, 4.0, 4.5, 5.0, 6.0, 7.0)
 
 
 class DurableRuns(SimulatedRuns):
-    """In place of the plain runs of a simulation."""
+    """The simulator's workload of durable runs, which replaces that of plain runs."""
 
     initial = INITIAL | dict.fromkeys((*TILLS, GATE), "0")
     _thinking_until = _faults_end = _stall = 0.0
@@ -98,7 +98,7 @@ class DurableRuns(SimulatedRuns):
         self.slowness.end()
 
     def end(self) -> None:
-        """Let the operators that are still thinking make their calls, and stop the heartbeats."""
+        """Let the steps that are still running make their calls, then stop the schedulers and their heartbeats."""
         if self.plan.run_links:
             self.wrong += self.links.check_leadership(self._terms)
         self.cluster.run(self._thinking_until + LOSS)
@@ -113,7 +113,7 @@ class DurableRuns(SimulatedRuns):
         return self.audit.open + super().unfinished()
 
     def thinking_time(self) -> float:
-        """Some steps take long enough to outlast their leader."""
+        """Return a random delay before a step's storage call, in seconds. Some are long enough to outlast a leader."""
         seconds = 0.0 if self.calm else self.rng.choices((0.0, 0.3, 5.0), (24, 8, 1))[0] * self.rng.uniform(0.5, 1.2)
         seconds, self._stall = max(seconds, self._stall), 0.0
         self._thinking_until = max(self._thinking_until, self.cluster.now + seconds)
@@ -181,7 +181,9 @@ class DurableRuns(SimulatedRuns):
     # --- faults ---------------------------------------------------------------------------------
 
     def _choose(self, nodes: list[Node]) -> Node:
-        """Avoid nodes that are down, as clients do: a standby that keeps timing out never takes over."""
+        """Choose a storage node that is up, if any, as clients do. A standby that keeps timing out would never take
+        over.
+        """
         return super()._choose([node for node in nodes if node.replica and not node.paused] or nodes)
 
     def _victim(self) -> Process:
@@ -189,7 +191,10 @@ class DurableRuns(SimulatedRuns):
         return self.rng.choice(leaders if leaders and self.rng.random() < 0.07 else list(self.workers.values()))
 
     def on_update(self, worker: Process, run: str, call: int, asked: float) -> None:
-        """Now and then, leave a leader alone with a half-done step, which a client cancels through its successor."""
+        """Handle a step's update, and sometimes partition the leader and its worker off while the step is half done.
+
+        A client then cancels the run through the leader's successor.
+        """
         super().on_update(worker, run, call, asked)
         standby, leader = self._by_role()
         job = self.audit.jobs.get(run.partition("~")[0])
@@ -228,7 +233,7 @@ class DurableRuns(SimulatedRuns):
         leader.tasks.start(stop())
 
     def _depose(self) -> None:
-        """Kill, stop or pause the leader, let it seem dead, or cut it off from the storage with some workers."""
+        """Inject a random leader fault: kill, stop or pause it, make it seem dead, or cut it off from the storage."""
         if self.calm or self.staged:
             return
         standby, leader = self._by_role()

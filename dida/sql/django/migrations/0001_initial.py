@@ -1,4 +1,4 @@
-"""Creates the outbox and the receipts."""
+"""Creates the outbox and receipts tables."""
 
 from django.db import migrations, models
 

@@ -1,1 +1,1 @@
-"""The migrations of the outbox and the receipts."""
+"""Django migrations for the outbox and receipts tables."""

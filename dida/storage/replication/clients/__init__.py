@@ -1,1 +1,1 @@
-"""What a replica does with its clients' requests, and where they wait. Read `requests` first."""
+"""How a replica handles and queues client requests. Read `requests` first."""

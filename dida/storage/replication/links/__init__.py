@@ -1,1 +1,1 @@
-"""Broken links between storage nodes that are all alive. Read `rule` first; `reach` has the evidence."""
+"""Handles broken links between live storage nodes. Read `rule` first; `reach` has the evidence that it uses."""
