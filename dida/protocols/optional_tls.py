@@ -31,6 +31,8 @@ def import_without_tls(*modules: str) -> None:
 
 
 def import_twisted_lightly(*more: str) -> None:
-    """Import Twisted's core and `more` modules without their TLS, unless this process has loaded pyOpenSSL anyway."""
+    """Import Twisted's core and the modules in `more` without TLS support. Do nothing if pyOpenSSL is
+    already loaded.
+    """
     if "OpenSSL" not in sys.modules:
         import_without_tls(*TWISTED_CORE, *more)

@@ -8,7 +8,7 @@ from dida.errors import UserError
 
 MAX_BYTES = 4096
 SECRETS_FILE = "dida.env"
-"""The usual name for the output of `dida secrets`."""
+"""The usual name of the file that holds the output of `dida secrets`."""
 SECRETS = ("DIDA_BACKUP_PASSPHRASE", "DIDA_JOIN_TOKEN", "DIDA_SERVER_SECRET", "DIDA_TOKEN")
 
 
@@ -38,7 +38,7 @@ def secret_from(name: str) -> str:
 
 
 def drop_secret(name: str) -> None:
-    """Remove both of a secret's variables from the environment."""
+    """Remove the variables NAME and NAME_FILE of a secret from the environment."""
     os.environ.pop(name, None)
     os.environ.pop(f"{name}_FILE", None)
 

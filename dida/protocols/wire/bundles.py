@@ -32,7 +32,9 @@ def parts_of(bundle: bytes) -> list[bytes]:
 
 
 def check_sizes(sizes: Mapping[str, int], packed: int = 0) -> None:
-    """Raise BadRequest if files of these sizes, which compress to `packed` bytes, do not fit a bundle."""
+    """Raise BadRequest if a bundle would be too large. `sizes` are by file name, and `packed` is the
+    compressed total.
+    """
     if len(sizes) > MAX_FILES:
         crowded = Counter("/".join(name.split("/")[:-1][:2]) for name in sizes).most_common(1)[0][0]
         limit, culprit, advice = f"{MAX_FILES} files", f"those in {crowded or '.'}", "deploy only the operators' folder"
@@ -55,7 +57,7 @@ def _check_name(name: str) -> None:
 
 
 def pack(files: Mapping[str, bytes]) -> bytes:
-    """Return the bundle of these files; their order and times do not matter. Raises BadRequest."""
+    """Return a ZIP bundle of the files, which depends only on their names and contents. Raises BadRequest."""
     with ZipFile(buffer := BytesIO(), "w") as archive:
         for name, content in sorted(files.items()):
             _check_name(name)
@@ -82,7 +84,7 @@ def unpack(bundle: bytes) -> dict[str, bytes]:
 
 
 def names_in(bundle: bytes) -> list[str]:
-    """Return the names of a bundle's files without unpacking them; none if it is invalid."""
+    """Return the names of a bundle's files without unpacking them, or an empty list if the bundle is invalid."""
     try:
         return ZipFile(BytesIO(bundle)).namelist()
     except (BadZipFile, EOFError, RuntimeError, ValueError):
@@ -90,7 +92,7 @@ def names_in(bundle: bytes) -> list[str]:
 
 
 def app_of(bundle: bytes) -> App | None:
-    """Return a bundle's `[app]` without unpacking any other file; None if it has none, or is invalid."""
+    """Return a bundle's `[app]` settings without unpacking other files, or None if they are missing or unreadable."""
     try:
         with ZipFile(BytesIO(bundle)) as archive:
             if archive.getinfo(APP_FILE).compress_type not in (ZIP_STORED, ZIP_DEFLATED):
@@ -101,13 +103,13 @@ def app_of(bundle: bytes) -> App | None:
 
 
 def has_requirements(bundle: bytes) -> bool:
-    """Return True for an application with `requirements`."""
+    """Return True if a bundle's `[app]` settings name a `requirements` file."""
     app = app_of(bundle)
     return app is not None and bool(app.requirements)
 
 
 def app_in(files: Mapping[str, bytes]) -> App | None:
-    """Return the `[app]` of a bundle's files; None for a plain operators folder. Raises BadRequest."""
+    """Return the validated `[app]` settings among a bundle's files, or None if it has none. Raises BadRequest."""
     if APP_FILE not in files:
         return None
     try:

@@ -1,4 +1,4 @@
-"""The fields that go with the text of a failure or a wait, so that no code has to parse that text."""
+"""Structured data that accompanies the message of a failure or a wait, so that no code has to parse the text."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class ReasonParts(Struct, frozen=True, gc=False):
 
 
 def step_parts(error_start: int, operator: str, worker: str) -> ReasonParts:
-    """Return the parts of the reason of a step that has failed on a worker."""
+    """Return the `ReasonParts` for the failure of a step on a worker."""
     return ReasonParts(error_start, f"{operator}, on {worker}")
 
 
@@ -31,7 +31,7 @@ class WaitKind(StrEnum):
     BACKOFF = "backoff"
     """The attempt has failed, and the step has a retry left."""
     REQUESTED = "requested"
-    """The step has chosen the time, as with `dida.Retry`."""
+    """The step has asked for another attempt at a time of its choice, as with `dida.Retry`."""
     DATABASE = "database"
     """An SQL step cannot tell whether it has committed until its database answers."""
     IMPORT = "import"

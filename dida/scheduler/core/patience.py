@@ -1,8 +1,8 @@
-"""Keeps DIDA's own delay from failing or repeating the step of a durable run.
+"""Prevents delays inside DIDA from failing or repeating the step of a durable run.
 
-A new execution supersedes the old one, and a Celery task that has begun then fails. So where a plain run is simply
-sent again, the worker of a durable step is first asked whether it has the step. That worker also enforces the step's
-default deadline, so the scheduler's copy is only for a worker that never reports.
+A new execution supersedes the old one, which makes a Celery task that has begun fail. So while a plain run in doubt is
+simply sent again, a durable step's worker is first asked whether it has the step. That worker also enforces the step's
+default deadline. The scheduler's copy of the deadline matters only if the worker never reports.
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ from dida.scheduler.runs import epochs
 from dida.scheduler.runs.run_record import RunRecord
 
 MAX_ASKS = 24
-"""How often a worker that is alive is asked about a step without a reply, each time for HOP_TIMEOUT."""
+"""The most times that a live but silent worker is asked whether it has a step. Each try waits for HOP_TIMEOUT."""
 LATE_OUTCOME = 30.0
-"""The seconds for which a worker that is alive may be late with the outcome of a step that has ended."""
+"""The grace period, in seconds, in which a live worker can report a step that has ended or passed its deadline."""
 
 
 def has_timed_out(reply: Reply | DidaError) -> bool:
@@ -34,7 +34,11 @@ def has_timed_out(reply: Reply | DidaError) -> bool:
 
 
 class Patience:
-    """`request` returns the request of a run's current execution. `is_verifying` tells if its outcome has arrived."""
+    """Asks workers about durable steps before they are repeated, and pauses default deadlines while DIDA is slow.
+
+    `request` returns the request of a run's current execution. `is_verifying` returns whether its outcome has arrived
+    and is being verified.
+    """
 
     def __init__(
         self, context: Context, request: Callable[[RunRecord], Execute], is_verifying: Callable[[RunRecord], bool]
@@ -50,14 +54,17 @@ class Patience:
     # --- repetition -----------------------------------------------------------------------------
 
     def is_spared(self, run: RunRecord) -> bool:
-        """Return True if a step is not lost, although its worker cannot be reached from here."""
+        """Return True if a durable step must not count as lost yet, although its worker is unreachable.
+
+        That is so while its worker may still be connecting, or its outcome is being verified.
+        """
         if run.parent is None:
             return False
         is_connecting = not self._workers.all_reported and run.active_worker not in self._workers.lost_at
         return is_connecting or self._is_verifying(run)
 
     def resolve_doubts(self, now: float) -> None:
-        """Ask about the durable steps that nobody may have, where their worker is there to answer."""
+        """For each durable step that may not have reached its worker, ask that worker if it is available."""
         lost_at, there = self._workers.lost_at, self._workers.there
         for run in list(self._runs.children.values()):
             if run.state != GOING_ON or run.redispatch_reason or (step := run.current) is None:
@@ -76,7 +83,9 @@ class Patience:
                 self._runs.await_confirmation(run, doubt[0], now)
 
     def _ask(self, run: RunRecord) -> Work[None]:
-        """Ask a worker whether it has a step, and have the step sent again if it has not."""
+        """Ask a worker whether it has a step, and have the step sent again unless it confirms that or reports an
+        outcome.
+        """
         question = replace(self._request(run), repeated=True, ask=False)
         worker = question.assignment.worker
 
@@ -104,13 +113,16 @@ class Patience:
     # --- deadlines ------------------------------------------------------------------------------
 
     def on_stall(self, seconds: float) -> None:
-        """Stop the default deadlines of all runs for a time in which this scheduler did not run."""
+        """Extend the default deadlines of all open runs by the `seconds` for which this scheduler was stalled."""
         for run in self._runs.open:
             _stand_still(run, seconds)
         self._ticked += seconds
 
     def hold_deadlines(self, now: float, is_leading: bool) -> None:
-        """Stop the default deadlines of the steps that have waited for DIDA since the last call."""
+        """Extend the default deadline of each durable step that is waiting for DIDA, by the time since the last call.
+
+        An overdue step on a live worker also gets `LATE_OUTCOME` more seconds.
+        """
         seconds, self._ticked = max(0.0, now - self._ticked), now
         is_absent = not (is_leading and self._workers.all_reported)
         for run in self._runs.children.values():

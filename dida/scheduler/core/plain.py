@@ -1,8 +1,8 @@
-"""The start, cancellation and end of plain runs, and their hand-over from a standby to the leader.
+"""Starts, cancels and finishes plain (non-durable) runs, and hands them over from a standby to the leader.
 
-An atomic step that has committed has succeeded, and only the storage knows whether one has. So a run that is cancelled
-or passes its deadline ends at once, but nobody hears how until the storage is fenced against its later updates and has
-listed the earlier ones. That list also tells whether a retry would repeat an update.
+An atomic step that has committed has succeeded, and only the storage knows whether it has. So a run that is cancelled
+or passes its deadline stops at once, but its outcome is announced only after the storage has been asked to fence it and
+list its updates. That list also shows whether a retry would repeat an update.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ IGNORED_QUEUE = (
 
 
 class PlainRuns:
-    """The runs that are not in the ledger. `on_disk`: the scheduler saves them."""
+    """Manages the runs that are not durable, and so not in the ledger. With `on_disk`, they are saved to local disk."""
 
     def __init__(self, context: Context, dispatcher: Dispatcher, on_disk: bool) -> None:
         self.debug = False
@@ -90,17 +90,17 @@ class PlainRuns:
             run.call = as_sensitive(run.call)
 
     def save(self, run: RunRecord) -> None:
-        """Save a run without waiting for the disk."""
+        """Save a plain run if this scheduler uses a disk, without waiting for the write."""
         if self._on_disk and run.parent is None:
             self._perform(SaveRun(run))
 
     def on_progress(self, run: RunRecord) -> None:
-        """Save a run with the next tick, so that a restart resumes behind its finished steps."""
+        """Have the next tick save a run, so that a restart does not repeat its finished steps."""
         if self._on_disk:
             self._progressed.add(run)
 
     def save_progress(self) -> None:
-        """Save the open runs that have progressed. Short ones end before this costs anything."""
+        """Save the open runs that have progressed since the last call. Short runs end before then, and cost nothing."""
         progressed, self._progressed = self._progressed, set()
         for run in progressed:
             if run.state == GOING_ON:
@@ -115,7 +115,7 @@ class PlainRuns:
             self._perform(DropRun(run.id))
 
     def on_ended(self, run: RunRecord) -> None:
-        """Announce the outcome of a run, once it is on disk."""
+        """Announce the outcome of a run, after saving it if this scheduler uses a disk."""
         self._mark_if_sensitive(run)  # its worker may not have listed its operators when it began
         self._context.activity.on_end(run, self._context.now())
         if self._on_disk:
@@ -139,7 +139,7 @@ class PlainRuns:
         self._perform(RunEnded(run))
 
     def cancel(self, run: RunRecord, seconds: float) -> Work[Ok]:
-        """Cancel a run, and reply when its outcome is final: it may be done after all."""
+        """Cancel a run, and reply once its outcome is final. It may still succeed, if its last step has committed."""
         if was_open := run.state == GOING_ON:
             run.cancelled, position = True, run.current.position if run.current is not None else None
             endings.on_failed(self._runs, run.id, _reason(run, position), self._context.now(), position, final=False)
@@ -150,7 +150,10 @@ class PlainRuns:
         return Ok() if was_open and run.state != DONE else Ok(("ended",))
 
     def settle(self, run: RunRecord, seconds: float = FENCE_TIMEOUT) -> None:
-        """Announce a run that was failed here, once the storage has said what its step has done."""
+        """Fence a run that this scheduler has failed, correct its outcome from its stored updates, and announce it.
+
+        If the storage does not answer in time, the failure's reason says so.
+        """
         run.unsaved = True
         self._settling.add(run)
         self._context.tasks.start(self._settle(run, min(FENCE_TIMEOUT, seconds)))
@@ -181,7 +184,9 @@ class PlainRuns:
             self._context.tasks.notify(run)
 
     def hand_over(self, leader: Leader, now: float) -> None:
-        """As a standby, give the leader the runs that workers now report to it."""
+        """As a standby, offer the leader the open runs of earlier incarnations, since workers now
+        report those to it.
+        """
         if self._context.url in leader.urls and now >= self._handed_over + HAND_OVER_INTERVAL:
             self._handed_over = now
             for run in list(self._runs.open):

@@ -1,7 +1,7 @@
-"""Finds out when the records change that steps wait for (`dida.scheduler.ledger.steps.waiters`).
+"""Detects changes to the records for which steps are waiting (`dida.scheduler.ledger.steps.waiters`).
 
-The storage's feed of changes only says which records to read. After a gap in it, or under a new leader, all of them are
-read, so no wake-up depends on the feed being complete.
+The storage's change feed only says which records to read. After a gap in the feed, or under a new leader, all awaited
+records are read, so no wake-up depends on the feed being complete.
 """
 
 from __future__ import annotations
@@ -18,15 +18,17 @@ from dida.scheduler.ledger.leading.leadership import POLL
 from dida.scheduler.ledger.ledger import Ledger
 
 READERS = 16
-"""The most reads at a time."""
+"""The most records that are read concurrently."""
 WATCH_SECONDS = 1.0
-"""The longest wait for changes, after which the prefix of the watch is chosen again."""
+"""The timeout of one request for changes, after which the watched key prefix is chosen again."""
 WATCH_INTERVAL, GAP_INTERVAL = 0.005, 0.25
 """Seconds between two requests for changes, normally and after a gap."""
 
 
 class RecordWatch:
-    """Works only while steps are waiting in one term's ledger."""
+    """Watches the records that steps are waiting for. It is active only while there are any, and
+    `ledger`'s term lasts.
+    """
 
     def __init__(self, context: Context, election: Election, ledger: Ledger) -> None:
         self._context = context
@@ -37,7 +39,9 @@ class RecordWatch:
         self._readers = 0
 
     def check(self) -> None:
-        """Start whatever is needed now."""
+        """If steps are waiting, start a watch on each storage group that lacks one, and read the
+        records that are due.
+        """
         if not self._is_needed():
             return
         for group in set(range(max(1, len(self._context.storage.groups)))) - self._watched:

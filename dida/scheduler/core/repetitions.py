@@ -1,7 +1,7 @@
-"""Gives a repeated call its first reply, so that it changes nothing a second time.
+"""Deduplicates requests: a repeated request gets the reply to its first copy, and changes nothing.
 
-The reply to a change of the ledger is kept there, as a receipt. Plain runs can be cancelled and deleted without a
-ledger, so those replies are kept in the scheduler's memory.
+The reply to a change of the ledger is stored in the ledger, as a receipt. Plain runs can be cancelled and deleted
+without a ledger, so those replies are cached in the scheduler's memory.
 """
 
 from __future__ import annotations
@@ -22,25 +22,28 @@ from dida.scheduler.ledger.ended.receipts import GENERATED_ID_SECONDS, receipt_i
 from dida.scheduler.ledger.ended.retention import KEY_AGE
 
 CHANGES = (Cancel, CancelRuns, Retry, RetryRuns, Revoke, ChangeQueue, ChangeSchedule, DeleteRuns)
-"""The requests whose first replies are kept. Runs, signals and deployments recognize their repetitions themselves."""
+"""The request types that are deduplicated here. Runs, signals and deployments detect their own duplicates."""
 MAX_IN_MEMORY = 10_000
-"""The most replies that are kept outside the ledger. Beyond that, the oldest go."""
+"""The most replies that are cached in memory, outside the ledger. Beyond that, the oldest are evicted."""
 
 
 def receipt_of(request: Request) -> str:
-    """Return the id of a request's receipt, or an empty string. Another request under the same key is another call."""
+    """Return the id under which a request's first reply is stored, or "" if the request is not deduplicated.
+
+    Different requests with the same idempotency key get different ids.
+    """
     if not isinstance(request, CHANGES) or isinstance(request, Retryable) or not (id := call_id_of(request)):
         return ""
     return receipt_id(is_generated(id), grammar.encode(replace(request, deadline=DEFAULT_DEADLINE)).decode())
 
 
 class FirstReplies:
-    """The first replies that one scheduler knows."""
+    """Stores the first reply to each request, in the ledger or in memory, so that its duplicates get the same one."""
 
     def __init__(self, election: Election) -> None:
         self._election = election
         self._in_memory: OrderedDict[str, tuple[float, str]] = OrderedDict()
-        """By the id of its receipt, when each reply expires, and its line."""
+        """The expiry time and the encoded text of each cached reply, by receipt id."""
 
     def find(self, request: Request) -> Ok | Error | None:
         """Return the first reply to a request, or None if it is a new call. That reply may not be committed yet."""
@@ -57,9 +60,11 @@ class FirstReplies:
         return reply if isinstance(reply, Error) else Ok(reply.words, {**expect_ok(reply).object, REPLAYED: True})
 
     def keep(self, request: Request, reply: Ok | Error) -> bool:
-        """Keep a reply in the ledger's next batch, or in memory without a ledger. Return False if it is not kept.
+        """Store a reply in the ledger's next batch, or in memory if there is no ledger. Return False if it is not
+        eligible.
 
-        A refusal is kept only under a generated id, since users repeat a request with their key until it is accepted.
+        A refusal is stored only if the client generated the id, since users repeat a request with their own key until
+        it is accepted.
         """
         is_own_id = is_generated(call_id_of(request))
         is_refusal = isinstance(reply, Error) or reply.words == (UNMET,)
@@ -73,7 +78,7 @@ class FirstReplies:
         return True
 
     def keep_in_memory(self, request: Request, reply: Ok | Error) -> None:
-        """Keep the reply to a change that is not in the ledger."""
+        """Cache the reply to a request in memory, for a change that the ledger does not record."""
         if not (receipt := receipt_of(request)):
             return
         seconds = GENERATED_ID_SECONDS if is_generated(call_id_of(request)) else KEY_AGE

@@ -1,4 +1,4 @@
-"""The requests for stored results. No reply shows one before it is committed."""
+"""Handles requests for the task results that frameworks such as Celery store. Clients see only committed ones."""
 
 from __future__ import annotations
 
@@ -14,12 +14,15 @@ from dida.scheduler.ledger.ended.results import Results
 from dida.scheduler.ledger.store.effects import ResultStored
 
 MAX_WAITING = 10_000
-"""The most requests that wait for a result."""
+"""The most requests that may wait for a result at once."""
 LONGEST_WAIT = 10.0
 
 
 class ResultRequests:
-    """All methods raise DidaError, and NotLeading unless this scheduler leads."""
+    """Stores and fetches a framework's task results, and lets clients wait for them.
+
+    `put` and `get` raise DidaError, and NotLeading unless this scheduler leads.
+    """
 
     def __init__(self, context: Context, election: Election, requests: LedgerRequests) -> None:
         self._context = context
@@ -40,7 +43,7 @@ class ResultRequests:
         return (yield from self._requests.change(request))
 
     def on_stored(self, results: Results, stored: ResultStored) -> None:
-        """Wake those who wait for a result that is committed now."""
+        """Note that a result is committed, and wake the requests that wait for it."""
         results.saved = max(results.saved, stored.revision)
         for reader in list(self._readers.get(stored.key, ())):
             self._context.tasks.notify(reader)
@@ -50,7 +53,9 @@ class ResultRequests:
         return key in self._readers
 
     def get(self, request: GetResults) -> Work[Ok]:
-        """Return the results that the client lacks, as soon as there is one."""
+        """Return the requested results that the client lacks. If there are none, wait a limited time for one if asked
+        to.
+        """
         page = self._election.ledger().results.page(request)
         if request.wait and not page["results"]:
             yield from self._wait(request)

@@ -1,6 +1,6 @@
-"""Names the oldest task behind which runs have waited for minutes, while nothing in their queue has ended.
+"""Detects stalled queues, in which runs have waited for minutes and none has ended, and names the task to blame.
 
-That is only a note in the status, since long tasks are legitimate. Plain runs count as one more queue.
+A stall is only a note in the status, since long tasks are legitimate. Plain runs count as one more queue.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from dida.scheduler.runs.runs import Runs
 
 MAX_NOTES = 5
 WAITERS_STALL_AFTER = 20.0
-"""The seconds after which a queue that stands still gets a note, if all its tasks are waiting for other runs."""
+"""The seconds after which a stalled queue is reported, if all its executing tasks are waiting for other runs."""
 
 _Place = Literal["thread", "process"]
 
@@ -35,7 +35,7 @@ class _Task(NamedTuple):
 
 
 def stall_notes(runs: Runs, ledger: Ledger | None, environment: LedgerEnvironment) -> list[str]:
-    """Return a note for each queue that stands still. `ledger` is None unless this scheduler leads."""
+    """Return status notes that name the oldest task behind each stalled queue. `ledger` is None on a standby."""
     now, limit = environment.wall(), environment.stalled_after
     stalled: dict[str | None, set[_Place]] = {}
     if ledger is not None:
@@ -66,7 +66,10 @@ def stall_notes(runs: Runs, ledger: Ledger | None, environment: LedgerEnvironmen
 
 
 def waiter_notes(ledger: Ledger, now: float) -> list[str]:
-    """Return a note for each queue whose slots are all held by waiters, even if no deadlock can be proved."""
+    """Return status notes on stalled queues whose slots are all held by tasks that wait for other runs.
+
+    These are reported even if no deadlock can be proved.
+    """
     notes = []
     for backlog in _stalled_queues(ledger, now, WAITERS_STALL_AFTER):
         steps = filter(None, map(ledger.jobs.tasks.execution_of, backlog.running))
@@ -90,7 +93,7 @@ def _stalled_queues(ledger: Ledger, now: float, limit: float) -> Iterator[Backlo
 
 
 def _lacking_places(runs: Runs, jobs: Jobs, backlog: Backlog) -> set[_Place]:
-    """Return the kinds of place that a queue waits for. Runs outside it may be using them."""
+    """Return which of "thread" and "process" a queue's runs are waiting for. Other queues may be using them."""
     places = _awaited_places(runs, filter(None, map(jobs.tasks.execution_of, backlog.running)))
     for need in filter(None, map(jobs.labels.need_of, backlog.set_aside())):
         if not jobs.labels.has_place(need):
@@ -99,7 +102,7 @@ def _lacking_places(runs: Runs, jobs: Jobs, backlog: Backlog) -> set[_Place]:
 
 
 def _lacking_for_plain_runs(runs: Runs, since: float) -> set[_Place]:
-    """Return what plain runs have been waiting for since that time, if none has ended meanwhile."""
+    """Return which of "thread" and "process" plain runs have awaited since `since`; neither if one has ended since."""
     if runs.last_plain_end > since:
         return set()
     return _awaited_places(runs, (run for run in runs.open if run.parent is None and run.current_since <= since))

@@ -1,7 +1,7 @@
-"""Keeps a step that awaits another run from deadlocking the stop of its worker.
+"""Prevents a deadlock when a worker is stopping gracefully while one of its steps awaits another run.
 
-A stopping worker takes no new steps. If no other worker can take an awaited run, it starts in its waiter's slot all
-the same (`dida.scheduler.core.loans`). If it can start nowhere, the worker is told, and interrupts the waiter.
+A stopping worker takes no new steps. But if no other worker can take an awaited run, that run starts in the waiting
+step's slot (`dida.scheduler.core.loans`). If it can start nowhere, the worker is told, and interrupts the waiting step.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from dida.scheduler.runs.run_record import RunRecord
 
 
 class StoppingWorkers:
-    """It follows their snapshots."""
+    """Decides, from stopping workers' reports, which awaited runs they should still take and which waits cannot end."""
 
     def __init__(self, waits: Waits, workers: WorkerDirectory) -> None:
         self._waits = waits
@@ -28,7 +28,7 @@ class StoppingWorkers:
         return {job: host for offer in self._offers.values() for job, host in offer.items()}
 
     def on_report(self, report: Holding, waiters: list[RunRecord]) -> None:
-        """Note for which runs a worker makes an exception."""
+        """Note which awaited runs a stopping worker offers to take, among those that no other worker can."""
         for waiter in waiters:
             self._offers.pop(waiter, None)
             step = waiter.current
@@ -40,7 +40,7 @@ class StoppingWorkers:
             self._offers[waiter] = {job: host for job in unserved if self._is_served(job, host)}
 
     def expire(self) -> None:
-        """Forget the waits that have ended."""
+        """Forget the offers that were made for steps that are no longer waiting."""
         self._offers = {waiter: offer for waiter, offer in self._offers.items() if waiter in self._waits.waiters}
 
     def is_hopeless(self, waiter: RunRecord) -> bool:
@@ -64,7 +64,10 @@ class StoppingWorkers:
         return True
 
     def may_be_working(self, step: RunRecord) -> bool:
-        """Return True if a step polls a run that waits for it, such as its workflow. It cannot be awaiting that end."""
+        """Return True if a step is polling a run that in turn waits for the step, such as its own workflow.
+
+        That run cannot end first, so the step is presumably working rather than waiting.
+        """
         if step.wait is None or not step.wait.is_bounded:
             return False
 
@@ -79,7 +82,10 @@ class StoppingWorkers:
         return False
 
     def _is_held_up(self, step: RunRecord) -> bool:
-        """Return True if an awaited step depends on the runs that it has asked for. One that polls may not."""
+        """Return True if a step cannot finish before the runs that it awaits.
+
+        A step that polls or has a timeout counts only if its worker is stopping.
+        """
         if step.wait is None or step.wait.is_assumed:
             return False
         if not step.wait.is_bounded:

@@ -1,6 +1,7 @@
-"""Runs the scheduler's procedures: generators that yield a query and are sent its result.
+"""Runs the scheduler's coroutines (*procedures*): generators that yield a query and are sent its result.
 
-A procedure must not yield inside `try` with `finally`: that clause would run when a discarded machine is collected.
+A procedure must not yield inside `try` with `finally`: that clause would run when a discarded state machine is garbage
+collected.
 """
 
 from __future__ import annotations
@@ -16,7 +17,9 @@ Work = Generator[Query, Any, T]
 
 
 class Tasks:
-    """The procedures that are under way. `perform` is the driver."""
+    """Runs generator-based coroutines (procedures), and tracks the query that blocks each. `perform`
+    executes effects.
+    """
 
     def __init__(self, perform: Callable[[Effect], None]) -> None:
         self.perform = perform
@@ -24,7 +27,7 @@ class Tasks:
         self._waits: dict[Hashable, dict[Wait, None]] = {}
 
     def start(self, work: Work[Any], caller: object = None) -> None:
-        """Begin a procedure. A `caller` gets its result or exception in a `Respond`."""
+        """Start a procedure. If `caller` is given, a `Respond` effect delivers the result or exception to it."""
         self._advance(work, caller, None)
 
     def resume(self, query: Query, result: object = None) -> None:

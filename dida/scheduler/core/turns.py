@@ -1,4 +1,4 @@
-"""Carries the turns of flows (`dida.scheduler.ledger.replay.turns`) to the workers."""
+"""Asks workers to run the next stretch (*turn*) of each workflow's code (`dida.scheduler.ledger.replay.turns`)."""
 
 from __future__ import annotations
 
@@ -17,7 +17,10 @@ from dida.scheduler.ledger.ledger import Ledger
 
 
 class TurnSender:
-    """Sends the due turns of whichever ledger this scheduler leads. The end of each notifies `("turn", run)`."""
+    """Sends workflows' due turns to workers while this scheduler leads, and passes the replies to the ledger.
+
+    The end of a turn wakes the procedures that wait for the key `("turn", run)`.
+    """
 
     def __init__(self, context: Context, election: Election, stopping: StoppingWorkers) -> None:
         self._stopping = stopping
@@ -25,7 +28,10 @@ class TurnSender:
         self._election = election
 
     def send(self) -> bool:
-        """Return True if a turn was sent. Its reply wakes the ledger, so its events and commands can share a batch."""
+        """Send all due workflow turns to workers, and return True if there were any.
+
+        Each reply wakes the ledger, so a turn's events and commands can share a batch.
+        """
         ledger = self._election.state.ledger
         if ledger is None or not ledger.jobs.flows.runnable or self._election.state.earlier_lease:
             return False

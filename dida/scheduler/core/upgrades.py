@@ -23,12 +23,12 @@ from dida.scheduler.ledger.workflows.history import difference
 from dida.scheduler.runs.reservations import users_labels, worker_with
 
 TRIES = 8
-"""How often a flow is replayed while its history keeps changing. It is paused after the first time."""
+"""The most replays of a flow whose history keeps changing meanwhile. The flow is paused after the first one."""
 PAGE = 1000
 
 
 def outdated(ledger: Ledger, request: ListOutdated) -> Ok:
-    """Return the open flows that are not pinned to the current deployment. Without a deployment, none is pinned."""
+    """Return a page of the open flows that are not pinned to the current deployment, or of all if there is none."""
     jobs, top = ledger.jobs, ledger.job(request.run) if request.run else None
     found = (
         job
@@ -47,14 +47,17 @@ def _family(ledger: Ledger, job: Job) -> Iterator[Job]:
 
 
 class Upgrades:
-    """All methods raise DidaError, and NotLeading unless this scheduler leads."""
+    """Handles requests to move an open flow to the current code, which must first replay its history correctly.
+
+    Methods raise DidaError, and NotLeading unless this scheduler leads.
+    """
 
     def __init__(self, context: Context, election: Election) -> None:
         self._context = context
         self._election = election
 
     def upgrade(self, request: Upgrade) -> Work[Ok]:
-        """Move one flow. The reply has a `reason` if it stays as it is."""
+        """Move one flow to the current code. If that is not possible, the reply has a `reason`."""
         ledger = self._election.ledger()
         self._election.check_upgraded("upgrade")
         job, jobs = ledger.job(request.run), ledger.jobs
@@ -95,7 +98,9 @@ class Upgrades:
         return ledger.jobs.code, job.generation, len(history.events), len(history.commands), history.progress
 
     def _missing(self, ledger: Ledger, job: Job, code: str) -> str:
-        """Return what the code lacks: the flow, a later step of its chain, or a compensation that it may need."""
+        """Return a message if the code lacks the flow, a later step of its chain or a needed compensation; otherwise
+        "".
+        """
         catalog, workers = self._context.runs.catalog.of(code), self._context.workers.reachable
         owed = {each.undo[0] for each in _family(ledger, job) if each.undo and each is not job}
         for each in _family(ledger, job):
@@ -111,7 +116,9 @@ class Upgrades:
         return ""
 
     def _replay(self, ledger: Ledger, job: Job, code: str) -> Work[str | None]:
-        """Return how a replay differs from the history; empty if it does not, and None if it must be repeated."""
+        """Replay a flow on `code`, and return why it does not match its history: "" if it does, or None
+        to try again.
+        """
         flows, history = ledger.jobs.flows, ledger.jobs.flows.histories[job.id]
         catalog = self._context.runs.catalog
         label = ledger.jobs.labels.of_queue(job)

@@ -1,8 +1,8 @@
-"""Outcomes of runs that another scheduler may have continued, too: taken only if the storage bears them out.
+"""Checks a reported outcome against the storage if another scheduler may also have continued the run.
 
-A scheduler knows the epochs that it has given. A run that it has adopted, or that a client has started again, may have
-a higher one somewhere, with a worker that is only paused. So before such an outcome is taken the run is fenced to an
-epoch above all others, and its updates are compared with those of the outcome.
+A scheduler knows the epochs that it has issued. But a run that it has adopted, or that a client has started again, may
+have a higher epoch somewhere, on a worker that is only paused. So before such an outcome is accepted, the run is fenced
+to an epoch above all others, and its stored updates are compared with those of the outcome.
 """
 
 from __future__ import annotations
@@ -26,15 +26,18 @@ from dida.scheduler.runs.reported import on_outcome
 from dida.scheduler.runs.run_record import RunRecord
 
 SUPERSEDED = Ok(("superseded",))
-"""The reply to an outcome that does not count."""
+"""The reply to a worker whose outcome is ignored, because another execution has superseded it."""
 STALE_AFTER = 1.0
-"""Seconds after which the reply to a fence may no longer hold."""
+"""The seconds after which the reply to a fence request may be out of date, so that the request is repeated."""
 MAX_FENCES = 3
-"""The most fences for one outcome. If all are that late, the storage is merely slow."""
+"""The most fence requests in a row whose replies are late. After that, the storage is assumed to be merely slow."""
 
 
 class Verifier:
-    """`on_ended` gets each run whose outcome is taken; `drop` forgets a plain run."""
+    """Accepts the outcomes that workers report, after checking against the storage any that may be superseded.
+
+    `on_ended` is called with each run whose outcome is accepted. `drop` forgets a plain run.
+    """
 
     def __init__(
         self, context: Context, on_ended: Callable[[RunRecord | None], None], drop: Callable[[RunRecord], None]
@@ -46,12 +49,12 @@ class Verifier:
         self._verifying: set[str] = set()
 
     def on_outcome(self, report: Ended | Failed) -> Ok | Work[Ok]:
-        """Take an outcome, at once or when it is verified. Raises no-such-run."""
+        """Handle a worker's report of an outcome, verifying it first if it may be superseded. Raises no-such-run."""
         run = self._runs.reported(report.run)
         return self._verify(run, report) if self._is_doubtful(run, report) else self._take(report, report.epoch)
 
     def is_verifying(self, run: RunRecord) -> bool:
-        """Return True while an outcome of the run waits for the storage."""
+        """Return True while a reported outcome of the run is being checked against the storage."""
         return run.id in self._verifying
 
     def _is_doubtful(self, run: RunRecord, report: Ended | Failed) -> bool:
@@ -62,11 +65,17 @@ class Verifier:
         return Ok() if run is not None else SUPERSEDED
 
     def _is_outlived(self, run: RunRecord, report: Ended | Failed, last: int) -> bool:
-        """Return True if another scheduler has taken the outcome of a later execution, and released the journal."""
+        """Return True if another scheduler has accepted the outcome of a later execution of a plain run.
+
+        That scheduler has released the journal. `last` is the run's last epoch, according to the storage.
+        """
         return run.parent is None and report.epoch.number % epochs.SEAL < last % epochs.SEAL
 
     def _fence(self, run: RunRecord, sealed: Epoch) -> Work[list[Fenced] | DidaError]:
-        """Ask again after a late reply: if this process was paused, another scheduler may have taken the run since."""
+        """Fence a run to the epoch `sealed`, and return the shards' replies or the error.
+
+        A late reply is requested again: if this process was paused, another scheduler may have taken the run since.
+        """
         now = self._context.now
         seconds = min(run.ends - now(), MAX_DEADLINE)
         for _ in range(MAX_FENCES):
@@ -77,7 +86,9 @@ class Verifier:
         return shards
 
     def _fence_through_outages(self, run: RunRecord, sealed: Epoch) -> Work[list[Fenced] | DidaError]:
-        """Keep a durable step's outcome for as long as the step is open, since a worker drops a refused report."""
+        """Fence a run. For a durable step, retry transient errors while it is open, since a worker drops a refused
+        report.
+        """
         while True:
             shards = yield from self._fence(run, sealed)
             if not (run.parent and run.state == GOING_ON and _is_transient(shards)):

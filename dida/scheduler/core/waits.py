@@ -17,26 +17,26 @@ from dida.scheduler.runs.run_record import RunRecord
 from dida.scheduler.runs.runs import Runs
 
 FORGET_AFTER = 10.0
-"""The seconds after which a wait that is no longer reported has ended. Workers repeat it several times a second."""
+"""The seconds without a report after which a wait counts as over. Workers report it several times a second."""
 MAX_NEEDED = 32
-"""The most runs that are considered for one waiter. A workflow may have thousands of open calls."""
+"""The most awaited runs that are examined for one waiting step. A workflow may have thousands of open calls."""
 
 OpenRun = Job | RunRecord
 """A durable run or a plain one."""
 
 
 class Waits:
-    """Each waiter is an execution, and has its wait in `RunRecord.wait`."""
+    """Tracks the steps that are waiting for other runs, and finds those runs. Each wait is in `RunRecord.wait`."""
 
     def __init__(self, runs: Runs) -> None:
         self.runs = runs
         self.jobs: Jobs | None = None
         """The ledger's runs, while this scheduler leads."""
         self.waiters: dict[RunRecord, float] = {}
-        """Each waiter, with the time of its last report."""
+        """The waiting steps, each with the time at which its wait was last reported."""
 
     def on_report(self, report: Holding, now: float) -> list[RunRecord]:
-        """Take a worker's snapshot, and return its waiters."""
+        """Update the waits from a worker's report of its steps, and return the steps that are waiting."""
         found = []
         for id, _, _ in report.steps:
             run = self.runs.get(id)
@@ -51,7 +51,7 @@ class Waits:
         return found
 
     def expire(self, now: float) -> None:
-        """Forget the waits of steps that have ended, or of which nothing is heard."""
+        """Forget the waits of steps that have ended, or that have not been reported for `FORGET_AFTER` seconds."""
         for run, reported_at in list(self.waiters.items()):
             if not self.is_open(run) or now > reported_at + FORGET_AFTER:
                 run.wait = None
@@ -62,14 +62,14 @@ class Waits:
         return run.state == GOING_ON and self.runs.get(run.id) is run
 
     def awaited_by(self, waiter: RunRecord) -> list[OpenRun]:
-        """Return the open runs for which a step is waiting. To poll its own state is no wait."""
+        """Return the open runs for which a step is waiting, except for its own run if it only polls that."""
         if waiter.wait is None:
             return []
         found = [run for run in map(self.find, waiter.wait.runs) if run is not None]
         return [run for run in found if not (waiter.wait.is_bounded and run.id == waiter.public_id)]
 
     def needed_by(self, waiter: RunRecord) -> list[OpenRun]:
-        """Return the first of the runs for which a step is waiting, and of their open calls."""
+        """Return the runs for which a step is waiting, and their open calls, up to `MAX_NEEDED` in all."""
         return list(islice(self.with_calls(self.awaited_by(waiter)), MAX_NEEDED))
 
     def with_calls(self, runs: Iterable[OpenRun]) -> Iterator[OpenRun]:
@@ -80,7 +80,7 @@ class Waits:
                 yield from self.with_calls(self.jobs.families.children.get(run.id, ()))
 
     def find(self, name: str) -> OpenRun | None:
-        """Return the open run that has this id, or that has it from its framework."""
+        """Return the open run with a given run id or framework task id, or None."""
         id = own_run(name)
         if (plain := self.runs.get(id)) and plain.state == GOING_ON:
             return plain

@@ -1,1 +1,1 @@
-"""What a run has besides its row: relatives, a stream, answers and a sensitive mark. Read `families` first."""
+"""Data attached to a durable run: its parent and children, stream, answers and sensitivity. Read `families` first."""

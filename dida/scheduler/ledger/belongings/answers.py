@@ -1,4 +1,4 @@
-"""What flows have published, and their replies to requests."""
+"""Stores the named values that flows publish, and their replies to clients' requests."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ MAX_NAMES = 100
 MAX_TOTAL_BYTES = 2**28
 """The most memory for the published values of all runs. Beyond it the largest ones are dropped."""
 ROW_BYTES = 200
-"""What each published value counts towards that limit, besides its text."""
+"""The overhead that each published value counts towards `MAX_TOTAL_BYTES`, besides its text."""
 MAX_REPLIES, MAX_REPLY_BYTES = 1000, 8 * 2**20
-"""What is kept of one flow's latest replies, for senders that repeat a request."""
+"""The most replies, and bytes of replies, that are stored for one flow, in case senders repeat their requests."""
 TOO_MANY_NAMES = f"has published more than {MAX_NAMES} names, and the oldest are dropped"
 NO_ROOM = f"has lost a published value, because those of all runs exceed {MAX_TOTAL_BYTES >> 20} MiB: publish less"
 
 
 class Answers:
-    """By the id of their run. Both outlive a restart of the flow."""
+    """The values that flows have published and their replies to requests, by run id. Both survive a flow's restart."""
 
     def __init__(self, table: Table) -> None:
         self.published: dict[str, dict[str, Published]] = {}
@@ -60,7 +60,7 @@ class Answers:
         self._table.remove(row)
 
     def publish(self, run: str, name: str, value: str) -> list[tuple[str, str]]:
-        """Set a value. Return the runs that have lost one to make room for it, each with a warning."""
+        """Set a flow's published value. Return the runs that lost a value to make room for it, each with a warning."""
         values = self.published.setdefault(run, {})
         if name in values:
             if values[name].value == value:
@@ -82,7 +82,7 @@ class Answers:
         return losses
 
     def reply(self, run: str, request: str, value: str) -> None:
-        """Keep the first reply to the request with that id."""
+        """Store a flow's reply to the request with the id `request`, unless that already has one."""
         replies = self.replies.setdefault(run, {})
         if request in replies:
             return
@@ -103,7 +103,7 @@ class Answers:
             del self.unsaved[effect.run]
 
     def trim(self, run: str) -> list[str]:
-        """Drop a flow's oldest replies beyond the limits, and return the ids of their requests, which were answered."""
+        """Drop a flow's oldest replies beyond the limits, and return the ids of the requests that they answered."""
         replies = self.replies.get(run, {})
         dropped = []
         while len(replies) > MAX_REPLIES or self._reply_bytes[run] > MAX_REPLY_BYTES:
@@ -113,11 +113,11 @@ class Answers:
         return dropped
 
     def bytes_of(self, run: str) -> int:
-        """Return about the memory that a run's values and replies take."""
+        """Return the approximate size of a run's published values and replies."""
         return self._reply_bytes[run] + sum(len(row.value) for row in self.published.get(run, {}).values())
 
     def forget(self, run: str) -> None:
-        """Delete those of a run that is no longer kept."""
+        """Delete a run's published values and replies."""
         self._reply_bytes.pop(run, None)
         for reply in self.replies.pop(run, {}).values():
             self._table.remove(reply)

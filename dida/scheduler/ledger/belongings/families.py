@@ -16,7 +16,7 @@ class Families:
         """Maps a run's id to its open children. A run without any has no entry."""
 
     def add(self, job: Job) -> None:
-        """Note that a run is open."""
+        """Register an open run as a child of its parent, if it has one."""
         if job.parent:
             self.children.setdefault(job.parent, {})[job] = None
 
@@ -31,7 +31,9 @@ class Families:
         return list(self.children.get(job.id, ()))
 
     def pass_to_parent(self, job: Job) -> Iterable[Job]:
-        """Give a run's open children to its parent, whose compensations must wait for them, and return them."""
+        """Reassign a run's open children to its parent, and return them. The parent's compensations
+        must wait for them.
+        """
         children = self.children.pop(job.id, {}) if job.parent else {}
         for child in children:
             child.parent = job.parent
@@ -45,7 +47,7 @@ class Families:
             job = self._get(job.parent)
 
     def scheduled_at(self, job: Job) -> float:
-        """Return the time of the schedule that a job or its outermost ancestor stands for; 0 if there is none."""
+        """Return the time for which a schedule started a job or its outermost ancestor, or 0 if no schedule did."""
         while not job.schedule and (parent := self._get(job.parent)):
             job = parent
         return job.not_before if job.schedule else 0.0

@@ -1,9 +1,9 @@
-"""Tells which durable runs are sensitive, and stores that with them.
+"""Decides which durable runs are sensitive, so that their values must be hidden, and flags them in their rows.
 
-A run may arrive before any worker has listed its operator. So its mark is renewed when it is queued, when a step
-begins and when it ends, and whatever shows a run asks again. A mark is never taken away.
+A run may arrive before any worker has listed its operator. So it is checked when it is queued, when a step begins, when
+it ends, and whenever it is shown. The flag is never removed.
 
-A run that comes from another one gets its mark from `pass_on`, since that other run may be forgotten first.
+A run that another run causes gets its flag from `pass_on`, since that other run may be deleted first.
 """
 
 from __future__ import annotations
@@ -19,7 +19,10 @@ from dida.scheduler.runs.quotations import quotes_any
 
 
 class Sensitivity:
-    """The calls, compensations and epilogues of a sensitive run are sensitive too."""
+    """Decides whether a run's values and errors must be hidden.
+
+    The calls, compensations and epilogues of a sensitive run are sensitive too.
+    """
 
     def __init__(self, get: Callable[[str], Job | None], declared: DeclaredCode) -> None:
         self._get = get
@@ -48,40 +51,47 @@ class Sensitivity:
         return job.may_be_sensitive and not all(self._declared.listed(name, version).is_complete for name in names)
 
     def covers_call(self, flow: Job, name: str, run: str) -> bool:
-        """Do the same for an entry of a flow's history, whose run may be gone. `name` may be a chain."""
+        """Return True if a call in a flow's history must be hidden, even if the call's run has been deleted.
+
+        `name` is its operator, or several separated by spaces.
+        """
         child = self._get(run)
         return self._declared.is_sensitive(name.split()) or self.covers(child or flow)
 
     def hides_error(self, job: Job) -> bool:
-        """Return True if only a runner may read the message of a run's error."""
+        """Return True if a run's error message is sensitive, so that reading it needs the `runner` permission."""
         return (job.failure is not None and job.failure.sensitive) or self.covers(job)
 
     def shown_reason(self, job: Job) -> str:
-        """Return why a run has failed or is parked, as anybody may read it."""
+        """Return why a run has failed or is parked, with any sensitive error message hidden."""
         reason = job.failure.reason if job.failure else ""
         return hide_reason(reason) if self.hides_error(job) else reason
 
     def is_hidden_error(self, event: Event) -> bool:
-        """Return True if an event gives a flow an error whose message is hidden, or whose run is gone."""
+        """Return True if an event gives a flow an error whose message must be hidden.
+
+        If the failed call's run is gone, that is assumed whenever any task is sensitive.
+        """
         if event.kind != "error":
             return False
         call = self._get(event.id)
         return bool(self._declared.sensitive) if call is None else self.hides_error(call)
 
     def quotes_error(self, text: str, events: Iterable[Event]) -> bool:
-        """Return True if a text has the hidden message of one of the errors that a flow has received."""
+        """Return True if `text` quotes the sensitive message of an error among a flow's `events`."""
         messages = [it.value for it in events if it.value and self.is_hidden_error(it)]
         return quotes_any(text, messages)
 
     def pass_on(self, source: Job, derived: Job | PendingCompensation) -> None:
-        """Mark a run that comes from a sensitive one."""
+        """Flag `derived` as sensitive if the run `source`, which has caused it, is sensitive."""
         if self._is_sensitive(source):
             derived.call = as_sensitive(derived.call)
 
     def mark(self, job: Job) -> bool:
-        """Give a sensitive run its mark. Return True if that changes it.
+        """Set a run's sensitive flag if the run is sensitive, and return True if the flag is new.
 
-        A run whose spec is incomplete must stay hidden even while no worker lists its task, as after a failover.
+        Otherwise note whether it may yet turn out to be. It must then stay hidden even while no worker lists its task,
+        as after a failover.
         """
         if job.call is not None and job.call.sensitive:
             return False

@@ -1,4 +1,4 @@
-"""The stream of each outermost durable run: what its steps and flows have emitted, in the order of its arrival here."""
+"""Stores each outermost durable run's stream: the items that its steps and flows emit, in order of arrival."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ from dida.scheduler.ledger.store.slices import in_order, slices
 from dida.scheduler.ledger.store.table import Table
 
 MAX_BYTES, MAX_TOTAL_BYTES = 8 * 2**20, 2**27
-"""Of one stream, and of all. Beyond them the oldest items are dropped."""
+"""The size limits of one stream and of all streams together. Beyond them, the oldest items are dropped."""
 CHUNK_BYTES = 300
 PAGE_BYTES = 100_000
 MAX_RANGES = 1000
-"""The most ranges of offsets that one notice may name."""
+"""The most ranges of offsets that one `superseded` notice may list."""
 MAX_NOTICES = 100
-"""The most dropped notices whose places are remembered. The counts of further ones are added to their neighbours'."""
+"""The most dropped notices whose offsets a stream remembers, to count missing items. Beyond that, neighbours merge."""
 
 
 def _size(items: Items) -> int:
@@ -35,7 +35,10 @@ def _last(items: Items) -> int:
 
 
 def _with_notice(notices: tuple[tuple[int, int], ...], dropped: Items) -> tuple[tuple[int, int], ...]:
-    """Return the `notices` of a stream's head after another chunk was dropped."""
+    """Return a stream's list of dropped notices, extended by `dropped` if that is a notice.
+
+    The list corrects the count of missing items, so a notice that stood for exactly one item is left out.
+    """
     if dropped.values or dropped.missing == 1:
         return notices
     kept = [*notices, (dropped.offset, dropped.missing - 1)]
@@ -48,7 +51,7 @@ def _with_notice(notices: tuple[tuple[int, int], ...], dropped: Items) -> tuple[
 
 @define(eq=False)
 class Stream:
-    """The chunks that are kept of one stream. The dropped ones are replaced by one gap, the stream's head."""
+    """The retained chunks of one run's stream. All dropped chunks are replaced by a single gap notice, the *head*."""
 
     chunks: list[Chunk] = Factory(list)
     bytes: int = 0
@@ -57,7 +60,7 @@ class Stream:
 
     @property
     def last(self) -> int:
-        """The last offset that was given."""
+        """The highest offset that has been assigned, or 0."""
         return _last(self.chunks[-1].items) if self.chunks else 0
 
 
@@ -69,7 +72,7 @@ class Streams:
         self._table = table
         self._streams: dict[str, Stream] = {}
         self._by_age: OrderedDict[Chunk, None] = OrderedDict()
-        """A dict would find its first key only by skipping all that were deleted before it."""
+        """The chunks of all streams, oldest first. A plain dict would be slow to find its first key after deletions."""
         self._bytes = 0
         self._number = 0
 
@@ -91,7 +94,7 @@ class Streams:
         return stream
 
     def last(self, run: str) -> int:
-        """Return the last offset that was given in a run's stream."""
+        """Return the highest offset that has been assigned in a run's stream, or 0."""
         return self._streams[run].last if run in self._streams else 0
 
     def append(self, run: str, source: Job, items: Items, once: tuple[str, ...] = (), event: int = -1) -> None:
@@ -124,7 +127,7 @@ class Streams:
         self._bytes -= freed
 
     def supersede(self, run: str, source: Job, after: int, is_void: Callable[[Chunk], bool]) -> None:
-        """Tell the readers that some chunks after an offset no longer count."""
+        """Append notices which tell readers to disregard the chunks after the offset `after` that `is_void` selects."""
         ranges: list[tuple[int, int]] = []
         chunks = list(self._after(run, after))
         told = {
@@ -151,7 +154,7 @@ class Streams:
             stream.stored = effect.offset
 
     def read(self, run: str, after: int) -> list[Items]:
-        """Return a page of the committed items after an offset. It begins with a gap if some are no longer kept."""
+        """Return a page of the committed items after an offset. It begins with a gap notice if some were dropped."""
         page: list[Items] = []
         room = PAGE_BYTES
         for chunk in self._after(run, after):
@@ -174,11 +177,11 @@ class Streams:
         return tuple(self._streams[run].chunks) if run in self._streams else ()
 
     def bytes_of(self, run: str) -> int:
-        """Return about the memory that a run's stream takes."""
+        """Return the approximate size of a run's stream."""
         return self._streams[run].bytes if run in self._streams else 0
 
     def forget(self, run: str) -> None:
-        """Delete the stream of a run that is no longer kept."""
+        """Delete a run's stream."""
         if stream := self._streams.pop(run, None):
             self._bytes -= stream.bytes
             for chunk in stream.chunks:

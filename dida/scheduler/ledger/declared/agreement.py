@@ -1,4 +1,4 @@
-"""Tracks what the living workers declare under each name, and for how long that has been so.
+"""Tracks what the live workers declare for each queue or schedule, and how long that has been unchanged.
 
 Nothing here is stored. A new leader starts every period again, so a change of leader can only delay a decision.
 """
@@ -15,17 +15,17 @@ AGREEMENT_PERIOD = 30.0
 
 
 class Agreement(Generic[T]):
-    """The declarations of one kind, either queues or schedules."""
+    """Tracks the workers' declarations of either queues or schedules, and tells when those for a name are stable."""
 
     def __init__(self, now: float) -> None:
         self.versions: dict[str, set[T]] = {}
-        """The different declarations of each name."""
+        """The distinct declarations that workers currently make for each name."""
         self._began = now
         self._changed: dict[str, float] = {}
-        """When the versions of a name last changed, if that was recently."""
+        """The time at which each name's declarations last changed, if that was recent."""
 
     def update(self, declared: Iterable[tuple[str, T]], now: float) -> None:
-        """Take the declarations of all living workers."""
+        """Replace the known declarations with those of all live workers, and note which names have changed."""
         versions: dict[str, set[T]] = {}
         for name, version in declared:
             versions.setdefault(name, set()).add(version)
@@ -36,5 +36,5 @@ class Agreement(Generic[T]):
         self.versions = versions
 
     def is_stable(self, name: str, now: float) -> bool:
-        """Return True if a name has had the same versions, or none, for a whole period."""
+        """Return True if a name's declarations, or their absence, have been unchanged for `AGREEMENT_PERIOD`."""
         return now >= self._changed.get(name, self._began) + AGREEMENT_PERIOD

@@ -1,4 +1,4 @@
-"""Entity tags of queues and schedules, and the conditions on them.
+"""HTTP-style entity tags (ETags) of queues and schedules, for conditional changes.
 
 A tag is a digest of the settings, so it also changes when a leader of an older release changes them.
 """
@@ -14,7 +14,9 @@ from dida.scheduler.ledger.store.rows import Queue, Schedule
 
 
 def etag(row: Queue | Schedule) -> str:
-    """Return the entity tag, in double quotes as in HTTP. It covers the settings and the pause, but no counter."""
+    """Return a queue's or schedule's ETag, quoted as in HTTP. It covers the settings and paused state,
+    but no counter.
+    """
     settings: object
     if isinstance(row, Queue):
         newer = filter(None, [row.on, row.fair, float(row.per_key_rate)])  # a queue without them keeps its tag

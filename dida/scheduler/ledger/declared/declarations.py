@@ -1,4 +1,4 @@
-"""Applies the queues and schedules that `dida worker` processes declare, while several images may run at once.
+"""Applies the queues and schedules that `dida worker` processes declare, even if they run different code versions.
 
 A declaration is compared with the last one that was applied, not with the current settings. So a rollback restores the
 old settings, and an admin's change lasts until the declaration itself changes. Nothing is ever deleted or resumed, and
@@ -26,15 +26,18 @@ from dida.scheduler.ledger.store.rows import NO_LIMITS, DeclaredSchedule, Queue,
 
 DECLARATIONS_FORMAT = 5
 REVIEW_INTERVAL = 1.0
-"""The seconds between two reviews, unless a worker reports something new."""
+"""The seconds between two checks of the workers' declarations, unless a worker reports a change."""
 MAX_UNDECLARED = 100
 """The maximum number of queues that runs have created, and that nobody has declared yet."""
 MAX_LINES = 10
-"""The maximum number of problems in the status, and of notes."""
+"""The most problems, and separately the most notes, that the status lists about declarations."""
 
 
 class Declarations:
-    """The leader's decisions about what workers declare. `change_queue` applies a request, or raises BadRequest."""
+    """Applies the queues and schedules that workers declare, and reports conflicts between declarations.
+
+    `change_queue` applies a request, or raises BadRequest.
+    """
 
     def __init__(self, jobs: Jobs, schedules: Schedules, change_queue: Callable[[ChangeQueue], object]) -> None:
         self._jobs = jobs
@@ -43,7 +46,7 @@ class Declarations:
         self._change_schedule = schedules.change
         self._change_queue = change_queue
         self._living: list[Declaration] = []
-        """The different declarations of the workers that take work."""
+        """The distinct declarations of the workers that accept work."""
         self._queues = Agreement[QueueLimits](self._environment.now())
         self._schedules = Agreement[str](self._environment.now())
         self._specs: dict[str, ChangeSchedule] = {}
@@ -71,7 +74,7 @@ class Declarations:
         return True
 
     def problems(self) -> list[str]:
-        """Return a line for each queue that holds runs back, and for each declaration that cannot be applied."""
+        """Return status messages about undeclared queues that hold runs, and declarations that cannot be applied."""
         lines = [
             f"the queue {name} holds its runs until it is declared:"
             f" start a dida worker that declares it, or run dida queue set {name}"
@@ -81,7 +84,9 @@ class Declarations:
         return _bounded([*lines, *self._problems, *self._periodic.problems])
 
     def notes(self) -> list[str]:
-        """Return a line for each difference from the declarations that holds up no run."""
+        """Return status notes on the queues and schedules that differ from their declarations without
+        blocking any run.
+        """
         lines = [
             f"no worker has declared the queue {name}: if it is a mistake, run dida queue delete {name}"
             for name, backlog in self._jobs.backlogs.items()
@@ -177,7 +182,10 @@ class Declarations:
             )
 
     def _review_abandoned(self, row: DeclaredSchedule) -> None:
-        """Name a schedule that nobody declares, or forget it if it is deleted. Scaling to zero abandons nothing."""
+        """Report a schedule that no worker declares any more, or drop its declaration's row if it has been deleted.
+
+        Nothing happens while there are no workers.
+        """
         if row.id not in self._table[Schedule]:
             if self._living:
                 self._table.remove(row)

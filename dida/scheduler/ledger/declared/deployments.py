@@ -1,4 +1,4 @@
-"""Deployed code in the ledger: the bundles, which of them is current, and when one is dropped."""
+"""Stores deployed code bundles in the ledger, tracks which one is current, and deletes unused ones."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ from dida.scheduler.ledger.store.effects import Acknowledge, Deployed
 from dida.scheduler.ledger.store.rows import ENDED, Bundle, BundlePart, Rollout
 
 MAX_HISTORY = 10
-"""The current deployment and those that rollbacks can reach."""
+"""The number of deployments that are remembered for rollbacks, including the current one."""
 MAX_UPLOADS = 8
 UPLOAD_TIMEOUT = 300.0
-"""Seconds for which parts are kept that nobody deploys."""
+"""The seconds of inactivity after which an upload that was never deployed is deleted."""
 MAX_IDS = 100
 
 
 class Deployments:
-    """The bundles of one ledger. It keeps `Jobs.code` and the catalog up to date."""
+    """Manages the uploaded and deployed code bundles, and updates `Jobs.code` and the catalog when they change."""
 
     def __init__(self, jobs: Jobs) -> None:
         self._jobs, self._table, self._environment = jobs, jobs.table, jobs.environment
@@ -30,7 +30,7 @@ class Deployments:
         self.rollout = self._table[Rollout].get("current") or Rollout("current")
         uploaded = {id.partition("/")[0] for id in self._table[BundlePart]}
         self._uploads = dict.fromkeys(uploaded - self.bundles.keys(), self._environment.now())
-        """Versions that are not deployed yet, with the time of their last part."""
+        """The uploaded versions that are not deployed yet, each with the time of its last activity."""
         self._unused: set[str] = set()
         self.incomplete: set[str] = set()
         """The versions that have code which no worker has imported yet."""
@@ -41,11 +41,11 @@ class Deployments:
 
     @property
     def current(self) -> str:
-        """The version that new runs get; empty: the workers' own folders."""
+        """The code version that new runs get. It is empty if workers use their own folders."""
         return self.rollout.history[-1] if self.rollout.history else ""
 
     def upload(self, version: str, index: int, data: bytes) -> None:
-        """Store a part, unless the bundle is stored already. Raises Unavailable."""
+        """Store one part of a bundle, unless that version has already been deployed. Raises Unavailable."""
         self._unused.discard(version)
         if version in self.bundles:
             return
@@ -57,7 +57,7 @@ class Deployments:
         self._table.put(BundlePart(f"{version}/{index}", data))
 
     def keep(self, version: str) -> None:
-        """Note that a version is still about to be deployed."""
+        """Postpone the garbage collection of a version that is about to be deployed."""
         self._unused.discard(version)
         if version in self._uploads:
             self._uploads[version] = self._environment.now()
@@ -89,7 +89,7 @@ class Deployments:
         return any(self.rollout.history[-2:-1]) if request.action == "rollback" else request.action == "set"
 
     def change(self, request: Deploy, manifest: Manifest | None = None) -> None:
-        """Deploy a checked bundle, roll back, or clear. Raises BadRequest."""
+        """Deploy a checked bundle, roll back, or return to the workers' own folders. Raises BadRequest."""
         rollout, now = self.rollout, round(self._environment.wall(), 3)
         if request.id in rollout.requests:
             return
@@ -114,7 +114,7 @@ class Deployments:
         self._table.effects.append(Deployed(self.current, now))
 
     def amend(self, version: str, manifest: Manifest) -> None:
-        """Store what a later inspection has added to a bundle's manifest."""
+        """Replace a bundle's manifest with a more complete one from a later inspection of its code."""
         bundle = self.bundles[version]
         bundle.manifest = manifest
         self._table.put(bundle)
@@ -128,7 +128,10 @@ class Deployments:
         self._environment.catalog.declared.on_bundle(version, manifest)
 
     def collect(self, in_use: Iterable[str]) -> None:
-        """Drop abandoned uploads, and bundles that were not needed at this call or the last. `in_use`: outside jobs."""
+        """Delete abandoned uploads, and the bundles that were unused at both this call and the previous one.
+
+        `in_use` lists the versions that are needed for anything other than open durable runs and rollbacks.
+        """
         unused = self.bundles.keys() - {*self.rollout.history, self.rollout.undone}
         if unused:
             unused.difference_update(in_use, (job.code for job in self._jobs.all.values() if job.phase not in ENDED))
@@ -142,7 +145,7 @@ class Deployments:
                 self.discard(version)
 
     def describe(self, version: str) -> dict[str, Any]:
-        """Return a version as clients see it."""
+        """Return the description of a stored version for clients."""
         if (bundle := self.bundles.get(version)) is None:
             return {"version": None}
         return {

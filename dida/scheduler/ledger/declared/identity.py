@@ -1,8 +1,8 @@
-"""The name by which a system owns SQL outboxes.
+"""The name that identifies a DIDA system as the owner of SQL outboxes.
 
 The name is in the ledger, so it survives restarts, failovers and the replacement of servers. It is not the name in
-backups, because a recovery must change it: only its operator knows whether a recovery is a drill. A recovered system
-is named ORIGIN.SUFFIX after the one that it continues, and a copy gets an unrelated name.
+backups, because a recovery must change it: only the administrator knows whether a recovery is a drill. A recovered
+system is named ORIGIN.SUFFIX after the one that it continues, and a copy gets an unrelated name.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from dida.scheduler.ledger.store.table import Table
 
 ROW = "system"
 LOCAL = "local-"
-"""The beginning of the name of a system of `dida up --local`."""
+"""The prefix of the name of a system that was started with `dida up --local`."""
 UNCLAIMED = (
     "dida up --local does not claim the outbox of a database on another machine:"
     " if that database is your own, run dida outbox adopt --send"
@@ -20,7 +20,7 @@ UNCLAIMED = (
 
 
 def name_of(table: Table) -> str:
-    """Return the system's name, which is empty until a relay has asked for it."""
+    """Return the system's name, which is empty until an outbox relay has asked for it."""
     row = table[Identity].get(ROW)
     return row.name if row else ""
 
@@ -40,18 +40,24 @@ def establish(table: Table, scheduler: str, home: str, new_name: str) -> None:
 
 
 def rename_after_recovery(table: Table, token: str, is_separate: bool) -> None:
-    """Replace the name in a recovered ledger, using a random `token`."""
+    """Rename a system that was recovered from a backup: to the random `token` if `is_separate`, else to
+    ORIGIN.`token`.
+    """
     if name := name_of(table):
         table.put(Identity(ROW, token if is_separate else f"{_origin(name)}.{token}"))
 
 
 def succeeds(system: str, owner: str) -> bool:
-    """Return True if `system` is a recovery of the system that `owner` names, or that `owner` was recovered from."""
+    """Return True if `system` was recovered from a backup, and has the same origin as the different system `owner`."""
     return system not in (owner, _origin(system)) and _origin(system) == _origin(owner)
 
 
 def may_adopt(system: str, owner: str) -> bool:
-    """Return False if a local system would take an outbox from a real one. It cannot tell a copy from the original."""
+    """Return True if `system` may take over an outbox from `owner`.
+
+    A system of `dida up --local` may not take one from a non-local system, since it cannot tell a copy of the database
+    from the original.
+    """
     return not (owner and system.startswith(LOCAL)) or owner.startswith(LOCAL)
 
 

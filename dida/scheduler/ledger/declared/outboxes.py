@@ -1,4 +1,4 @@
-"""What the leader knows about the SQL outboxes: their names from the ledger, and the rest from relays' reports."""
+"""Tracks the SQL outboxes on the leader. Their names are in the ledger, and their state comes from relays' reports."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from dida.scheduler.ledger.store.rows import KnownOutbox
 from dida.scheduler.ledger.store.table import Table
 
 STUCK_AFTER = 60.0
-"""The seconds after which an unsent row degrades the status."""
+"""The seconds after which an unsent outbox row is reported as a problem in the status."""
 SILENT_AFTER = 30.0
-"""The seconds without a report after which an outbox has no relay."""
+"""The seconds without a report after which an outbox is considered to have no relay."""
 REPORT_LIFETIME = 10.0
-"""The seconds after which a relay's report gives way to those of other relays."""
+"""The age in seconds at which a relay's report is discarded when another relay reports on the same outbox."""
 FORGET_AFTER = 3600.0
 """The seconds for which workers must run without relaying an outbox before it counts as removed from the code."""
 MAX_OUTBOXES = 20
@@ -27,7 +27,7 @@ MAX_REPORTS = 100
 
 
 class Outboxes:
-    """The outboxes during one term, which began at `now`."""
+    """Tracks the SQL outboxes and their relays' reports during one leader's term, which began at `now`."""
 
     def __init__(self, table: Table, now: float) -> None:
         self._table = table
@@ -38,7 +38,7 @@ class Outboxes:
 
     @property
     def names(self) -> list[str]:
-        """The names of the databases."""
+        """The sorted names of the known outboxes, which are named after their databases."""
         return sorted(self._heard)
 
     def on_report(self, report: ReportOutbox, now: float) -> str:
@@ -63,7 +63,10 @@ class Outboxes:
         return name
 
     def _name_for(self, report: ReportOutbox) -> str:
-        """Number the databases that share a name. A moved one keeps its token, and a recreated one its location."""
+        """Return the name for a report's outbox, with a number appended if another database has the same name.
+
+        A moved database is recognized by its token, and a recreated one by its location.
+        """
         known = self._table[KnownOutbox]
         names = [report.database, *(f"{report.database}-{number + 2}" for number in range(MAX_OUTBOXES))]
         rows = [known[name] for name in names if name in known]
@@ -73,7 +76,7 @@ class Outboxes:
         return same[0].id if same else next(name for name in names if name not in known)
 
     def tick(self, now: float, has_workers: bool) -> None:
-        """Forget the outboxes that the application no longer has."""
+        """Forget the outboxes that no relay has reported for `FORGET_AFTER` seconds, although workers were running."""
         if not has_workers:
             self._has_workers_since = now
         for name, heard in list(self._heard.items()):
@@ -91,7 +94,9 @@ class Outboxes:
         return [problem for name in self.names for problem in self._problems_of(name, now)]
 
     def listing(self, now: float) -> dict[str, Any]:
-        """Return the object of the reply to `outboxes`. A backlog that is not known is left out."""
+        """Return the body of the reply to the `outboxes` request: each outbox with its problems and, if
+        known, backlog.
+        """
         outboxes = []
         for name in self.names:
             backlogs = self._backlogs(name, now)

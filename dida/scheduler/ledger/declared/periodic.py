@@ -1,10 +1,10 @@
-"""Keeps the schedules for the periodic tasks of applications equal to what their current code declares.
+"""Synchronizes schedules with the periodic tasks (Celery's `beat_schedule`) that the current code declares.
 
-Code that `dida up` runs or that is deployed applies at once. The images of `dida worker` must agree for a while,
-because two of them run during a rollout. Nothing is resumed, and a schedule that somebody else has set is left alone.
+Code from `dida up` or a deployment applies at once. `dida worker` processes must first agree for a while, because two
+images run during a rollout. Nothing is resumed, and a schedule that somebody else has set is left alone.
 
-Workers need not agree on an entry's times, which it may draw at random when it is imported. The stored times stay
-while some worker declares them, and otherwise those of one worker are taken.
+Workers need not agree on an entry's times, which it may draw at random when it is imported. The stored times stay while
+some worker declares them, and otherwise those of one worker are taken.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from dida.scheduler.ledger.store.rows import DONE, Schedule
 
 _SAME_CODE = "give all workers the same beat_schedule"
 _NAME_IT = ", and give a name to each entry whose times are random"
-"""Two unnamed entries of one task that draw the same time on different workers look like one that has moved."""
+"""Advice for unnamed entries. Two of one task that draw the same time on different workers look like one that moved."""
 
 
 class _Source(NamedTuple):
@@ -39,7 +39,7 @@ class _Wanted(NamedTuple):
     is_everywhere: bool
     """True if all workers of the application have the entry. Any of them may be asked to send the task."""
     is_unanimous: bool
-    """True if all that have it give it the same times."""
+    """True if all workers that have the entry give it the same times."""
 
 
 def _times(spec: ChangeSchedule) -> tuple[str, str, float]:
@@ -47,7 +47,10 @@ def _times(spec: ChangeSchedule) -> tuple[str, str, float]:
 
 
 class PeriodicTasks:
-    """The leader's decisions about them. `change` applies a request, or raises BadRequest."""
+    """Creates, updates and deletes the schedules for applications' periodic tasks, and reports disagreements.
+
+    `change` applies a request, or raises BadRequest.
+    """
 
     def __init__(self, jobs: Jobs, change: Callable[[ChangeSchedule], None]) -> None:
         self.problems: list[str] = []
@@ -58,12 +61,12 @@ class PeriodicTasks:
         self._change = change
         self._sources: list[_Source] = []
         self._stored: list[tuple[ChangeSchedule, str]] = []
-        """What `_wanted` was computed from, besides the sources."""
+        """The settings and declarer of each stored periodic schedule, at the time when `_wanted` was computed."""
         self._wanted: dict[str, _Wanted] = {}
         self._agreement = Agreement[tuple[bool, bool]](self._environment.now())
 
     def review(self, now: float) -> None:
-        """Create, change and delete the schedules that are due for it."""
+        """Bring the schedules in line with the declared periodic tasks, and recompute `problems` and `notes`."""
         self.problems, self.notes = [], []
         self._collect(now)
         if self._environment.scheduler_format < PERIODIC_FORMAT:
@@ -113,7 +116,9 @@ class PeriodicTasks:
         self._agreement.update(((name, (it.is_stored, it.is_everywhere)) for name, it in self._wanted.items()), now)
 
     def _names_by_position(self) -> dict[str, str]:
-        """Return the name of the schedule for each unnamed entry. One that exists is kept."""
+        """Map the position of each unnamed periodic entry to a schedule name, preferring a schedule that already
+        exists.
+        """
         declared = [spec for source in self._sources for spec in source.periodic.schedules]
         declared.sort(key=lambda spec: (spec.name not in self._schedules, spec.name))
         names: dict[str, str] = {}
@@ -164,7 +169,10 @@ class PeriodicTasks:
             )
 
     def _review_undeclared(self, schedule: Schedule, now: float) -> None:
-        """Delete a schedule that its application no longer has. Scaling to zero or a failed import deletes nothing."""
+        """Delete the schedule of a periodic task that its application no longer declares.
+
+        If there are no workers or the import has failed, the schedule stays, and is at most reported.
+        """
         application = application_of(schedule.declared_by)
         own = [source for source in self._sources if source.periodic.application == application]
         is_stable = self._agreement.is_stable(schedule.id, now)

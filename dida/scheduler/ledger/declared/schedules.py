@@ -1,4 +1,7 @@
-"""Schedules. The run for a nominal time and the move of the cursor share a batch, so each time is run at most once."""
+"""Starts runs on cron or interval schedules.
+
+A run is committed together with the advance of its schedule's next time (the *cursor*), so each time runs at most once.
+"""
 
 from __future__ import annotations
 
@@ -34,23 +37,23 @@ from dida.scheduler.ledger.store.rows import (
 
 MAX_SCHEDULES = 1000
 AT_ONCE = 100
-"""The most missed times of one schedule that are caught up on in one batch."""
+"""The most missed times of one schedule that one batch catches up on."""
 MISSED_AFTER = 10.0
-"""Seconds after which a time counts as missed; a failover takes less."""
+"""The seconds of lateness after which a scheduled time counts as missed. A failover takes less."""
 MAX_SETBACK = 2 * 3600.0
-"""Seconds by which the clock may go back before a schedule that waits for it counts as blocked."""
+"""The seconds by which the clock may be set back before a schedule is reported as blocked."""
 REQUEST_KEY = "schedule/"
-"""How the idempotency key of a run on demand begins."""
+"""The prefix of the idempotency key of a schedule's run that was started on demand."""
 _MISSING = "there is no schedule {}: see dida schedule list"
 _OPTIONS = [option.member for option in sent(ScheduleOptions).values()]
 
 
 class Schedules:
-    """The schedules of a ledger."""
+    """Creates, changes and lists the ledger's schedules, and starts their runs when they are due."""
 
     def __init__(self, jobs: Jobs) -> None:
         self.find_uncreated: Callable[[str], ChangeSchedule | None] = lambda name: None
-        """Returns the settings of a schedule that only runs on demand. The host of tests has those."""
+        """A hook that returns the settings of an unstored schedule, which only runs on demand. Test systems set it."""
         self._jobs = jobs
         self._table = jobs.table
         self._all = jobs.table[Schedule]
@@ -63,7 +66,7 @@ class Schedules:
                 self._record_outcome(last)
 
     def _follow_task(self, job: Job) -> None:
-        """Let a new periodic task take the place of the run that has sent it."""
+        """If a new run is a periodic task, link it to its schedule, where it replaces its sender as the last run."""
         sender = self._jobs.get(_sender_of(job)) if job.client_id.startswith(TASK_KEY) else None
         schedule = self._all.get(sender.schedule) if sender else None
         if sender is None or schedule is None:
@@ -84,7 +87,7 @@ class Schedules:
             self._table.put(schedule)
 
     def _replaces_outcome(self, schedule: Schedule, job: Job, time: float) -> bool:
-        """Return True if the end of a run, which stands for that time, becomes its schedule's last outcome."""
+        """Return True if an ended run, which was due at `time`, should become its schedule's last outcome."""
         old = schedule.outcome
         is_of_task = old is not None and not old.run.startswith(_run_id(schedule.id, old.time))
         if job.phase == DONE and sends_periodic_task(job):
@@ -98,7 +101,7 @@ class Schedules:
         return time >= old.time or (not job.schedule and not is_of_task and old.phase == DONE)
 
     def change(self, request: ChangeSchedule) -> None:
-        """Apply a request. Raises BadRequest, and then nothing has changed."""
+        """Set, pause, resume or delete a schedule. If it raises BadRequest, nothing has changed."""
         schedule, now = self._all.get(request.name), self._jobs.environment.wall()
         self._due = 0.0
         if request.action == "set":
@@ -180,7 +183,10 @@ class Schedules:
         return schedule.next or NEVER
 
     def run_now(self, request: RunSchedule) -> str:
-        """Start a run beside the schedule's own times, once for each request. Raises BadRequest and Unavailable."""
+        """Start an extra run of a schedule now, and return its id. Raises BadRequest and Unavailable.
+
+        A repeated request returns the same run.
+        """
         digest = computed(request.id or f"?{self._jobs.number}", request.name, (), "").partition("-")[2]
         key = REQUEST_KEY + digest if request.id else ""
         if known := self._jobs.retention.run_of(key):
@@ -206,7 +212,10 @@ class Schedules:
         return run
 
     def _start(self, spec: ChangeSchedule, time: float, suffix: str = "", key: str = "") -> str:
-        """Add the run for a time. Its id always begins with that of the time, which `_replaces_outcome` relies on."""
+        """Add a schedule's run for `time` unless it exists, and return its id.
+
+        The id always begins with `_run_id(name, time)`, which `_replaces_outcome` relies on.
+        """
         id = _run_id(spec.name, time) + suffix + self._jobs.environment.id_suffix
         if self._jobs.get(id) is None:
             self._jobs.check_room()
@@ -219,24 +228,29 @@ class Schedules:
         return id
 
     def listing(self, name: str = "") -> list[dict[str, Any]]:
-        """Return the schedules as `schedules` lists them, or only the one of that name, with its whole input."""
+        """Return descriptions of all schedules for clients. With `name`, describe only that one, with
+        its whole input.
+        """
         if name:
             return [self._shown(one) | {"input": one.spec.input}] if (one := self._all.get(name)) else []
         return [self._shown(schedule) for _, schedule in sorted(self._all.items())]
 
     def is_sensitive(self, name: str) -> bool:
-        """Return True if there is a schedule of that name, and its input is that of sensitive runs."""
+        """Return True if the named schedule exists and runs a sensitive task, so that its input must be hidden."""
         declared = self._jobs.environment.catalog.declared
         return name in self._all and declared.is_sensitive(self._all[name].spec.operators)
 
     def blocked(self) -> list[str]:
-        """Return a sentence for each of the first schedules that cannot start their runs."""
+        """Return status messages for up to ten schedules that cannot start their runs."""
         active = (each for each in self._jobs.table[Schedule].values() if each.next is not None)
         problems = ((each.id, self._problems.get(each.id) or self._setback(each)) for each in active)
         return [f"the schedule {name} is blocked: {problem}" for name, problem in problems if problem][:10]
 
     def _setback(self, schedule: Schedule) -> str | None:
-        """Say so if the cursor is far ahead of the clock. Moving it back could repeat runs, so a person must do it."""
+        """Return a message if the clock was set back so far that a schedule's next time is too late, or else None.
+
+        Moving that time back could repeat runs, so a person must do it.
+        """
         soon = self._jobs.environment.wall() + MAX_SETBACK
         if schedule.next is None or schedule.next <= soon or schedule.next <= calendar.following(schedule.spec, soon):
             return None
@@ -272,7 +286,9 @@ class Schedules:
 
 
 def _first_after_pause(schedule: Schedule, now: float) -> float:
-    """Return the first of a paused schedule's original times that lies ahead."""
+    """Return the next time of a schedule that is being resumed. An interval continues its rhythm from
+    before the pause.
+    """
     spec, cursor = schedule.spec, schedule.paused_next
     anew = calendar.following(spec, now)
     if not spec.every or cursor is None:
@@ -287,14 +303,16 @@ def _run_id(schedule: str, time: float) -> str:
 
 
 def _sender_of(job: Job) -> str:
-    """Return the id of the run that has sent a job. The sender of a periodic task stands for itself."""
+    """Return the id of the run that submitted a job, if any. For a run that sends a periodic task,
+    return its own id.
+    """
     if sends_periodic_task(job):
         return job.id
     return job.call.sent_by if job.call else ""
 
 
 def stored_settings(request: ChangeSchedule) -> ChangeSchedule:
-    """Return what is stored of a request. Equal settings give equal rows, which older releases can follow too."""
+    """Return a request's schedule settings in the canonical form that is stored, which older releases can also read."""
     members = {name: getattr(request, name) for name in ChangeSchedule.__struct_fields__}
     del members["deadline"], members["declared"], members["declared_by"], members["once"]
     return decoding.convert(members | {"cron": calendar.expanded(request.cron)}, ChangeSchedule)

@@ -1,1 +1,1 @@
-"""How long ended runs and their results are kept, and their packed form. Read `retention` first."""
+"""The retention and compression of ended runs and their results. Read `retention` first."""

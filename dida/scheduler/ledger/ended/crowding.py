@@ -1,6 +1,7 @@
-"""Makes room in a storage that is nearly full, by deleting ended runs before their time, and reports that.
+"""Frees space in a nearly full storage by deleting ended runs early, and reports that.
 
-Successes go first. A failure may still need a person, so failures go last, and only if they are what fills the storage.
+Successes are deleted first. A failure may still need a person, so failures are deleted last, and only if they are what
+fills the storage.
 """
 
 from __future__ import annotations
@@ -12,28 +13,28 @@ from dida.scheduler.ledger.store.effects import LedgerEnvironment
 from dida.scheduler.ledger.store.rows import Job
 
 INTERVAL = 1.0
-"""Seconds between two rounds, in which the storage can say whether the first one was enough."""
+"""The seconds between two rounds of deletions, so that the storage can report whether the last one was enough."""
 FAILURES_AT_ONCE = 100
 FAILURE_SHARE = 0.05
-"""The part of the storage's limit that failures keep. Freeing less would lose them all and help nobody for long."""
+"""The share of the storage's limit below which failed runs are not deleted, since that would free too little."""
 REPORTED_FOR = 600.0
 """The seconds for which the status reports a dropped run, and between two warnings in the log."""
 
 
 class Crowding:
-    """The leader calls `make_room` for as long as the storage says that it is nearly full."""
+    """Deletes ended runs early while the storage is nearly full, and warns about that in the log and the status."""
 
     def __init__(self, retention: Retention, environment: LedgerEnvironment) -> None:
         self._retention = retention
         self._environment = environment
         self._successes = self._failures = 0
-        """The numbers of runs that the current report is about."""
+        """The numbers of dropped runs that the current warning reports."""
         self._tried_at = self._dropped_at = self._warned_at = -inf
 
     def make_room(self, wall: float, backlog: int, limit: int) -> list[Job]:
-        """Delete some runs, and return those that were rows. `limit` is the storage's, in bytes, or 0 if unknown.
+        """Delete some ended runs, and return the unpacked ones among them. `limit` is the storage's size limit, or 0.
 
-        Failures stay while there are more open runs (`backlog`), which would take the room at once.
+        Failures are spared unless they outnumber the open runs (`backlog`), which would refill the space at once.
         """
         now = self._environment.now()
         if now < self._tried_at + INTERVAL:
@@ -58,7 +59,7 @@ class Crowding:
             self._environment.warn(self.problems()[0])
 
     def problems(self) -> list[str]:
-        """Return the line for the status, if runs were dropped lately."""
+        """Return a warning for the status if runs were dropped recently."""
         if self._environment.now() >= self._dropped_at + REPORTED_FOR:
             return []
         what = f"{self._successes:,} successful"

@@ -1,7 +1,7 @@
-"""The successful runs that are in packs (`dida.scheduler.ledger.life.packing` puts them there).
+"""Finds, lists and deletes the successful runs that are compressed into *packs*, which are rows with many runs each.
 
-Each item is one run with its history, stream and answers. A call is an item of its own, so the calls of a large `map`
-fill many small packs. Whatever is returned from here is a copy, which is only for reading.
+`dida.scheduler.ledger.life.packing` makes the packs. Each item is one run with its history, stream and answers. A call
+is an item of its own, so the calls of a large `map` fill many small packs. All returned runs are read-only copies.
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ from dida.scheduler.ledger.store.rows import Chunk, HeldSignal, Job, Pack, Publi
 from dida.scheduler.ledger.store.table import Table
 
 CACHED = 8
-"""The runs that are kept decoded, since one request looks for the same run and its flows several times."""
+"""The number of decoded runs to cache, since one request looks up the same run and its flows several times."""
 MAX_OPENED = 30
 """The most packs that are read for one page of a list."""
 MAX_NAMESAKES = 100
-"""The most packed runs with one number or task id that a request looks at. Many runs have the number `r0`."""
+"""The most packed runs with the same number or task id that a lookup examines. Many runs have the number `r0`."""
 
 Cursor = Callable[[int, float], bool]
-"""Tells from a run's number and start whether it is at or after the place where a list continues."""
+"""A predicate on a run's number and start time, which is true if the run is at or after a listing's cursor."""
 
 
 class PackedRun(Struct, omit_defaults=True, gc=False):
@@ -44,11 +44,11 @@ class PackedRun(Struct, omit_defaults=True, gc=False):
 
     @property
     def rows(self) -> tuple[Job | Segment | HeldSignal | Chunk | Published | RequestReply, ...]:
-        """All of its rows."""
+        """The run's own row, followed by all rows that belong to it."""
         return self.job, *self.segments, *self.signals, *self.chunks, *self.published, *self.replies
 
     def table(self) -> Table:
-        """Return a table with only these rows, for the classes that read them."""
+        """Return a table with only this run's rows, so that the classes that normally read the ledger can read them."""
         table = Table({})
         for row in self.rows:
             table.put(row)
@@ -70,7 +70,10 @@ def _names_of_call(run: PackedRun) -> list[str]:
 
 
 class PackedRuns:
-    """`runs` has the outermost runs, and `calls` their calls and compensations, so that these displace no others."""
+    """Finds, lists and deletes the runs that are compressed into packs.
+
+    `runs` has the outermost runs. Their calls and compensations are in `calls`, so that they displace no outermost run.
+    """
 
     def __init__(self, table: Table, environment: LedgerEnvironment) -> None:
         def packs(kind: str, names: Callable[[PackedRun], list[str]]) -> Packs[PackedRun]:
@@ -81,10 +84,10 @@ class PackedRuns:
         self.expired_until = -inf
         """Runs that had ended by this time are hidden, although their packs may stay a little longer."""
         self.erasing: dict[str, Packs[PackedRun]] = {}
-        """The runs that are hidden, and wait for a batch that may rewrite their packs."""
+        """The deleted runs that are only hidden so far, until a batch has room to rewrite their packs."""
         self._recent: dict[str, PackedRun] = {}
         self._order: dict[Pack, tuple[array[int], array[float]]] = {}
-        """The numbers and starts of the runs in each pack that a list has read, highest number first."""
+        """For each pack that a listing has read, the numbers and start times of its runs, highest number first."""
 
     def load(self) -> Iterator[None]:
         """Index the stored packs."""
@@ -98,7 +101,7 @@ class PackedRuns:
         return (run.job for run in packs.find(name) if self._is_visible(run.job))
 
     def get(self, id: str) -> PackedRun | None:
-        """Return the run with that whole id."""
+        """Return the packed run with the given full id, or None."""
         if (run := self._recent.pop(id, None)) is None:
             found = (run for packs in (self.runs, self.calls) for run in packs.find(short_id(id)) if run.job.id == id)
             run = next(found, None)
@@ -110,16 +113,18 @@ class PackedRuns:
         return run
 
     def with_key(self, client_id: str) -> Job | None:
-        """Return the run that was started under a client's id."""
+        """Return the packed run that a client submitted with the given id or idempotency key, or None."""
         name = f"key {client_id}"
         return next(self._find(self.runs, name), None) if self.runs.may_have(name) else None
 
     def with_task_id(self, task: str) -> Iterator[Job]:
-        """Yield the runs of a framework's task, beginning with the one that was packed last."""
+        """Yield the runs that have a framework's task id, most recently packed first."""
         return self._find(self.runs, f"task {task}")
 
     def named(self, name: str) -> Iterator[Job]:
-        """Yield the runs with a short id, or the outermost runs with a number such as `r7`, in the same order."""
+        """Yield the runs with a short id, or the outermost runs with a number such as `r7`, most
+        recently packed first.
+        """
         if " " not in name:
             yield from self._find(self.runs, name)
             yield from self._find(self.calls, name)
@@ -136,11 +141,14 @@ class PackedRuns:
         return self.runs if pack.kind == "Run" else self.calls
 
     def jobs_in(self, pack: Pack) -> list[Job]:
-        """Return the runs of a pack. One that has been dropped has none."""
+        """Return the visible runs of a pack, or an empty list if the pack has been dropped."""
         return [run.job for run in self._holder_of(pack).items(pack) if self._is_visible(run.job)]
 
     def seek(self, may_be_newer: Callable[[Pack], bool], calls: bool) -> bool:
-        """Learn the order of the runs in the packs that a list skips. Return False if that takes another call."""
+        """Index the packs that may have runs before a listing's cursor, so that the listing can skip them unread.
+
+        It reads at most `MAX_OPENED` packs, and returns False if more remain.
+        """
         unknown = (pack for pack in self._listed(calls) if pack not in self._order and may_be_newer(pack))
         for pack in list(islice(unknown, MAX_OPENED)):
             self._open(pack)
@@ -155,7 +163,10 @@ class PackedRuns:
         return jobs
 
     def newest_first(self, is_due: Cursor, calls: bool) -> Iterator[tuple[Job, bool]]:
-        """Yield the runs from a cursor on, highest number first, each with whether the page should end before it."""
+        """Yield the packed runs from a cursor on, highest number first.
+
+        Each comes with a flag that is True if the page should end before it, because too many packs have been read.
+        """
         heap: list[tuple[int, int, Pack | Job]] = []
         for pack in self._listed(calls):
             highest: int | None = pack.last
@@ -178,14 +189,16 @@ class PackedRuns:
                     heappush(heap, (-job.number, pushed, job))
 
     def erase(self, job: Job) -> None:
-        """Delete a run. If this batch may rewrite no more packs, that is left to `go_on_erasing`."""
+        """Hide a packed run, and delete it from its pack. If this batch may rewrite no more packs, `go_on_erasing`
+        will.
+        """
         packs = self.erasing[job.id] = self.calls if job.parent else self.runs
         self._recent.pop(job.id, None)
         if not packs.is_busy:
             self._rewrite(job.id, packs)
 
     def go_on_erasing(self) -> None:
-        """Rewrite as many packs as this batch may."""
+        """Continue deleting hidden runs from their packs, up to this batch's limit on rewrites."""
         while self.erasing:
             id, packs = next(iter(self.erasing.items()))
             if packs.is_busy:

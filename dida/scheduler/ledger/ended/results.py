@@ -1,11 +1,12 @@
-"""Results that a framework keeps under its own keys. They expire, and have a budget of their own.
+"""Stores task results for a framework such as Celery, under its own keys. They expire, and have their own size budget.
 
 A result may belong to a group, which adds up their weights, so that its writers can tell when it is complete. An open
 group's results are never dropped for room, and expire together with the last of them. Storing a result under the
 group's own name closes it. That deletes its parts, whose keys are GROUP/…, and releases its other results.
 
 Finished results outside open groups are packed (`dida.scheduler.ledger.store.packs`), except for the newest. A key is
-either loose or in one pack, never both. A pack goes when its last result expires; until then the others are hidden.
+either *loose*, with a row of its own, or in one pack, never both. A pack is deleted when its last result expires. Until
+then, its expired results are hidden.
 """
 
 from __future__ import annotations
@@ -29,24 +30,26 @@ from dida.scheduler.ledger.store.table import Table
 
 BUDGET = 128 * 2**20
 ROW_BYTES = 400
-"""What each loose result counts towards the budget, besides its value."""
+"""The overhead that each unpacked result counts towards `BUDGET`, besides its value."""
 RESERVE = 0.25
 """The share by which open groups may exceed the budget with small values, such as references to blobs."""
 ALWAYS_KEPT = 1 / 64
-"""The share of the budget that the newest results keep, even beside large open groups or in a full storage."""
+"""The share of the budget that is reserved for the newest results, even beside large open groups or in
+a full storage.
+"""
 REPORTED_FOR = 600.0
 """The seconds for which the status reports a dropped result, and between two warnings in the log."""
 PAGE_BYTES = 400_000
 MAX_EXPIRED = 1000
 """The most results that expire in one batch."""
 MAX_PACKED = 8192
-"""The most characters of a value that is packed."""
+"""The length of the longest value that may be compressed into a pack, in characters."""
 MAX_CHORES = 4
-"""How many packs of one kind are made, expire or lose their expired results in one batch."""
+"""The most packs of one kind that one batch creates, deletes, or rewrites to remove expired results."""
 LINGER = 3600.0
 """The seconds after its expiry for which a result may stay, hidden, in a pack with results that expire later."""
 NEVER = 1e18
-"""The time in a pack of a result that does not expire."""
+"""The expiry time that a pack records for a result that does not expire."""
 
 
 @define
@@ -65,17 +68,20 @@ def _until(row: StoredResult) -> float:
 
 
 def _can_be_packed(row: StoredResult) -> bool:
-    """The sweep of blobs reads only loose rows, and an empty key is no name by which a pack could be searched."""
+    """Return True if a result is small, has a key, and refers to no blob, so that it may be compressed into a pack.
+
+    The garbage collection of blobs reads only unpacked rows, and a pack cannot be searched for an empty key.
+    """
     return bool(row.id) and len(row.value) <= MAX_PACKED and PREFIX not in row.value
 
 
 class _Shelf:
-    """The results outside open groups that have one finality, other than interim."""
+    """Holds either the sealed or the finished results outside open groups, as single rows and in compressed packs."""
 
     def __init__(self, table: Table, environment: LedgerEnvironment, kind: str) -> None:
         self.loose: OrderedDict[str, StoredResult] = OrderedDict()
         self.packable: OrderedDict[str, StoredResult] = OrderedDict()
-        """Both have the oldest first."""
+        """The results in `loose` that may be packed. Both collections have the oldest first."""
         self.loose_bytes = 0
         self.packs = Packs(table, environment, kind, StoredResult, lambda row: (row.id,), _until, lambda r: r.revision)
 
@@ -91,13 +97,15 @@ class _Shelf:
         self.packable.pop(row.id, None)
 
     def oldest(self) -> tuple[float, float]:
-        """Return the revisions of the oldest loose result and of the oldest pack."""
+        """Return the revisions of the oldest unpacked result and of the oldest pack, or infinity where
+        there is none.
+        """
         row, pack = next(iter(self.loose.values()), None), self.packs.oldest()
         return row.revision if row else inf, pack.last if pack else inf
 
 
 class Results:
-    """The results of one ledger, once `load` has run. Times are seconds since 1970."""
+    """Stores, expires and evicts a framework's task results. Call `load` first. Times are seconds since 1970."""
 
     def __init__(self, table: Table, environment: LedgerEnvironment) -> None:
         self.dropped = 0
@@ -110,24 +118,28 @@ class Results:
         self._rows = table[StoredResult]
         self._groups: dict[str, _Group] = {}
         self._sealed = _Shelf(table, environment, "SealedResult")
-        """Celery seals its successes, so these can go first when the storage is full."""
+        """The final (sealed) results. Celery seals its successes, so these can be dropped first when the storage is
+        full.
+        """
         self._finished = _Shelf(table, environment, "Result")
         self._shelves = self._sealed, self._finished
         self._interim: OrderedDict[str, None] = OrderedDict()
-        """The keys of the other results outside open groups, oldest first."""
+        """The keys of the interim results that are in no open group, oldest first."""
         self._expiry = SortedList()
         self._loose_bytes = 0
         self._grouped_bytes = 0
         self._ceiling = BUDGET
-        """The bytes that all results may take. It is lower while the storage is crowded."""
+        """The current size limit for all results, in bytes. It is lower while the storage is nearly full."""
         self._tidied: list[LedgerEffect] | None = None
-        """Identifies the last batch that has had its chores, since the table begins a new list with each one."""
+        """The effects list of the last batch in which `tick` did its work. Each batch has a new list, which identifies
+        it.
+        """
         self.revision = 0
         self.saved = 0
         """The revision up to which all results are known to be committed."""
 
     def load(self) -> Iterator[None]:
-        """Index the stored results, with pauses."""
+        """Index the stored results, and yield between slices of the work."""
         yield from for_each((yield from in_order(self._rows.values(), lambda row: row.revision)), self._index)
         for shelf in self._shelves:
             yield from shelf.packs.load()
@@ -141,7 +153,7 @@ class Results:
         return self._environment.clock_jumps.trusted(self._environment.now(), self._environment.wall())
 
     def _stored(self, key: str) -> StoredResult | None:
-        """Return a loose result, or a copy of a packed one. It may have expired."""
+        """Return the result under a key even if it has expired, or None. A packed result is returned as a copy."""
         if row := self._rows.get(key):
             return row
         return next(self._sealed.packs.find(key), None) or next(self._finished.packs.find(key), None)
@@ -150,19 +162,22 @@ class Results:
         return not row.group and 0 < row.until <= self._now()
 
     def get(self, key: str) -> StoredResult | None:
-        """Return a result, unless it has expired. It is only for reading."""
+        """Return the result under a key, or None if it is missing or has expired. The caller must not change it."""
         row = self._stored(key)
         return None if row is None or self._has_expired(row) else row
 
     def must_wait(self, request: PutResult) -> bool:
-        """Return True if a request could rewrite a pack, and this batch has rewritten all that it may."""
+        """Return True if a request must wait for the next batch, since it may rewrite a pack and this batch allows no
+        more.
+        """
         sealed, finished, key = self._sealed.packs, self._finished.packs, request.key
         return (sealed.is_busy and sealed.may_have(key)) or (finished.is_busy and finished.may_have(key))
 
     def put(self, request: PutResult, now: float, is_crowded: bool) -> int:
-        """Return the weight of the result's group. In a crowded storage it displaces others. Callers heed `must_wait`.
+        """Store or delete a result, and return the total weight of its group. Callers must check `must_wait` first.
 
-        Raises StorageFull, but only for a result in an open group.
+        An unexpired sealed result is not overwritten. If the storage is nearly full (`is_crowded`), older results make
+        room. Raises StorageFull, but only for a result in an open group.
         """
         key, value = request.key, request.value
         old = self._stored(key)
@@ -194,7 +209,10 @@ class Results:
             )
 
     def _set_ceiling(self, is_crowded: bool) -> None:
-        """Let the results grow no further in a crowded storage. The room of a dropped pack serves several new ones."""
+        """Set the size limit for all results: `BUDGET`, or about their current size while the storage is nearly full.
+
+        The limit leaves some slack, so that the space of a dropped pack serves several new results.
+        """
         if not is_crowded:
             self._ceiling = BUDGET
         else:
@@ -217,7 +235,10 @@ class Results:
                 self._report_drop(count)
 
     def _first_to_go(self) -> _Shelf:
-        """In a crowded storage, successes go before failures, except for the newest, which may not have been read."""
+        """Return the shelf from which to evict next, which is normally the one with the oldest result.
+
+        In a nearly full storage, successes go before failures, except for the newest, which may be unread.
+        """
         if self._ceiling < BUDGET and self._sealed.loose_bytes + self._sealed.packs.bytes > ALWAYS_KEPT * BUDGET:
             return self._sealed
         return min(self._shelves, key=lambda shelf: min(shelf.oldest()))
@@ -261,7 +282,7 @@ class Results:
         return page
 
     def tick(self) -> None:
-        """Once for each batch, delete some of the results whose time is over, and pack some of the older ones."""
+        """Delete some expired results, and compress some older ones into packs. It acts at most once per batch."""
         if self._tidied is self._table.effects or not self._bytes:
             return
         self._tidied = self._table.effects

@@ -1,1 +1,1 @@
-"""The election and the batches, and the leader's link to its executions and its status. Read `leadership` first."""
+"""Leader election, batch commits, the execution of durable steps, and the leader's status. Read `leadership` first."""

@@ -40,11 +40,11 @@ from dida.scheduler.ledger.store.effects import Acknowledge, Changed, LedgerEffe
 from dida.scheduler.ledger.store.table import LEADER, STAGED, Table, Writes, parts
 
 SLOW_DEADLINE = 60.0
-"""The seconds for a request to a storage that has been too slow for the usual deadline."""
+"""The deadline of a storage request, in seconds, once the storage has been too slow for the usual one."""
 MAX_BUSY = 60.0
-"""The most seconds by which slow commits extend the time that standbys wait."""
+"""The most seconds that slow commits add to the time for which standbys wait before they take over."""
 COMMIT_DELAY = 0.005
-"""The most seconds for which changes gather while nobody is waiting for them."""
+"""The most seconds for which a commit that nobody awaits is delayed to collect more changes."""
 POLL = 0.2
 """Seconds between a standby's reads of the leader row, and between attempts while the storage is unavailable."""
 RESOLUTION = 0.001
@@ -52,38 +52,44 @@ RESOLUTION = 0.001
 LINGER = 0.003
 """Seconds that a batch waits for a flow's turn, whose commands would otherwise need a commit of their own."""
 SLOW_COMMIT = 0.05
-"""Seconds of a commit beyond which rate-limited queues wait, since its starts would run into the next ones."""
+"""The seconds beyond which a commit's delay also postpones rate-limited starts, so that they do not bunch up."""
 MAX_BYTES, MAX_KEYS = 450_000, 4000
-"""The limits of one commit."""
+"""The most bytes and keys in one commit."""
 MAX_PAUSELESS = 0.05
-"""The seconds after which a leader that is indexing its rows lets other work in."""
+"""The most seconds for which a new leader indexes its rows before it yields to other work."""
 MAX_URLS = 20
 MAX_ATTEMPTS = 3
-"""For one batch. The last attempt has no atomic steps, so users' keys cannot hold up the heartbeat."""
+"""The most attempts to commit one batch.
+
+The last one omits the atomic steps, so that conflicts on users' keys cannot hold up the heartbeat.
+"""
 TRANSIENT = (errors.UNAVAILABLE, errors.UNKNOWN_OUTCOME, errors.TIMED_OUT, errors.STORAGE_FULL)
 
 
 class Loading(Struct):
-    """A new leader's progress (`dida.protocols.wire.loading`)."""
+    """A new leader's progress in loading the ledger (`dida.protocols.wire.loading`)."""
 
     rows: int = 0
     slices: int = 0
 
 
 class Sleep(Struct, frozen=True):
-    """Wait so long; if `light`, only until the ledger gets an input."""
+    """Tells the driver to wait for `seconds`. A `light` sleep ends early when the ledger gets an input."""
 
     seconds: float
     light: bool = False
 
 
 class RoleChanged(Struct, frozen=True):
-    """`ledger` or `leader` has changed."""
+    """Tells the driver that `Leadership.ledger` or `Leadership.leader` has changed."""
 
 
 T = TypeVar("T")
 Work = Generator[Request | Sleep | RoleChanged | list[LedgerEffect], Any, T]
-"""Yields a storage request and gets its `ok` or `no`, or is thrown its error. A list holds committed effects."""
+"""A coroutine of `Leadership`. For a storage request that it yields, it is sent the reply or thrown the error.
+
+It may also yield a `Sleep`, a `RoleChanged`, or a list of committed effects to perform.
+"""
 
 
 class _Deposed(Exception):
@@ -91,21 +97,24 @@ class _Deposed(Exception):
 
 
 class Leadership:
-    """One scheduler's part in the ledger. `life` differs from process to process."""
+    """One scheduler's side of leader election: it stands by, takes over, loads the ledger and commits its batches.
+
+    `life` identifies the scheduler's incarnation.
+    """
 
     def __init__(self, url: str, life: str, environment: LedgerEnvironment) -> None:
         self.ledger: Ledger | None = None
-        """Only while this scheduler leads."""
+        """The loaded ledger while this scheduler leads, and otherwise None."""
         self.leader: Leader | None = None
         self.loading: Loading | None = None
-        """From when it has taken over until it leads."""
+        """The progress of loading the ledger after a takeover, and None at other times."""
         self.problem = ""
-        """Why the storage does not take the current request."""
+        """The transient error because of which the current storage request is being retried, or ""."""
         self.heard = environment.now()
-        """When it last saw any leader commit."""
+        """The time at which this scheduler last saw a commit by any leader."""
         self.succession = Succession()
         self.earlier_lease: Acknowledge | None = None
-        """Set while an earlier leader may still believe that it leads. This effect announces the end of that."""
+        """The effect that will announce the end of an earlier leader's lease, or None if no such lease may remain."""
         self._leases_end = float("-inf")
         self._is_releasing = False
         self._is_committing_changes = False
@@ -126,12 +135,14 @@ class Leadership:
 
     @property
     def certain(self) -> bool:
-        """True if it leads, and no standby can have waited long enough to take over."""
+        """True if this scheduler leads and its lease is valid, so that no standby can have timed it out."""
         return self.ledger is not None and self._environment.now() < self._certain_until and not self._is_releasing
 
     @property
     def is_sole_leader(self) -> bool:
-        """True if it is `certain`, and no other scheduler can be. Only then may it dispatch or fence a step."""
+        """True if this scheduler's lease is valid and no earlier leader's can be. Only then may it dispatch or fence a
+        step.
+        """
         return self.earlier_lease is None and self.certain
 
     @property
@@ -140,16 +151,18 @@ class Leadership:
         return self.ledger is not None and (self._is_committing_changes or bool(self.ledger.table.effects))
 
     def release(self) -> None:
-        """Give up the lease now. `run` returns once the leader row says so."""
+        """Give up the lease now. `run` returns once that is recorded in the leader row."""
         self._is_releasing = True
 
     def on_confirmation(self, text: str) -> None:
-        """Take the newest leader row, and give up the lease if another scheduler has written it."""
+        """Check a freshly read leader row, and give up the lease if the row has a later term."""
         if self.leader is not None and decoding.decode(text, type=Leader).term > self.leader.term:
             self._certain_until = self._confirmed = float("-inf")
 
     def run(self) -> Work[None]:
-        """Stand by and lead in turns, until `release`. Raises DidaError if the storage cannot hold a ledger."""
+        """Alternate between standing by and leading, until `release`. Raises DidaError if the storage cannot hold a
+        ledger.
+        """
         while not self._is_releasing:
             try:
                 yield from self._stand_by()
@@ -206,7 +219,10 @@ class Leadership:
         return ledger
 
     def _apply_staged(self, count: int) -> Work[None]:
-        """Apply the batch that a predecessor has committed, so that every record can be decoded as it is listed."""
+        """Finish applying a large batch that the previous leader committed in `count` staging records.
+
+        This precedes loading, so that every record can be decoded as it is listed.
+        """
         staging: dict[str, str] = {}
         yield from self._list(STAGED, staging.update)
         batch: Writes = msgspec.json.decode("".join(staging[f"{STAGED}{number}"] for number in range(count)))
@@ -236,7 +252,9 @@ class Leadership:
             yield from self._beat_if_due()
 
     def _in_slices(self, work: Iterator[None], loading: Loading) -> Work[None]:
-        """Do the work, with pauses in which the scheduler serves its connections."""
+        """Exhaust the iterator `work`, pausing regularly to send heartbeats and let the scheduler serve its
+        connections.
+        """
         pause_at = self._environment.now() + MAX_PAUSELESS
         for _ in work:
             loading.slices += 1
@@ -313,7 +331,9 @@ class Leadership:
         yield effects
 
     def _allow_for_stall(self, ledger: Ledger, since: float, usual: float) -> float:
-        """Keep rate-limited starts apart if their batch is later than `usual`. Return the time."""
+        """Postpone rate-limited starts if their batch has taken longer than `usual`, so that they stay apart. Return
+        the time.
+        """
         now = self._environment.now()
         if now > since + usual:
             for backlog in ledger.jobs.backlogs.values():
@@ -334,7 +354,9 @@ class Leadership:
         yield from self._apply(batch, list(staging))
 
     def _write_with_steps(self, batch: Writes, proposals: Proposals) -> Work[list[LedgerEffect]]:
-        """Commit a batch with the atomic steps that fit, and return their effects. A staged batch has room for none."""
+        """Commit a batch together with as many atomic steps as fit, and return their effects. An oversized batch takes
+        none.
+        """
         taken = proposals.take(MAX_BYTES - len(msgspec.json.encode(batch)), MAX_KEYS - len(batch))
         if not taken:
             yield from self._write(batch)
@@ -436,7 +458,7 @@ def _request(row: Leader, version: Version | None, writes: Writes, steps: Sequen
 
 
 def _fits(batch: Writes) -> bool:
-    """Return True if one commit can hold a batch. Most are too small for it to be worth encoding them to find out."""
+    """Return True if one commit can hold a batch. A cheap upper bound avoids encoding most batches."""
     if len(batch) > MAX_KEYS:
         return False
     # A row has no control characters, so escaping at most doubles one of ASCII.

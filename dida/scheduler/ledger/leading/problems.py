@@ -1,4 +1,6 @@
-"""What the leader reports in its status, so that the system does not look healthy while work is stuck or lost."""
+"""Collects the problems for the leader's status, so that the system does not look healthy while work is
+stuck or lost.
+"""
 
 from __future__ import annotations
 
@@ -16,17 +18,17 @@ MAX_MISSING_WORKERS = 10
 LATE_SENDING = 30.0
 """The seconds after which a periodic task that has not been sent is a problem."""
 MANY_LOST_TURNS = 20
-"""An atomic step that has met a conflict in so many of its turns is a problem."""
+"""The number of conflicts in its turns at a contended record after which an atomic step is reported as a problem."""
 
 
 class _WorkerWait(str):
-    """A problem that is only that runs are waiting for a worker. No run fails because of it."""
+    """A problem message which only says that runs are waiting for a worker. No run fails because of it."""
 
     __slots__ = ()
 
 
 def status_members(ledger: Ledger, steps: Iterable[RunRecord]) -> dict[str, list[str]]:
-    """Return the members `problems` and `worker_waits` of the leader's status, or nothing if all is well.
+    """Return the fields `problems` and `worker_waits` of the leader's status, or an empty dict if all is well.
 
     `worker_waits` repeats the problems that a client leaves out while it knows that a worker is restarting.
     """
@@ -66,7 +68,7 @@ def _unsettled(ledger: Ledger) -> list[str]:
 
 
 def _unloaded(ledger: Ledger) -> list[str]:
-    """Report code that a worker has failed to load, although its list of operators may not show that."""
+    """Return a problem if a run is waiting for code that a worker has failed to load, even if it lists the operator."""
     jobs = ledger.jobs
     if job := jobs.postponed.awaiting_code():
         return [f"run {job.id} is waiting for its code: {job.operator} {jobs.postponed.unloaded[job]}"]
@@ -87,7 +89,7 @@ def _lost_turns(ledger: Ledger) -> list[str]:
 
 
 def _late_sendings(ledger: Ledger) -> list[str]:
-    """Report the oldest one, whatever holds it up."""
+    """Return a problem for the first periodic task found that is overdue and still unsent, whatever the cause."""
     now = ledger.environment.wall()
     for backlog in ledger.jobs.backlogs.values():
         for job in filter(sends_periodic_task, backlog.exempt):

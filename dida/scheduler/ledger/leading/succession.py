@@ -1,7 +1,7 @@
 """Decides when a standby takes over, and for how long earlier leaders may then still act on their leases.
 
-Any takeover is safe for the ledger, since the leader row is its fence. So these rules only have to leave a leader alone
-that is merely slow. tests/models/test_handover_model.py checks the rules for leases.
+Any takeover is safe for the ledger, since the leader row is its fence. So these rules only have to avoid deposing a
+leader that is merely slow. tests/models/test_handover_model.py checks the rules for leases.
 """
 
 from __future__ import annotations
@@ -13,33 +13,40 @@ from msgspec import Struct
 from dida.base.timestamps import Timestamp
 
 TAKEOVER = 4.0
-"""Seconds for which a standby must see the leader row unchanged."""
+"""The seconds for which the leader row must stay unchanged before a standby considers the leader dead."""
 HEARTBEAT = 1.0
 
 
 class Leader(Struct, frozen=True, omit_defaults=True):
-    """The leader row."""
+    """The stored row that names the leader. Every commit rewrites it, so it serves as both fence and heartbeat."""
 
     url: str
     life: str
     term: int
-    """At least the time of the takeover in milliseconds, so that it also grows across the restore of a backup."""
+    """The leader's term number. It is at least the takeover's time in milliseconds, so it grows even
+    after a restore.
+    """
     urls: tuple[str, ...]
-    """Of recent leaders: workers redirect their reports for these."""
+    """The URLs of recent leaders. Workers redirect the reports for any of them to the current leader."""
     beat: int = 0
     staged: int = 0
     """The number of staging records of a batch that is committed but not yet applied."""
     after: Timestamp = {}
     busy: float = 0.0
-    """Further seconds that standbys must wait while commits are slow, or while an older release indexes its rows."""
+    """Extra seconds that standbys wait before a takeover, while commits are slow or an older release
+    indexes its rows.
+    """
     upgraded: bool = False
     """True if all schedulers were known to be newer than release 0.2, so that a successor need not wait to find out."""
     may_postpone: bool = False
-    """True if they were all known to understand format 4."""
+    """True if all schedulers were known to understand ledger format 4, which can store postponed steps."""
     format: int = 0
-    """The newest format that they were all known to understand. Releases before 0.5 leave it out."""
+    """The newest ledger format that all schedulers were known to understand. Releases before 0.5 leave it out."""
     rates_since: float = 0.0
-    """The time of day since which all leaders have stored the starts of slow rates. One that does not drops this."""
+    """The wall-clock time since which all leaders have stored the last starts under slow rate limits.
+
+    A leader that does not store them drops this field.
+    """
     workers: int = 0
     """The number of workers that the leader could reach, so that a successor knows how many to wait for."""
     released: bool = False
@@ -47,11 +54,16 @@ class Leader(Struct, frozen=True, omit_defaults=True):
     earlier_lease: float = 0.0
     """The seconds for which the lease of an earlier leader may still last."""
     confirms_reads: bool = False
-    """True if it may be deposed during its lease, since it reads this row before it says that a run is missing."""
+    """True if the leader rereads this row before it reports a run as missing, and so may be deposed
+    during its lease.
+    """
 
     @property
     def known_format(self) -> int:
-        """The same, also from the row of an older release. It is 0 if the row does not tell, as in a new ledger."""
+        """The newest ledger format that all schedulers understand, or 0 if the row does not say, as in a new ledger.
+
+        For the row of an older release, it is inferred from the flags.
+        """
         if self.format:
             return self.format
         if self.may_postpone:
@@ -60,20 +72,20 @@ class Leader(Struct, frozen=True, omit_defaults=True):
 
 
 class Succession:
-    """What one standby has seen of the current leader."""
+    """Tracks what a standby has seen of the current leader, and decides when it should take over."""
 
     def __init__(self) -> None:
         self._row: Leader | None = None
         self._changed_at = self._stalled_until = -inf
         self._change_asked_at = -inf
-        """When the read began that has shown the last change."""
+        """The start time of the read that revealed the last change of the leader row."""
         self._has_seen_commit = False
         self._reached_at = -inf
         """When the leader of this term last answered a ping."""
         self._is_refusing = False
 
     def on_read(self, row: Leader, asked: float, now: float) -> None:
-        """Take the leader row, which was asked for at that time."""
+        """Record the result of a read of the leader row, which was sent at the time `asked`."""
         before, self._row = self._row, row
         if now - asked > HEARTBEAT:
             self._stalled_until = now
@@ -100,7 +112,10 @@ class Succession:
             self._reached_at = now
 
     def is_due(self, now: float, is_splittable: bool, is_server_removed: bool) -> bool:
-        """Return True if the standby should take over. `is_server_removed` is the storage's verdict on the leader's."""
+        """Return True if the standby should take over.
+
+        `is_server_removed` is True if the storage has removed its nodes on the leader's machine.
+        """
         row = self._row
         assert row is not None
         if is_splittable and self._has_seen_commit:

@@ -1,4 +1,4 @@
-"""The views of durable runs, so that `result`, `runs` and `changes` show them like plain ones."""
+"""Builds snapshots (`RunView`) of durable runs, so that `result`, `runs` and `changes` show them like plain ones."""
 
 from __future__ import annotations
 
@@ -47,12 +47,14 @@ def _phases(wanted: ListRuns) -> Collection[str]:
 
 
 def _may_succeed(wanted: ListRuns) -> bool:
-    """Return False if a listing has no successes, and so needs no pack."""
+    """Return True if a listing's filters can match a successful run. Otherwise it can skip the packs, which hold only
+    those.
+    """
     return DONE in _phases(wanted) and not wanted.cause
 
 
 class Views:
-    """Snapshots of a ledger's jobs. `runs` has their children."""
+    """Builds snapshots of the ledger's durable runs for clients. `runs` has the executions of their current steps."""
 
     def __init__(self, ledger: Ledger, runs: RunIndex) -> None:
         self._ledger = ledger
@@ -92,7 +94,7 @@ class Views:
                 yield self.of(job)
 
     def may_match(self, job: Job, wanted: ListRuns) -> bool:
-        """Return False for most jobs that a listing leaves out. A snapshot costs far more than this test."""
+        """Return False if a job certainly fails a listing's filters. This cheap test avoids building most snapshots."""
         phase = RUNNING if job in self._ledger.jobs.unsaved else job.phase
         return (
             phase in _phases(wanted)
@@ -109,7 +111,7 @@ class Views:
         )
 
     def of(self, job: Job) -> RunView:
-        """Return a job as it is now."""
+        """Return a snapshot of a job's current state."""
         jobs, position, failure = self._ledger.jobs, len(job.steps), job.failure
         phase = RUNNING if job in jobs.unsaved else job.phase
         child, history = self._runs.children.get(job.child), jobs.flows.histories.get(job.id)
@@ -194,7 +196,9 @@ class Views:
         )
 
     def tree(self, request: Tree) -> Ok:
-        """Answer `tree`. Each running call also has its `worker`, and what it is `waiting_for` if it lacks one."""
+        """Answer a `tree` request, adding each running call's `worker`, and what it is `waiting_for` if it cannot
+        execute.
+        """
         reply = self._ledger.answer(request)
         for item in reply.object["children"]:
             job = self._ledger.jobs.all.get(item.get("run", ""))

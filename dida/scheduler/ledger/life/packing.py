@@ -21,8 +21,10 @@ from dida.scheduler.ledger.workflows.flows import Flows
 
 MAX_RUN_BYTES = 2**16
 MAX_HISTORY_BYTES = 2**22
-"""The largest history, with stream and answers, that a run may have and still be packed. `MAX_RUN_BYTES` limits its own
-row. They bound how long making or reading one pack holds up the leader."""
+"""The size limit on a run's history, stream and answers, beyond which the run is not packed.
+
+With `MAX_RUN_BYTES` for its own row, it bounds how long making or reading one pack holds up the leader.
+"""
 BATCH_RUNS, BATCH_BYTES = 500, 2**20
 """The most runs and bytes to pack in one batch. Packing stops at whichever is reached first."""
 
@@ -79,8 +81,7 @@ class Packing:
             self._table.effects.append(Acknowledge())  # after an upgrade, go on without waiting for a heartbeat
 
     def _pack_oldest(self, room: int) -> int:
-        """Pack the oldest runs whose outcomes are committed, up to about `room` bytes. Return their approximate
-        size."""
+        """Pack the oldest runs whose outcomes are committed, up to about `room` bytes. Return their estimated size."""
         jobs, packable = self._jobs, self._retention.packable
         taken: list[tuple[float, PackedRun]] = []
         size = 0

@@ -60,8 +60,7 @@ class JobParts(ABC):
         self.table = table
         self.environment = environment
         self.all = table[Job]
-        """The runs that have their own rows, by id, in the order of arrival. `get` also finds compressed (packed)
-        ones."""
+        """The runs that have their own rows, by id, in order of arrival. `get` also finds compressed (packed) ones."""
         self.packed = PackedRuns(table, environment)
         self.code = ""
         """The version of the currently deployed code; empty if the workers use their own folders."""
@@ -95,7 +94,9 @@ class JobParts(ABC):
         for queue in {DEFAULT_QUEUE: Queue(DEFAULT_QUEUE), **table[Queue]}.values():
             self.add_queue(queue, environment.now())
         self.timers = SortedSet()
-        """A delayed or postponed run has the entry (time, run), and a flow's timer has (time, run, command)."""
+        """The pending timers: (time, run) for a delayed or postponed run, and (time, run, command) for
+        a flow's timer.
+        """
         self.families = Families(self.get)
         self.sensitivity = Sensitivity(self.get, environment.catalog.declared)
         self.streams = Streams(table, self.families)
@@ -157,8 +158,7 @@ class JobParts(ABC):
         return streams
 
     def answers_of(self, id: str) -> Answers:
-        """Return the `Answers` with a run's published values and replies: the shared one, or a copy for a packed
-        run."""
+        """Return the `Answers` with a run's published values and replies: the shared one, or a copy if it is packed."""
         if id in self.all or (run := self.packed.get(id)) is None:
             return self.answers
         answers = Answers(run.table())

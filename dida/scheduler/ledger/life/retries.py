@@ -1,4 +1,4 @@
-"""Retries of durable runs. One is refused if it would rely on calls that were compensated or cleaned up after."""
+"""Retries durable runs. A retry is refused if it would rely on calls whose effects may have been undone."""
 
 from __future__ import annotations
 
@@ -158,7 +158,7 @@ class Retries:
         return raced and any(isinstance(each, Marker) and each.kind == "compensation" for each in history)
 
     def _cleanup(self, job: Job) -> list[str]:
-        """Return the operators of the calls with which a flow may have reacted to its failure, and that had effects."""
+        """Return the operators of the calls that a failed flow may have made to clean up, and that had effects."""
         if not (job.flow and job.rewind) or job.rewind == START_OVER:
             return []
         calls = self._histories[job.id].calls(job.rewind[1])
@@ -172,8 +172,7 @@ class Retries:
         return history is not None and any(self._had_effects(each) for _, each in history.calls())
 
     def _check_calls(self, job: Job, continue_: bool) -> None:
-        """Raise BadRequest if a retry needs --fresh or --continue, since a flow's calls were or may have been
-        undone."""
+        """Raise BadRequest if a retry needs --fresh or --continue, since a flow's calls may have been undone."""
         for each in self._resumed(job):
             if self._is_undone(each):
                 raise BadRequest(

@@ -64,8 +64,9 @@ class StoredStarts:
             yield
 
     def is_read_from(self, job: Job, since: float) -> bool:
-        """Return True if a run's row is the next leader's only record of a start that counts against a queue's
-        rates."""
+        """Return True if the next leader needs a run's row to learn of a start that still counts
+        against a rate limit.
+        """
         if not 0 < job.began < since or (backlog := self._jobs.backlogs.get(job.queue)) is None:
             return False
         rates = [rate for rate in (backlog.settings.rate, backlog.settings.per_key_rate) if rate]

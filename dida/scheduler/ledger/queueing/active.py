@@ -20,11 +20,14 @@ from dida.scheduler.ledger.queueing.labels import LabelledSteps, Need
 from dida.scheduler.ledger.store.rows import Job
 
 FEW = 4
-"""The number of active queues up to which none begins to rest, since visiting them all costs less."""
+"""The number of active queues up to which every tick visits them all, since that costs less than letting some rest."""
 
 
 class Rest(NamedTuple):
-    """What wakes a resting queue, besides a change: the time `until`, or free capacity for `need`."""
+    """The wake-up condition of a queue that ticks skip: the time `until`, or free capacity for `need`.
+
+    Any change to the queue also wakes it.
+    """
 
     until: float = inf
     need: Need | None = None
@@ -46,7 +49,9 @@ Q = TypeVar("Q", bound=_Queue)
 
 
 class ActiveQueues(Generic[Q]):
-    """The queues that are not idle, whether awake or resting. They iterate in the order in which they got work."""
+    """The queues that have work, in the order in which they got it. Ticks visit the awake ones and skip the resting
+    ones.
+    """
 
     def __init__(self, labels: LabelledSteps) -> None:
         self.numbers: dict[Q, int] = {}

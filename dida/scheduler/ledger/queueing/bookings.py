@@ -16,8 +16,10 @@ from dida.scheduler.ledger.queueing.rates import Rate
 from dida.scheduler.ledger.store.rows import Job
 
 MAX_TURNS, MAX_SECONDS = 8, 30.0
-"""A run books its rates at its `MAX_TURNS`th missed start, or at any miss `MAX_SECONDS` after its first. Booking leaves
-rates idle for a moment, and most runs get all their rates by chance before then."""
+"""The number of missed starts, or the seconds since the first one, from which a miss makes a run book its rates.
+
+Booking leaves rates idle for a moment, and most runs get all their rates by chance before then.
+"""
 MIN_WINDOW = 0.1
 """The shortest time for which a booking stays valid, in seconds."""
 

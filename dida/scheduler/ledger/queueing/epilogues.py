@@ -1,5 +1,4 @@
-"""An epilogue is a run that reacts to another run's failure or cancellation, and is queued in the commit that records
-it.
+"""Builds *epilogues*: runs that react to another run's failure or cancellation, and are queued in the same commit.
 
 An operator's `on_failure` hook is the epilogue of all its failures. A framework names its own with each run
 (`CallInfo.epilogue`). Its steps report their exceptions themselves, so its epilogue runs only for cancellations and for
@@ -87,7 +86,7 @@ def is_for_any_worker(job: Job) -> bool:
 
 
 def is_epilogue(job: Job) -> bool:
-    """Return True for the run of an epilogue."""
+    """Return True if a run is an epilogue: an `on_failure` hook, or a framework's record of how a task ended."""
     return records_ending(job) or (job.call is not None and job.call.form == FAILURE_FORM)
 
 

@@ -34,7 +34,7 @@ class KeyRates:
     def rate_of(self, job: Job) -> Rate | None:
         """Return the rate limit of a run's key, or None.
 
-        A run that is only settling an interrupted step has none, since it starts no new work.
+        A run that is only resolving the outcome of an interrupted step has none, since it starts no new work.
         """
         if not (self._settings.per_key_rate and job.queue_key) or job.settling:
             return None

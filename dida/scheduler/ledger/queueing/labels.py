@@ -1,12 +1,11 @@
-"""Counts the steps that need a worker with a label or a pool process, so that no more start than the workers have room
-for. A run whose operator the workers lack, and that does not wait for it, is *stranded*.
+"""Counts the steps that need a labelled worker or a pool process, so that no more start than the workers have room for.
 
 Steps without room stay in their queue without a slot, as do runs that wait until a worker has their operator
 (`Catalog.is_awaited`), or until its rate allows another start.
 
-A stranded run fails unless the operator returns before the scheduler's deadline. It holds no slot meanwhile, but a
-queue strands no more runs at once than it has slots, so that a bad deployment does not fail a whole backlog. Nothing
-here is stored.
+A run whose operator the workers lack, and that does not wait for it, is *stranded*. It fails unless the operator
+returns before the scheduler's deadline. It holds no slot meanwhile, but a queue strands no more runs at once than it
+has slots, so that a bad deployment does not fail a whole backlog. Nothing here is stored.
 """
 
 from __future__ import annotations
@@ -45,8 +44,7 @@ class Need(NamedTuple):
     stranded_in: str = ""
     """The name of the run's queue if the run is stranded, which means that it fails unless `operator` appears."""
     rate: Rate | None = None
-    """The rate limit of the step's operator. It is part of the need, so that a run waits for it and a worker at
-    once."""
+    """The rate limit of the step's operator. It is included so that a run waits for it and a worker together."""
     is_sending: bool = False
     """True if the step sends a periodic task, which at most `MAX_SENDINGS` steps may do at once."""
 
@@ -81,9 +79,9 @@ class LabelledSteps:
         self._running: dict[Job, Need] = {}
         self._counts: Counter[Need] = Counter()
         self._stranded: dict[str, set[Job]] = {}
-        """The launched runs of each queue that are stranded."""
+        """Each queue's launched runs that are stranded, which means that no worker has their operator."""
         self._last_stranded: dict[str, float] = {}
-        """When each queue has last stranded a run."""
+        """The time at which each queue last launched a run whose operator no worker has."""
         self._pool_ends: dict[str, deque[float]] = {}
         """For each label, the times at which its latest pool steps have ended."""
 
@@ -115,7 +113,7 @@ class LabelledSteps:
     def rate_of(self, job: Job) -> Rate | None:
         """Return the rate limit of a run's current operator, or None.
 
-        A run that is only settling an interrupted step has none, since it starts no new work.
+        A run that is only resolving the outcome of an interrupted step has none, since it starts no new work.
         """
         if not self._environment.catalog.declared.has_rates or job.settling:
             return None
@@ -203,8 +201,9 @@ class LabelledSteps:
         return catalog.has_operator(need.operator, need.code, workers)
 
     def stranded(self, job: Job) -> Need | None:
-        """Return a `Need` for a run's operator if all the workers that it may use are known to lack it, or else
-        None."""
+        """Return a `Need` for a run's operator if all the workers that the run may use are known to
+        lack it, or None.
+        """
         code, operator = self.code_for(job), self.operator_for(job)
         if self._environment.catalog.is_everywhere(operator, code):
             return None
@@ -270,8 +269,7 @@ class LabelledSteps:
         return catalog.has_operator(self.operator_for(job), self.code_for(job), serving)
 
     def admits_borrower(self, need: Need) -> bool:
-        """Return True if a step with that need may start in a waiting task's slot, which lends a thread but no
-        process."""
+        """Return True if a step with that need may start in a waiting task's slot, which lends only a thread."""
         if need.operator or need.is_sending:
             return self.free(need) > 0
         return (
@@ -282,7 +280,7 @@ class LabelledSteps:
         return need.rate is not None and need.rate.opens_at > self._environment.now()
 
     def _free_to_strand(self, queue: Queue) -> int:
-        """Return how many more stranded runs a queue may launch now.
+        """Return how many more runs a queue may launch now although no worker has their operator.
 
         They use none of the queue's slots or rate, but have equal limits of their own.
         """
@@ -293,8 +291,7 @@ class LabelledSteps:
         return min(free, int(is_due))
 
     def first_need(self, job: Job) -> Need | None:
-        """Return what a run's step needs first: its operator if the workers lack it, or else its label, pool and
-        rate."""
+        """Return a step's first requirement: its operator if the workers lack it, or else its label, pool and rate."""
         return self.awaited_operator(job) or self.stranded(job) or self.need_of(job)
 
     def lacking(self, job: Job) -> Need | None:
@@ -328,15 +325,15 @@ class LabelledSteps:
             self._counts[need] += 1
 
     def stranded_in(self, queue: str) -> Collection[Job]:
-        """Return a queue's launched runs that are stranded."""
+        """Return a queue's launched runs that are stranded, which means that no worker has their operator."""
         return self._stranded.get(queue, ())
 
     def is_counted(self, job: Job) -> bool:
-        """Return True if a run's step is counted, as it is from `on_launch` to `on_end` if it has a need."""
+        """Return True if a run's step is recorded as having a `Need`, which lasts from `on_launch` to `on_end`."""
         return job in self._running
 
     def was_stranded(self, job: Job) -> bool:
-        """Return True if a run's step is counted as stranded."""
+        """Return True if no worker had a launched step's operator when the step was last counted."""
         return job in self._running and bool(self._running[job].stranded_in)
 
     def on_end(self, job: Job) -> None:

@@ -17,7 +17,7 @@ Place = tuple[float, int, int]
 _Group = tuple[float, str]
 """A rank and a queue key, which identify a group of runs in a fair queue."""
 SENDING, ENDING = -inf, -1e18
-"""The ranks of the runs that any worker may take. They go before every priority."""
+"""The ranks, ahead of every priority, of runs that send a periodic task and of runs that record how a task ended."""
 
 
 def rank_of(job: Job) -> float:
