@@ -1,7 +1,7 @@
 """The table of earlier releases' import paths, which `dida.compat` keeps importable.
 
-Each line has a former module of dida, the modules that hold its names now in the order in which they are searched, and
-then any OldName=NewName. The table is a module, because PyInstaller and its like leave data files out of a program.
+Each line has a former module of dida, then the modules that now hold its names, in search order, and then any
+OldName=NewName. The table is a module, because PyInstaller and similar tools leave data files out of a program.
 """
 
 TABLE = """\

@@ -1,4 +1,4 @@
-"""`dida.Needs`: what an operator asks of the Dask or Ray worker that runs it."""
+"""`dida.Needs`: the resources that an operator requires of the Dask or Ray worker that runs it."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class Needs:
 
 
 def _bytes(size: float | str) -> float:
-    """Unlike in node options, GB is decimal: "2GB" must fit a Dask worker with `--memory-limit 2GB`."""
+    """Parse a size into bytes. Unlike in node options, GB is decimal, to match Dask's `--memory-limit 2GB`."""
     if not isinstance(size, str):
         return size
     if not (match := re.fullmatch(r"(\d+(?:\.\d+)?) ?(?:([kmgt])(i)?)?b?", size.strip().lower())):
@@ -48,12 +48,12 @@ def canonical(resource: str) -> str:
 
 
 def fits(needed: Amounts, capacity: Amounts) -> bool:
-    """Return True if a worker has all that is needed, once it is idle."""
+    """Return True if a worker's total capacity covers every needed amount."""
     return all(capacity.get(name, 0) >= amount for name, amount in needed.items())
 
 
 def shortfall(needed: Amounts, capacities: Collection[Amounts]) -> str:
-    """Describe needs that none of the workers fits."""
+    """Describe, for an error message, the needed resources that no single worker has."""
     most = {name: max(each.get(name, 0) for each in capacities) for name in needed}
     return _listed(needed) + (" together" if fits(needed, most) else f" (the most is {_listed(most)})")
 

@@ -1,4 +1,4 @@
-"""The digest by which `ctx.once` notices that a record was made for other arguments.
+"""Hashes the arguments of `ctx.once`, to detect a stored result that was made for different ones.
 
 Only small, plain values count. Looking at any other value could run the user's code, consume an iterator, or take long.
 """
@@ -22,9 +22,9 @@ from dida.errors import InvalidValue
 from dida.functions.json_text import to_json
 
 MAX_VALUES = 1000
-"""The most values in one argument, including the keys of dictionaries."""
+"""An argument with more nested values than this, counting dictionary keys, is left out of the digest."""
 MAX_LENGTH = 2**16
-"""The most characters and bytes in one argument."""
+"""An argument with more characters and bytes than this is left out of the digest."""
 
 
 def digest_of_arguments(function: partial[Any]) -> str:
@@ -39,7 +39,7 @@ def digest_of_arguments(function: partial[Any]) -> str:
 
 
 def _is_exactly(value: object, *kinds: type) -> bool:
-    """Compare by identity, because both `isinstance` and `==` can call the user's code."""
+    """Return True if a value's type is one of `kinds`. It avoids `isinstance` and `==`, which can run user code."""
     return id(type(value)) in map(id, kinds)
 
 

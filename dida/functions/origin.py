@@ -1,4 +1,4 @@
-"""Tells a sender where it is called from: a step, a flow's code, or the body of an atomic or SQL step.
+"""Context variables that tell code which sends a run whether it is in a step, a flow or a transaction.
 
 A run records which run has sent it, so that their pages can link to each other.
 """
@@ -24,25 +24,28 @@ if TYPE_CHECKING:
 current_run = StepVariable("current_run", "")
 """The id of the run whose step executes in this context."""
 on_direct_call: ContextVar[Callable[[str, str], None] | None] = ContextVar("on_direct_call", default=None)
-"""Set while a flow's code runs. It gets the name of each operator that is called as a plain function."""
+"""A callback that gets the kind and name of each operator that is called directly. It is set only in a flow."""
 atomic_body: StepVariable[Defaults | None] = StepVariable("atomic_body", None)
-"""Has the project's defaults while the body of an atomic step runs."""
+"""The project's defaults while the body of an atomic step is running, and otherwise None."""
 sql_body: ContextVar[Any] = ContextVar("sql_body", default=None)
 """The `db` of the SQL step whose body is running, or None."""
 sending: StepVariable[Callable[[], AbstractContextManager[float]]] = StepVariable("sending", lambda: nullcontext(0.0))
-"""Returns the context in which a sender waits for the system. In a step, it stops the timeout.
+"""A factory for the context manager in which a sender waits for DIDA. In a step, that pauses the timeout.
 
-Its value is the least seconds for which the sender should keep trying.
+Entering it yields the minimum seconds for which the sender should keep trying.
 """
 DescribeWait = Callable[[Iterable[str], float | None], None]
 awaiting_run: StepVariable[Callable[[], AbstractContextManager[DescribeWait | None]]] = StepVariable(
     "awaiting_run", nullcontext
 )
-"""Returns the context in which a caller waits for other runs. In a step, its value takes their ids and the timeout."""
+"""A factory for the context manager in which a caller waits for other runs.
+
+In a step, entering it yields a callback that takes their ids and the timeout.
+"""
 
 
 class OpenBulk(Protocol):
-    """See `dida.client.sending.bulk.Bulk`."""
+    """The interface of an active `dida.bulk` block, which `dida.client.sending.bulk.Bulk` implements."""
 
     def takes_sends(self) -> bool: ...
     def add(self, client: Any, request: Run, connect: Callable[[], Any], start: Callable[[Any, Run], str]) -> int: ...
@@ -51,18 +54,18 @@ class OpenBulk(Protocol):
 
 
 open_bulk: ContextVar[OpenBulk | None] = ContextVar("open_bulk", default=None)
-"""Collects the sends of the `dida.bulk` block around the caller."""
+"""The enclosing `dida.bulk` block, which collects the runs that are sent, or None."""
 
 
 def bulk_for_send() -> OpenBulk | None:
-    """Return the bulk that takes the caller's send, if there is one."""
+    """Return the enclosing `dida.bulk` block if it accepts runs from this caller, or else None."""
     bulk = open_bulk.get()
     return bulk if bulk is not None and bulk.takes_sends() else None
 
 
 @contextmanager
 def waiting_for(runs: Iterable[str], timeout: float | None) -> Iterator[None]:
-    """Mark a block that asks for the outcome of runs, so that a step can lend them its slot."""
+    """Mark a block that waits for other runs, so that a waiting step can lend them its worker slot."""
     with awaiting_run.get()() as describe:
         if describe is not None:
             describe(runs, timeout)
@@ -76,7 +79,10 @@ def with_origin(call: CallInfo | None) -> CallInfo | None:
 
 
 def check_send(request: Run, has_key: bool) -> None:
-    """In an atomic step, warn of a send that each try would repeat, or raise InvalidValue if the defaults say so."""
+    """Warn if an atomic step sends a run without a key or `unique`, since every try would send it again.
+
+    Raises InvalidValue instead if the project's defaults forbid such sends.
+    """
     defaults = atomic_body.get()
     if defaults is None or has_key or option_of(request, "unique"):
         return

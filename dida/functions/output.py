@@ -8,11 +8,11 @@ from dida.blobs.references import MAX_INLINE, SETTING
 
 
 class NotAnOutput(TypeError):
-    """The operator did not return an output; the text, to be read after the operator's name, is the reason."""
+    """An operator's return value is not a valid output. The message is worded to follow the operator's name."""
 
 
 def output_of(returned: object) -> str:
-    """Return an operator's output by its characters. Raises NotAnOutput."""
+    """Return an operator's result as a plain `str`. Raises NotAnOutput unless it is valid text that fits inline."""
     if not isinstance(returned, str):
         hint = ": write async def process_record" if inspect.isawaitable(returned) else ""
         if inspect.iscoroutine(returned):

@@ -1,4 +1,4 @@
-"""The parameters of a framework's task, for a plain input from `dida run`, a schedule or a flow."""
+"""Maps a plain input, from `dida run`, a schedule or a flow, to the parameters of a Celery or Django task."""
 
 from __future__ import annotations
 
@@ -20,7 +20,10 @@ VARIABLE = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 
 
 class Parameters:
-    """Reads a plain input as an operator would. A task gets only JSON values, so other annotations are ignored."""
+    """Decodes a plain input into a framework task's arguments, by the same rules as for an operator.
+
+    Such a task gets only JSON values, so other annotations are ignored.
+    """
 
     def __init__(self, function: Callable[..., Any], name: str, skipped: int = 0) -> None:
         declared = list(signature_of(function).parameters.values())[skipped:]
@@ -31,7 +34,7 @@ class Parameters:
         if not any(each.kind in VARIABLE for each in declared):
 
             def stand_in() -> None:
-                """Has the task's parameters, after one for the step's context."""
+                """A dummy that carries the task's signature, with a context parameter in front."""
 
             context = Parameter("_dida_context", Parameter.POSITIONAL_ONLY)
             vars(stand_in)["__signature__"] = inspect.Signature([context, *self._declared.parameters.values()])
@@ -59,7 +62,7 @@ class Parameters:
 
 
 def _read_variable(text: str, form: str) -> Arguments:
-    """For `*args` and `**kwargs`: an array has the positional arguments, an object the named ones."""
+    """Decode the input of a task with `*args` or `**kwargs`: an array is positional, and an object is keywords."""
     if form == "text":
         return Arguments([text], {})
     value = codec(Any).decode(text, "input") if text else []

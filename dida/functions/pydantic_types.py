@@ -32,7 +32,7 @@ _PACKAGES = ("pydantic", "pydantic_core", "annotated_types")
 
 
 class Rejected(ValueError):
-    """pydantic has refused the part of a value at `path`."""
+    """A pydantic validation error. `path` locates the invalid part of the value."""
 
     def __init__(self, problem: Any) -> None:
         first = problem.errors()[0]
@@ -68,12 +68,15 @@ def _is_rule(metadata: Any) -> bool:
 
 
 def is_marker(kind: Any) -> bool:
-    """Return True for a class such as `AwareDatetime`, whose values are of another class. msgspec refuses those."""
+    """Return True for a pydantic class that only marks a constraint, such as `AwareDatetime`.
+
+    Its values are instances of another class, so msgspec refuses them.
+    """
     return is_custom(kind) and kind.__bases__ == (object,) and "__init__" not in vars(kind)
 
 
 def version_problem() -> str:
-    """Return what to do if the imported pydantic is older than any that DIDA is tested with."""
+    """Return upgrade advice if the imported pydantic is older than `OLDEST`, or else an empty string."""
     version = str(getattr(sys.modules.get("pydantic"), "VERSION", ""))
     if not version or tuple(map(int, re.findall(r"\d+", version)[:2])) >= OLDEST:
         return ""
@@ -87,7 +90,7 @@ def _warn_if_too_old() -> None:
 
 
 class Adapter:
-    """pydantic's view of one annotation."""
+    """Wraps pydantic's `TypeAdapter` for one annotation, and can adapt JSON data to the keys that it reads."""
 
     def __init__(self, annotation: Any) -> None:
         _warn_if_too_old()
@@ -102,7 +105,7 @@ class Adapter:
 
     @cached_property
     def needs_adapting(self) -> bool:
-        """True if `adapted` may change anything."""
+        """True if the schema has a decimal, or a field that is written under one key and read from another."""
         return any(node["type"] == "decimal" or any(map(_new_key, _fields(node))) for node in self.nodes)
 
     @cached_property
@@ -110,14 +113,14 @@ class Adapter:
         return {node["ref"]: node for node in self.nodes if "ref" in node}
 
     def validate(self, data: Any) -> Any:
-        """Return the value of JSON data, as it is. Raises Rejected."""
+        """Validate JSON data without adapting it, and return the value. Raises Rejected."""
         try:
             return self._adapter.validate_json(dump(data))
         except sys.modules["pydantic"].ValidationError as problem:
             raise Rejected(problem) from None
 
     def read(self, data: Any) -> Any:
-        """Return the value of JSON data that may need adapting. Raises Rejected."""
+        """Adapt the keys and decimals of JSON data, validate it, and return the value. Raises Rejected."""
         return self.validate(self.adapted(data))
 
     def adapted(self, data: Any) -> Any:
@@ -152,7 +155,7 @@ class Adapter:
 
     @cached_property
     def _by_name(self) -> set[int]:
-        """The ids of the nodes whose fields are read by name alone."""
+        """The `id()` of each schema node whose fields are validated by name, ignoring aliases."""
         return {id(self._inner(it)) for it in self.nodes if it.get("config", {}).get("validate_by_alias") is False}
 
     def _inner(self, node: Schema) -> Schema:
@@ -171,7 +174,7 @@ class Adapter:
         return [self._inner(each[0] if isinstance(each, tuple) else each) for each in choices]
 
     def _fit(self, data: Any, node: Schema) -> float:
-        """Rate how likely a member of a union has written the data."""
+        """Score how well the data matches one member of a union. Higher is better."""
         if "choices" in node:
             return max(self._fit(data, each) for each in self._choices(node))
         if isinstance(data, list) or not (fields := _fields(node)):
@@ -210,13 +213,13 @@ def _written(field: Schema) -> str:
 
 
 def _paths(field: Schema) -> list[list[Any]]:
-    """Return where pydantic looks for a field."""
+    """Return the key paths at which pydantic looks for a field when it validates."""
     alias = field.get("validation_alias") or field["name"]
     return [[alias]] if isinstance(alias, str) else alias if isinstance(alias[0], list) else [alias]
 
 
 def _new_key(field: Schema) -> list[Any] | None:
-    """Return the path to which a field must move after it was written; None if it is read where it is."""
+    """Return the path from which pydantic reads a field, or None if it also reads the key that it writes."""
     paths = _paths(field)
     return None if [_written(field)] in paths else min(paths, key=len)
 
@@ -271,7 +274,7 @@ def decode_custom(kind: Any, data: Any) -> Any:
 
 
 def validator(annotation: Any) -> Callable[[Any], Any]:
-    """Return the function from JSON data to the value of an annotation that `is_constrained`."""
+    """Return a function that validates and decodes JSON data for an annotation with pydantic constraints."""
     pydantic, (base, metadata) = sys.modules["pydantic"], unwrap(annotation)
     binary = any(each in (bytes, bytearray) for each, _ in reachable(base))
     limits = [each for each in metadata if isinstance(each, msgspec.Meta)]
@@ -306,7 +309,10 @@ def _arguments(value: Any) -> dict[str, Any]:
 
 
 def preparer(annotation: Any) -> Prepare | None:
-    """Return the function that gets JSON data ready for msgspec, or None if it needs nothing. It raises Rejected."""
+    """Return a function that applies pydantic's checks and aliases to JSON data before msgspec decodes it.
+
+    That function raises Rejected. Return None if the annotation needs none.
+    """
     return _compile(annotation, {}) if "pydantic" in sys.modules else None
 
 
@@ -338,7 +344,10 @@ def _compile_parts(base: Any, classes: dict[Any, Prepare]) -> Prepare | None:
 
 
 def _compile_union(members: tuple[Any, ...], classes: dict[Any, Prepare]) -> Prepare:
-    """msgspec allows one kind of object and one kind of array in a union, apart from structs with tags."""
+    """Return the function that prepares a union's JSON data, choosing the member by the data's shape.
+
+    That works because msgspec allows only one object type and one array type in a union, apart from tagged structs.
+    """
     shapes = [_shape(unwrap(each)[0]) for each in members]
     scalars = tuple(each for each, shape in zip(members, shapes, strict=True) if shape is None)
     constrained = any(is_constrained(*unwrap(each)) for each in scalars)

@@ -28,10 +28,10 @@ _callers: dict[object, tuple[Resource[Any], str]] = {}
 
 
 class Resource(Generic[T]):
-    """Call it to get its value. If making the value raises, the next call tries again."""
+    """A value that is created on first use. Call the resource to get it; after an error, the next call tries again."""
 
     def __init__(self, factory: Callable[[], Any], home: dict[str, Any] | None = None) -> None:
-        """`home`: the globals of the module that declares it."""
+        """Wrap a factory. `home` is the globals of the module that declares the resource."""
         update_wrapper(self, factory, updated=())  # a class's own `close` must not replace the one here
         self._homes = [each for each in (home, getattr(inspect.unwrap(factory), "__globals__", None)) if each]
         self._factory = factory
@@ -40,7 +40,10 @@ class Resource(Generic[T]):
         """True if its value belongs to an event loop."""
         self._lock = threading.RLock()
         self._values: dict[Any, Any] = {}
-        """By process id, and by event loop too if the value runs tasks; for an `async def`, its task by event loop."""
+        """The created values, by process id, or by (process id, event loop) if they started asyncio tasks.
+
+        For an `async def` factory, it maps each event loop to the task that creates the value.
+        """
         self._closers: list[tuple[int, Callable[[], object]]] = []
 
     def __call__(self) -> T:
@@ -165,7 +168,7 @@ def resource(factory: Callable[[], Any], /) -> Resource[Any]:
 
 
 def awaited_resources() -> dict[Resource[Any], list[str]]:
-    """Return the resources that are being made, each with the runs that have asked for it, in that order."""
+    """Return the resources that are being created, each with the ids of the runs that wait for it, oldest first."""
     found: dict[Resource[Any], list[str]] = {}
     for each, run in _callers.copy().values():
         found.setdefault(each, []).append(run)

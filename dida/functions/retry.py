@@ -31,7 +31,7 @@ class Retry(Exception):
 
 
 class Continue(Retry):
-    """A `Retry` that also changes the step's input, and perhaps its run's place. It is for adapters."""
+    """A `Retry` that also replaces the step's input, and perhaps its queue or priority. Adapters raise it."""
 
     def __init__(self, after: float, continuation: Continuation, why: str) -> None:
         super().__init__(after)
@@ -48,7 +48,10 @@ class Unsettled(Retry):
 
 
 def requested_wait(problem: BaseException) -> float | None:
-    """Return the seconds that a `Retry` asks for, or None for an error. A group of them asks for the longest wait."""
+    """Return the delay in seconds that a `Retry` asks for, or None for any other exception.
+
+    A group that holds only `Retry` exceptions gives their longest delay.
+    """
     inside = leaves(problem)
     waits = [each.after for each in inside if isinstance(each, Retry)]
     return max(waits) if len(waits) == len(inside) else None

@@ -72,11 +72,14 @@ class Bound(NamedTuple):
     values: dict[str, Any]
     defaults: str = ""
     written: Arguments | None = None
-    """The arguments as their sender wrote them, if that applies and makes a difference."""
+    """The arguments split into positional and keyword ones as the sender wrote them, or None to use `values`."""
 
 
 class SoleArgument(NamedTuple):
-    """The texts that an argument may have as a whole input, and the forms under which those mean the same call."""
+    """The inputs that a call could have had if its function had only its first parameter.
+
+    `texts` are the possible encodings of the argument, and `forms` the input forms under which they mean the same call.
+    """
 
     texts: list[str]
     forms: tuple[str, ...]
@@ -85,7 +88,7 @@ class SoleArgument(NamedTuple):
 class _Argument(NamedTuple):
     text: str
     form: str
-    """`text`, `json`, `member` for a part of a JSON object or array, or empty if it is not known."""
+    """How `text` is encoded: `text`, `json`, `member` (part of a JSON object or array), or empty if unknown."""
     is_named: bool = False
     """True for a member of a JSON object."""
 
@@ -100,7 +103,7 @@ def signature_of(function: Callable[..., Any]) -> inspect.Signature:
 
 
 def encode_untyped(args: Sequence[Any], kwargs: Mapping[str, Any], legacy: bool = False) -> Input:
-    """Return the input for a call by name, which has either positional or keyword arguments."""
+    """Encode the arguments of a call whose signature is unknown. They are all positional or all keywords."""
     if len(args) == 1:
         text = (not legacy and pack_bytes(args[0], "the argument")) or encode(args[0], "the argument", legacy)
         form = "text" if type(as_base_type(args[0])) is str else "json"
@@ -113,10 +116,12 @@ def encode_untyped(args: Sequence[Any], kwargs: Mapping[str, Any], legacy: bool 
 
 
 class Signature:
-    """One parameter takes the whole input; several take a JSON object by name, or an array by position.
+    """Converts between a function's arguments and the input text of a step.
 
-    `has_context`: the first parameter is not part of the input; by default, if it is `ctx` or annotated as a context.
-    `legacy`: as for `Codec`. Raises UserError if the signature is not supported.
+    A single parameter takes the whole input. Several take a JSON object by name, or an array by position.
+
+    With `has_context`, the first parameter is not part of the input. That also holds if it is named `ctx` or annotated
+    as a context. `legacy` is passed to `Codec`. Raises UserError if the signature is not supported.
     """
 
     def __init__(
@@ -230,7 +235,10 @@ class Signature:
 
     @cached_property
     def _legacy_input(self) -> Codec | None:
-        """Checks several arguments together, as release 0.2 did. A history may have the text of its errors."""
+        """The codec that checks all arguments together, as release 0.2 did, or None if one needs pydantic.
+
+        A flow's history may contain its error messages, so they must not change.
+        """
         return (
             None if any(each.by_pydantic for each in self._codecs.values()) else Codec(self._struct(self._hints), True)
         )
@@ -265,7 +273,11 @@ class Signature:
         return Input(text, f"{'text' if text is value or self._codecs[name].is_text else 'json'}:{name}")
 
     def sole_argument(self, input: Input) -> SoleArgument | None:
-        """Return how a result of `encode` would look without the further parameters, if it gives only the first."""
+        """Return how an input would be encoded if the function had only its first parameter.
+
+        Return None unless the call passes exactly that argument. A keyed run can thus be recognized after its task has
+        gained parameters.
+        """
         opening, shape = f'{{"{self._first}":', read_shape(input.shape)
         if not input.text.startswith(opening) or shape.positional + len(shape.keywords) != 1:
             return None
@@ -285,7 +297,7 @@ class Signature:
         return SoleArgument(texts, (*forms, "text", "json", ""))
 
     def _could_be_spread(self, text: str) -> bool:
-        """Return True if an input that names no parameter in its form might be read as a list of arguments."""
+        """Return True if an input might be read as several arguments, when its form names no parameter."""
         if not text.lstrip().startswith(("[", "{")):
             return False
         if has_surplus(text, tuple(self._parameters), len(self._positional)):  # splitting it all takes much memory
@@ -319,7 +331,7 @@ class Signature:
         return self._codecs[name].encode_json(value, self._what(name))
 
     def references(self, text: str) -> list[Reference]:
-        """Return the references that stand for arguments inside an input."""
+        """Return the blob references that replace large `bytes` arguments in an input with several parameters."""
         if PREFIX not in text or len(self._codecs) < 2:
             return []
         try:
@@ -369,7 +381,7 @@ class Signature:
     def _as_written(
         self, arguments: Mapping[str, _Argument], values: dict[str, Any], form: str, rule: CallRule
     ) -> Arguments | None:
-        """Return the call that the sender wrote, or None if the function is to get all its arguments by position."""
+        """Return the arguments split as the sender wrote them, or None if the function gets them all by position."""
         if self._legacy:
             return None
         if _is_from_older_release(form, rule.shape):
@@ -406,9 +418,10 @@ class Signature:
         return self._arranged(*_names_as_written(arguments, form, read_shape(shape)), values | defaults)
 
     def _arranged(self, positional: list[str], keywords: list[str], values: Mapping[str, Any]) -> Arguments:
-        """Fit a call to the parameters, which may have moved since it was written.
+        """Split the values into positional and keyword arguments, as close to the sender's call as is possible.
 
-        The default of a `pydantic.Field` is always passed, since the function would otherwise get the field itself.
+        The parameters may have been reordered since. The default of a `pydantic.Field` is always passed, since the
+        function would otherwise get the field itself.
         """
         names = [*positional, *keywords, *self._fields]
         by_position: list[str] = []
@@ -434,7 +447,10 @@ class Signature:
         return value, None
 
     def _decode(self, text: str, form: str) -> tuple[dict[str, _Argument], dict[str, Any]]:
-        """Return the first reading of an input that fits, and its values. If none does, raise the first one's error."""
+        """Try each interpretation of an input, and return the raw and decoded arguments of the first that fits.
+
+        If none does, raise the first one's error.
+        """
         strict, problems = ":" in form or form == "named", []
         for reading in self._readings(str.__str__(text), form):
             try:
@@ -447,7 +463,7 @@ class Signature:
         raise problems[0]
 
     def _unpacked(self, name: str, argument: _Argument, input: Packed) -> _Argument:
-        """Return an argument that is a reference to bytes with their content."""
+        """Attach the blob's content to an argument that is a blob reference. Return any other argument unchanged."""
         if argument.text == input:
             return _Argument(input, "")
         reference = value_reference(argument.text.strip('"')) if self._codecs[name].is_bytes else None
@@ -456,7 +472,11 @@ class Signature:
         return argument._replace(text=packed(str(reference), input.contents), form="")
 
     def _readings(self, text: str, form: str) -> list[Callable[[], dict[str, _Argument]]]:
-        """Return the ways to read an input, best first. All but a known signature's may be read as without a form."""
+        """Return functions that each split an input into arguments in one possible way, best first.
+
+        A form from a known signature allows only one way. With any other form, the ways for a formless input may apply
+        too.
+        """
         kind, _, name = form.partition(":")
         count, opening = len(self._parameters), text.lstrip()[:1]
 
@@ -542,7 +562,10 @@ def _is_from_older_release(form: str, shape: str) -> bool:
 
 
 def _restore_unset(given: dict[str, Any], arguments: Mapping[str, _Argument], form: str, shape: Shape) -> None:
-    """The shape of an input without a form describes it as one value, although it may have held several arguments."""
+    """Mark the Pydantic fields that the sender left unset in the decoded arguments.
+
+    Without a form, the shape describes the input as one value, although it may have held several arguments.
+    """
     if form:
         restore_unset(list(given.values()), shape.unset)
     elif shape.unset == TOO_MANY:

@@ -1,4 +1,4 @@
-"""Explains the signatures and calls that cannot be sent as they are written."""
+"""Error messages and checks for function signatures and calls that DIDA cannot send."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def check_not_method_call(
 
 
 def _as_declared(function: Callable[..., Any]) -> object:
-    """Return a function as its class has it, such as a `staticmethod`. It is None for a class inside a function."""
+    """Return the class attribute that holds a function, such as its `staticmethod`, or None for a local class."""
     found: object = sys.modules.get(function.__module__)
     for name in function.__qualname__.split("."):
         found = inspect.getattr_static(found, name, None)

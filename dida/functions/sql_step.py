@@ -1,8 +1,8 @@
-"""What the core knows about SQL steps, which `dida.sql` implements.
+"""The hooks between the step runner and SQL steps, which `dida.sql` implements.
 
-`@db.transaction` marks its function. `FunctionCall` sees the mark and announces a `SqlStep` before it calls the
-operator. The decorator finds that announcement, so the transaction begins exactly where the decorator stands among the
-function's others. Without one, the call is a direct call.
+`@db.transaction` marks its function. `FunctionCall` sees the mark and puts a `SqlStep` in `current_step` before it
+calls the operator. The decorator finds it there, so the transaction begins exactly at that decorator's position among
+the function's others. If it finds none, the function was called directly.
 """
 
 from __future__ import annotations
@@ -24,13 +24,13 @@ NO_STATE = "an SQL step cannot use ctx.state or ctx.storage, because a retry may
 
 current_step: ContextVar[SqlStep | None] = ContextVar("sql_step", default=None)
 after_commit: ContextVar[Callable[[], None] | None] = ContextVar("after_sql_commit", default=None)
-"""The host of tests sets this, so that a worker can die just after an SQL step's commit."""
+"""A callback for just after an SQL step's commit. The test host sets it, to simulate a worker's death there."""
 receipt_suffix: ContextVar[str] = ContextVar("receipt_suffix", default="")
-"""The host of tests adds this to the keys of receipts, since keyed and scheduled runs repeat their ids in each test."""
+"""A suffix for the keys of SQL receipts. Tests set it, since keyed and scheduled runs reuse their ids."""
 
 
 class SqlStep:
-    """One attempt at an SQL step. An adapter whose framework encodes values itself announces a subclass instead."""
+    """One attempt at an SQL step. An adapter whose framework encodes values itself uses a subclass."""
 
     can_stop = True
     """True if `dida.Stop` is a success, and therefore commits."""
@@ -57,11 +57,11 @@ class SqlStep:
         return self._input
 
     def timeout(self) -> float | None:
-        """Return the seconds that the step allows itself, if it says so."""
+        """Return the step's own timeout in seconds, or None if it sets none."""
         return self._timeout
 
     def copy_argument(self, value: object) -> object:
-        """Return an argument for the next run of the body, which must not see what this run does to it."""
+        """Return a copy of an argument, if possible, so that a rerun of the body does not see this run's changes."""
         if type(value) is type(self.context):
             return self._new_context()
         try:
@@ -70,17 +70,17 @@ class SqlStep:
             return value
 
     def encode(self, result: object) -> str:
-        """Return the text for the receipt. It is called before the commit, so an error rolls the step back."""
+        """Encode the step's result for its receipt. This precedes the commit, so an error rolls the step back."""
         return self.checked(self._codec.encode_large(result, "result"))
 
     def checked(self, output: str) -> str:
-        """Return an output in full, since a receipt outlasts blobs. Raises an error if the run could not take it."""
+        """Return an output with its blobs inlined, since a receipt outlives them. Raises if it is no valid output."""
         whole = expanded(output)
         output_of(pack(output, "the result") if link_of_context(self.context).room else whole)
         return whole
 
     def decode(self, text: str) -> Any:
-        """Reverse `encode`."""
+        """Decode the result that is stored in a receipt."""
         result = self._codec.decode(text, "result")
         self._original_outputs[self._codec.encode_large(result, "result")] = text
         return result

@@ -1,4 +1,4 @@
-"""The records as typed values. Every change is a compare-and-swap, so all of them are ordered."""
+"""Typed access to records. Every change is a compare-and-swap, so all of them are ordered."""
 
 from __future__ import annotations
 
@@ -19,15 +19,15 @@ D = TypeVar("D")
 M = TypeVar("M", bound=Callable[..., Coroutine[Any, Any, Any]])
 
 REQUIRED: Any = ...
-"""In place of a default: a missing record is an error."""
+"""The sentinel for "no default", with which a missing record is an error."""
 MAX_CONFLICTS = 10_000
-"""The most compare-and-swaps that one change may lose to others."""
+"""How many conflicts with other writers an update or a transaction may have before it fails."""
 
 
 class AnyDeleted(Request, frozen=True):
-    """Never sent: the storage asks the blob store whether any of these kept blobs has been deleted.
+    """A local request, never sent to a node, that asks whether any of these kept blobs has been deleted.
 
-    It returns False if it cannot reach the store, which those who only pass handles on do not need to.
+    The answer is False if the blob store is unreachable, since code that only passes handles on needs no access to it.
     """
 
     references: tuple[str, ...]
@@ -51,7 +51,7 @@ class AsyncState:
 
     @staticmethod
     def must_await(method: M) -> M:
-        """Mark a method that changes a record, for `check_awaited`."""
+        """Decorate a method that changes a record, so that `check_awaited` reports a call that is never awaited."""
 
         @wraps(method)
         def noted(self: AsyncState, key: str, *args: Any, **kwargs: Any) -> Coroutine[Any, Any, Any]:
@@ -145,7 +145,7 @@ class State:
     """
 
     def __init__(self, state: AsyncState) -> None:
-        """`state` must never suspend: see `awaitable`."""
+        """Wrap an `AsyncState` whose calls never suspend, such as one built with `awaitable`."""
         self._state = state
 
     @overload

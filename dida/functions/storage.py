@@ -1,4 +1,4 @@
-"""The storage methods, once blocking and once awaitable. Every client and operator runtime implements only `call`."""
+"""The storage API, in a blocking and an awaitable version. Clients and runtimes implement only `call`."""
 
 # mypy: warn-return-any=False
 
@@ -85,7 +85,10 @@ class Storage(ABC):
 
 
 class ListableStorage(Storage):
-    """Adds the listings, which operators lack because a retried step could not repeat them."""
+    """A `Storage` that can also list records and versions.
+
+    Operators cannot list, because a retried step could not repeat a listing.
+    """
 
     def versions(self, key: str) -> list[tuple[Version, str]]:
         """Return the retained versions of a record with their values, newest first."""
@@ -146,7 +149,10 @@ class AsyncStorage(ABC):
 
 
 class AsyncListableStorage(AsyncStorage):
-    """Adds the listings, which operators lack because a retried step could not repeat them."""
+    """An `AsyncStorage` that can also list records and versions.
+
+    Operators cannot list, because a retried step could not repeat a listing.
+    """
 
     def versions(self, key: str) -> Awaitable[list[tuple[Version, str]]]:
         """Return the retained versions of a record with their values, newest first."""

@@ -1,8 +1,7 @@
-"""Strings of operators and scripts, made fit for the storage and the wire in one place.
+"""Turns an operator's exceptions and values into bounded text that is safe to store and send.
 
-A `str` subclass (a member of an enum, a numpy string, …) counts by its characters, whatever it prints as. A value that
-is not a string, or can't be encoded as UTF-8, is refused. Every string of an operator, however it is executed, passes
-through here. So does the text of an exception that an operator raises.
+A `str` subclass (a member of an enum, a numpy string, …) counts by its characters, whatever it prints as.
+`dida.functions.output` refuses an output that is not a string, or can't be encoded as UTF-8.
 """
 
 from __future__ import annotations
@@ -19,23 +18,23 @@ from dida.functions.exception_groups import leaves
 from dida.functions.output import NotAnOutput, output_of  # noqa: F401 - they were here up to 0.4.0
 
 RETRY_REQUESTED = "raised dida.Retry to wait"
-"""How the reason begins when an attempt has raised `dida.Retry`."""
+"""The start of an attempt's failure reason if it has raised `dida.Retry`."""
 FAILED_WITH = "failed: "
-"""What comes before the code and the text of a DidaError in a reason."""
+"""The prefix of a failure reason that quotes a DidaError's code and message."""
 
 MAX_TEXT = 500
-"""The most characters of an exception's text."""
+"""The length limit for an exception's message, in characters."""
 MAX_TRACE = 8000
-"""The most characters of a traceback, most of them of its beginning."""
+"""The length limit for a traceback, in characters. A longer one keeps its start and a shorter end."""
 MAX_FRAMES = 20
 MAX_REASON = 4000
-"""The most characters of the reason why a run failed."""
+"""The length limit for a run's failure reason, in characters."""
 _CALLERS = ("dida.worker.runner", "dida.functions", *(adapter.package for adapter in ADAPTERS))
 """The packages whose frames lie between the start of an attempt and the user's code."""
 
 
 def bounded(text: str, limit: int) -> str:
-    """Return at most so many characters of a text, with its end, without those that UTF-8 cannot encode."""
+    """Shorten a text to `limit` characters by cutting out its middle, and replace what UTF-8 cannot encode."""
     if len(text) > limit:
         gap = f" … {len(text) - limit:,} characters more … "
         end = limit // 4
@@ -44,7 +43,7 @@ def bounded(text: str, limit: int) -> str:
 
 
 def shown(value: object) -> str:
-    """Return any value as a text in one line."""
+    """Return a value's `repr`, shortened for a message, or its type if `repr` fails."""
     try:
         return bounded(repr(value), 100)
     except BaseException:  # noqa: BLE001 - it is the author's code
@@ -53,14 +52,14 @@ def shown(value: object) -> str:
 
 @frozen
 class Raised:
-    """An exception of an operator."""
+    """A text description of an exception that an operator has raised."""
 
     kind: str
     """The class's name."""
     text: str
     trace: str
     coded: bool = False
-    """True for a DidaError, whose text says all."""
+    """True for a DidaError, whose message is shown without the class name."""
     failure_kind: str = ""
     """The kind by which failures are grouped."""
 
@@ -88,7 +87,7 @@ class Raised:
 
 
 def _from_operator(problem: BaseException) -> TracebackType | None:
-    """Return a traceback from the user's code on, because it helps nobody to see how DIDA got there."""
+    """Return an exception's traceback without DIDA's own frames before the user's code."""
     step = problem.__traceback__
     while step is not None and step.tb_next and _is_caller(step.tb_frame):
         step = step.tb_next
@@ -108,7 +107,7 @@ def is_debugger_exit(problem: BaseException) -> bool:
 
 
 def raised(problem: BaseException) -> Raised:
-    """Describe an exception, whatever it and its text are like. A group is described by the first one in it."""
+    """Describe any exception, even one whose `__str__` fails. A group is described by its first exception."""
     cause, *others = leaves(problem)
     try:
         text = str.__str__(str(cause))

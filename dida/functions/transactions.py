@@ -22,13 +22,14 @@ T = TypeVar("T")
 Caller = Callable[[Request], Awaitable[Any]]
 
 BACKOFF, MAX_BACKOFF = 0.004, 0.1
-"""The limits of the first and of the longest random pause after a conflict, in seconds."""
+"""The upper bound of the random pause after the first conflict, and the cap as it doubles, in seconds."""
 
 
 class Backoff(Request, frozen=True):
-    """Never sent: the storage waits, and returns its clock. In a run it returns None: the step's timeout applies.
+    """A local request, never sent to a node, to pause after a conflict. Its result is the current time.
 
-    There it waits for the transaction's turn, or raises `IN_LINE` if an atomic step is to wait in the ledger.
+    In a run the result is None, since the step's timeout applies. There it waits until the transaction is next in the
+    queue, or raises `IN_LINE` if an atomic step is to wait in the ledger.
     """
 
     seconds: Seconds
@@ -43,11 +44,14 @@ class StepCommit(Commit, frozen=True):
 
 
 class _Discarded(BaseException):
-    """A version that the transaction needs is gone, which is a conflict. The body cannot catch this."""
+    """Aborts a transaction's try as a conflict, because a version that it needs is gone.
+
+    It is a BaseException, so that the body does not catch it.
+    """
 
 
 class AsyncTransaction(AsyncState):
-    """One try of a transaction: the methods of `state`, which see its own writes."""
+    """One try of a transaction. It has the methods of `ctx.state`, but buffers writes, which its reads then see."""
 
     def __init__(self, call: Caller, snapshot: Mapping[str, Version | None]) -> None:
         super().__init__(call)
@@ -116,7 +120,10 @@ async def transact(
     seconds: float,
     commit: Callable[[AsyncTransaction, T], Commit] = lambda tx, result: Commit(tx.checks, tx.writes),
 ) -> T:
-    """Run `body` until it commits, for at most `seconds`. Its exception is raised only if what it read was current."""
+    """Run `body` as a transaction, and retry it after conflicts for up to `seconds`.
+
+    An exception from `body` propagates only if its reads were current. Storage errors and cancellations always do.
+    """
     snapshot: dict[str, Version | None] = {}
     ends = None
     for tries in range(MAX_CONFLICTS):
@@ -131,6 +138,7 @@ async def transact(
             failure, tx.writes = problem, {}
         finally:
             tx.open = False
+
         discarded = isinstance(failure, _Discarded)
         reply = Committed()
         if tx.writes:
@@ -141,6 +149,7 @@ async def transact(
             if failure is not None:
                 raise failure
             return result
+
         snapshot = {} if tx.writes else tx.checks | reply.stale
         pause = SystemRandom().uniform(0, min(BACKOFF * 2 ** min(tries, 10), MAX_BACKOFF)) if tx.writes else 0.0
         if (now := await call(Backoff(pause))) is not None and now >= (ends := ends or now + seconds):

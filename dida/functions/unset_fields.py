@@ -1,4 +1,4 @@
-"""Carries the unset fields of Pydantic models, since their JSON has every field.
+"""Tells the receiver of Pydantic models which of their fields were unset, since their JSON has every field.
 
 The description is a tree that mirrors the value. A container is a list with a node for each item, and a record is an
 object with a node for each field, in which an unset field has the suffix `?`. A part without unset fields is 0. The
@@ -25,9 +25,12 @@ from dida.functions.json_text import Writer, dump, is_plain, model_data, to_json
 from dida.functions.leaves import JSON_LEAVES, is_leaf
 
 MAX_BYTES = 32 * 1024
-"""The longest description after compression. It shares a line with the input."""
+"""The size limit for a compressed description of unset fields, which shares a protocol line with the input."""
 TOO_MANY = "too many"
-"""Stands for a longer description. The sender cannot refuse it, since a project with older defaults needs none."""
+"""The placeholder for a description of unset fields that is too long.
+
+The sender cannot raise an error instead, since a project with older defaults needs no description.
+"""
 _UNSET = "?"
 _EXTRA = "*"
 
@@ -47,9 +50,9 @@ def describe_unset(value: Any) -> str:
 
 
 def restore_unset(value: Any, description: str, may_have_moved: bool = False) -> None:
-    """Mark those fields in a decoded value as unset that its sender had not set. Raises InvalidValue.
+    """Mark the fields that `description` lists as unset in the models of a decoded value. Raises InvalidValue.
 
-    If a validator `may_have_moved` items, the description may meet other models, so only defaults become unset.
+    Set `may_have_moved` if a validator may have reordered items. Then only fields that have their default become unset.
     """
     if description == TOO_MANY:
         raise InvalidValue(
@@ -81,7 +84,7 @@ def restore_unset(value: Any, description: str, may_have_moved: bool = False) ->
 
 
 def in_received_order(sent: Any, received: Any) -> Any:
-    """Return a sent value with its items where the receiver has them, since a description goes by position.
+    """Reorder a value's items to match its decoded copy, since unset fields are described by position.
 
     Raises InvalidValue if an item has no JSON form.
     """
@@ -128,10 +131,10 @@ def _has_default(model: Any, name: str) -> bool:
 
 
 def written_to_validate(value: Any, write: Callable[[Writer], str]) -> str:
-    """Return the text that `write` makes of a value, and has checked.
+    """Serialize and validate a value with `write`. If that fails, try again without the models' unset fields.
 
-    Pydantic does not validate defaults, so a model may refuse its own unset fields. They are then left out. Any other
-    value keeps its whole text, on which run ids and replays depend.
+    Pydantic does not validate defaults, so a model may refuse its own unset fields. Any other value keeps its whole
+    text, on which run ids and replays depend.
     """
     try:
         return write(dump)
@@ -150,7 +153,7 @@ def _without_unset(only_none: bool, model: Any) -> Any:
 
 
 def _pruned(data: Any, kept: Iterable[Any], only_none: bool) -> Any:
-    """Return JSON data without the members that none of its `kept` forms has."""
+    """Return JSON data without the fields that every variant in `kept` lacks. With `only_none`, drop only nulls."""
     forms = [form for form in kept if type(form) is type(data)]
     if isinstance(data, list):
         forms = [form for form in forms if len(form) == len(data)]
@@ -166,7 +169,10 @@ def _pruned(data: Any, kept: Iterable[Any], only_none: bool) -> Any:
 
 
 _LEANER_WRITERS = writer(partial(_without_unset, True)), writer(partial(_without_unset, False))
-"""The first one keeps the defaults that are not None, since one of those may be the tag of a union."""
+"""The fallback JSON writers, which omit unset fields.
+
+The first omits only those that are None, since another default may be the tag of a union.
+"""
 
 
 def _tree_of(value: Any) -> Any:

@@ -12,12 +12,12 @@ MAX_WARNINGS = 10
 """The most warnings that are kept for one step or flow."""
 MAX_LENGTH = 500
 NO_RECEIPT = "has no receipt, because"
-"""Part of the warnings about `@db.transaction` helpers. They are logged, and must not fail a test that calls one."""
+"""The phrase that identifies a warning about a `@db.transaction` helper, which tests log but must not fail on."""
 
 collector: StepVariable[Callable[[str], None] | None] = StepVariable("warnings", None)
-"""Takes the warnings of the step or flow that runs in this context."""
+"""The callback that receives the warnings of the current step or flow, or None outside one."""
 _recent_advice: deque[str] = deque(maxlen=100)
-"""A test gets its runs' warnings as plain texts, and recognizes advice by this."""
+"""The beginnings of recent `advise` texts, by which `is_advice` recognizes them among a test's warnings."""
 
 
 class DidaWarning(UserWarning):

@@ -1,6 +1,6 @@
-"""The gateway: runs and records over HTTP, with the line protocol behind it. It has no state.
+"""The gateway: a stateless HTTP interface to runs and records, which talks to the nodes in the line protocol.
 
-`api` says what each request means, as calls of a conversation, without connections; `server` has the connections.
+`api` has the routes, which do no I/O themselves, and `server` handles the connections.
 
 Read `api` first.
 """

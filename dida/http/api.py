@@ -1,8 +1,8 @@
-"""The HTTP interface: each route is a class for what it takes, and a call of a conversation that answers it.
+"""The routes of the HTTP API: the classes of their queries and bodies, their handlers, and the route table.
 
-A route's function gets the `Exchange`, and returns a `Response` (as a generator, see
-`dida.client.requests.conversation`). `dida.http.openapi` describes the routes from the same classes. Errors have the
-codes of the line protocol; their statuses are in `dida.errors.STATUS`.
+A handler gets the `Exchange`, and returns a `Response` (as a generator, see `dida.client.requests.conversation`).
+`dida.http.openapi` describes the routes from the same classes. Errors have the codes of the line protocol; their
+statuses are in `dida.errors.STATUS`.
 
 The module is a little long because the table of all routes stands beside their functions.
 """
@@ -57,11 +57,11 @@ Text = Annotated[str, Meta(max_length=2**20)]
 
 
 class Query(Struct, forbid_unknown_fields=True):
-    """The parameters of a request."""
+    """The base class for a route's query parameters. It rejects unknown ones."""
 
 
 def _in_new_run(name: str, option: Option) -> Option:
-    """In the body that starts a run, a text may also be null."""
+    """Adapt a run option for the `NewRun` body: a string option may be null, and a duration may be a text."""
     nullable = msgspec.structs.replace(option, type=option.type | None, default=None)
     return nullable if option.default == "" else durable.in_body(name, option)
 
@@ -163,7 +163,8 @@ def start_run(request: Exchange) -> Call[Response]:
     wait, prefix = _wait_of(request.headers), prefix_of(request.headers)
     trace = request.headers.get("traceparent", "")
     if re.fullmatch(TRACE_PARENT, trace) is None:
-        trace = ""  # as the standard wants it: who is served does not depend on it
+        trace = ""  # the standard says to ignore an invalid header, not to refuse the request
+
     options = {name: value for name, value in options_of(body).items() if value}
     talk = with_options(request.talk, options) if options else request.talk
     input = request.stored_input or (yield from talk.stored(encode(body.input, "the input")))
@@ -178,6 +179,7 @@ def start_run(request: Exchange) -> Call[Response]:
             raise
         rounded = encode(msgspec.json.decode(new.input), "the input")  # as a gateway of release 0.2 has sent it
         run = yield from request.talk.start(msgspec.structs.replace(new, input=rounded))
+
     headers = {"Location": f"{prefix}/v1/runs/{run.id}"}
     if run.repeated and may_be_replay:
         headers["Idempotent-Replayed"] = "true"
@@ -188,6 +190,7 @@ def start_run(request: Exchange) -> Call[Response]:
             return Response(200, {**(yield from request.talk.progress(run.id, 0.0)), **notes}, headers)
     if not wait:
         return Response(201, {"run": run.id, **notes}, headers)
+
     try:
         outcome = yield from request.talk.ended(run, wait)
     except DidaError as problem:
@@ -218,7 +221,7 @@ def follow_run(request: Exchange) -> Call[Response]:
     seen = last_seen(request.headers)
     if seen is None:
         return Response(204)
-    yield from request.talk.progress(run, 0.0, fetch=False)  # there is such a run
+    yield from request.talk.progress(run, 0.0, fetch=False)  # raises if there is no such run
     headers = {"Content-Type": EVENT_STREAM, "Cache-Control": "no-store"}
     return Response(200, None, headers, RunEvents(request.talk, run, seen))
 
@@ -301,8 +304,8 @@ def read_record(request: Exchange) -> Call[Response]:
 def change_record(request: Exchange) -> Call[Response]:
     """Write a record, or delete it if there is no body.
 
-    Conditions become a compare-and-swap. It goes before any read: a retry must get its first reply, and a refusal makes
-    the read that follows current, whichever replica serves it.
+    Conditional headers become a compare-and-swap, which is tried before any read. That way a retry gets its first
+    reply, and a refusal makes the read that follows current, whichever replica serves it.
     """
     (key,), body, id = request.words, request.body, issued_id(request)
     wanted, unwanted = (conditions.tags(request.headers, name) for name in conditions.HEADERS)
@@ -312,6 +315,7 @@ def change_record(request: Exchange) -> Call[Response]:
             expected = Version.parse(wanted[0].strip('"'))
     elif not wanted and (body or not unwanted):
         expected = None
+
     for _ in range(MAX_ATTEMPTS):
         if body is None:
             version = yield from request.talk.call(Delete(key, expected, id=id))
@@ -321,6 +325,7 @@ def change_record(request: Exchange) -> Call[Response]:
             version = yield from request.talk.call((Create if unwanted else Write)(key, body.value, id=id))
         if version is not None:
             return Response(200, {"key": key, "version": version}, _etag(version))
+
         try:
             record = yield from request.talk.call(Read(key))
         except DidaError as problem:
@@ -589,7 +594,7 @@ ROUTES = (
 
 
 def match(method: str, path: str, segments: tuple[str, ...]) -> tuple[Route, tuple[str, ...]] | Response:
-    """Return the route of a request, and what stands for its stars; or the refusal."""
+    """Return a request's route and the path segments that match its wildcards, or a 404 or 405 response."""
     if segments[:2] == ("v1", "records") and len(segments) > 3 and all(segments):  # a proxy has decoded %2F
         end = len(segments) - (segments[-1] == "versions")
         segments = (*segments[:2], "/".join(segments[2:end]), *segments[end:])

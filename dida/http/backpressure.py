@@ -1,4 +1,4 @@
-"""Keeps a stream of events from running ahead of its client."""
+"""Flow control for streamed responses, so that the gateway writes no faster than a client reads."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from twisted.internet.interfaces import IPushProducer
 from zope.interface import implementer
 
 PATIENCE = 10.0
-"""Seconds for which a client may have no room for more."""
+"""How long a client's write buffer may stay full before it is disconnected, in seconds."""
 
 
 @implementer(IPushProducer)
 class Backpressure:
-    """Knows whether a connection has room for more. Register it as the producer of a request."""
+    """Tracks whether a connection's write buffer is full. Register it as the producer of a request."""
 
     def __init__(self, reactor: Any, patience: float | None = None) -> None:
         self._patience = patience

@@ -38,7 +38,7 @@ def _reference(request: Exchange) -> Reference:
 
 
 def _check(body: IO[bytes], digest: str) -> bool:
-    """Raise BadRequest unless a body has that hash. Return True if it may name other blobs."""
+    """Raise BadRequest unless a body has this SHA-256 hash. Return True if it may contain blob references."""
     hash, prefix, tail, names_blobs = sha256(), PREFIX.encode(), b"", False
     body.seek(0)
     while chunk := body.read(CHUNK):
@@ -91,7 +91,11 @@ def _put(request: Exchange) -> Call[Response]:
 
 
 def _open(reference: Reference, part: range | None, store: BlobStore) -> Download | None:
-    """Read the first piece, so that most errors come before the status. Only a whole blob can be checked."""
+    """Open a blob, or a range of it, for download. Return None if it does not exist.
+
+    The first chunk is read now, so that most errors precede the HTTP status. The hash is verified only for a whole
+    blob.
+    """
     if (source := store.stream(reference)) is None:
         return None
     with ExitStack() as stack:

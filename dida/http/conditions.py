@@ -36,7 +36,7 @@ def failed(headers: Mapping[str, str], etag: str | None) -> str | None:
 
 
 def conditional(headers: Mapping[str, str], response: Response) -> Response:
-    """Return the response to a GET or HEAD, given what it would be without conditions."""
+    """Apply a GET's or HEAD's conditional headers to its response: return it unchanged, or a 304 or 412."""
     header = failed(headers, response.headers.get("ETag", "")) if response.status == 200 else None
     if header is None:
         return response
@@ -47,7 +47,7 @@ def conditional(headers: Mapping[str, str], response: Response) -> Response:
 
 
 def unsupported(route: Route, headers: Mapping[str, str]) -> Response | None:
-    """Return the refusal of a change whose `If-Match` names ETags, if its resource has none."""
+    """Return a 412 response if a write has ETags in `If-Match` but its route supports none, or else None."""
     if route.method == "GET" or IF_MATCH in route.headers or tags(headers, IF_MATCH) in (None, ["*"]):
         return None
     return problem_response(412, "no", f"{route.template} has no ETag: leave out If-Match")

@@ -17,7 +17,7 @@ from dida.protocols.wire.settings import build
 
 
 class NewDeployment(Struct, forbid_unknown_fields=True):
-    """Either the texts of `files` by their paths, or a stored `version`."""
+    """The code to deploy: either `files`, which maps paths to their contents, or a stored `version`."""
 
     files: dict[str, str] = {}
     version: CodeVersion | None = None

@@ -44,12 +44,12 @@ TOO_OLD = "the scheduler is too old for ETags of queues and schedules: upgrade i
 
 
 def in_body(name: str, option: Option) -> Option:
-    """In an HTTP body, a duration may also be a text such as `10m`."""
+    """Adapt an option for an HTTP body, in which a duration may also be a text such as `10m`."""
     return replace(option, type=option.type | str) if option.metavar == "DURATION" else option
 
 
 class QueueSettings(Struct, forbid_unknown_fields=True):
-    """Limits that are left out stay as they are; 0 removes one. A rate is per second, or a text like `100/m`."""
+    """A queue's settings. An omitted limit is unchanged, and 0 removes one. A rate is per second, or like `100/m`."""
 
     concurrency: Limit | None = None
     rate: Annotated[float, Meta(ge=0)] | str | None = None
@@ -60,7 +60,7 @@ class QueueSettings(Struct, forbid_unknown_fields=True):
 
 
 class ScheduleSettings(Struct, forbid_unknown_fields=True):
-    """A schedule has either `cron` or `every`, which is in seconds or a text like `10m`."""
+    """A schedule's settings. It has either `cron` or `every`, which is in seconds or a text like `10m`."""
 
     operators: Operators
     input: str | dict[str, Any] | Annotated[list[Any], Meta(extra_json_schema={"items": {}})] = ""
@@ -76,14 +76,20 @@ class ScheduleSettings(Struct, forbid_unknown_fields=True):
 
 
 class RetryOptions(Struct, forbid_unknown_fields=True):
-    """`fresh` ignores what was recorded. `continue` resumes a flow at its failed call even if it has cleaned up."""
+    """The options for retrying a run.
+
+    `fresh` ignores what was recorded. `continue` resumes a flow at its failed call even if it has cleaned up.
+    """
 
     fresh: bool = False
     continue_: bool = field(default=False, name="continue")
 
 
 class SignalValue(Struct):
-    """Any JSON value; a string is passed on as text. A body that has another shape is itself the value."""
+    """The body of a signal. `value` is any JSON, and a string is passed on as text.
+
+    A body that has another shape is itself the value.
+    """
 
     value: Any = None
 
@@ -108,7 +114,7 @@ def _etag(members: Mapping[str, Any]) -> dict[str, str]:
 
 
 def _read(kind: type[Request], request: Exchange) -> Call[Response]:
-    """Answer with the settings that PUT takes. Counters are left out, because the ETag does not cover them."""
+    """Return a queue's or schedule's settings as PUT takes them, without counters, which the ETag does not cover."""
     (name,) = request.words
     verb = ListQueues() if kind is ChangeQueue else build(ListSchedules, name=name)
     listing = (yield from request.talk.ask_leader(verb)).object[verb.usage]
@@ -133,6 +139,7 @@ def _change(kind: type[Request], action: str, request: Exchange) -> Call[Respons
     else:
         members["once"] = call_key_of(request)
     change = build(kind, action=action, name=name, **members)
+
     try:
         if isinstance(change, ChangeQueue):
             yield from check_limits_known(request.talk, change)
@@ -144,6 +151,7 @@ def _change(kind: type[Request], action: str, request: Exchange) -> Call[Respons
         return problem_response(403, FORBIDDEN, NEEDS_TOKEN)
     except UnknownVerb:
         return problem_response(501, UNKNOWN_VERB, f"{TOO_OLD}; nothing was changed")
+
     if reply.words == (UNMET,):
         header = conditions.failed(request.headers, reply.object.get("etag"))
         state = f"has the ETag {reply.object['etag']}" if "etag" in reply.object else "does not exist"

@@ -1,8 +1,8 @@
-"""The events of a run, for a client that wants them as they happen: its steps, or what it emits.
+"""Streams a run's steps, or the items that it emits, to an HTTP client.
 
 They are server-sent events (https://html.spec.whatwg.org/multipage/server-sent-events.html). The id of a step is its
-place in the chain, from 1, and that of an emitted item is its offset. A client that has lost its connection names the
-last one that it has, and gets the rest.
+position in the chain, from 1, and that of an emitted item is its offset. A client that reconnects sends the last id
+that it has, and gets the rest.
 """
 
 from __future__ import annotations
@@ -18,26 +18,26 @@ from dida.protocols.wire.runs import GOING_ON
 
 EVENT_STREAM = "text/event-stream"
 LOOK = 0.25
-"""Seconds between two looks at a run that goes on."""
+"""How long one poll of an unfinished run waits, in seconds."""
 END = "end"
-"""The event with the outcome, and its id: there is nothing after it."""
+"""The name and the id of a stream's last event, which carries the run's outcome."""
 
 
 class Event(NamedTuple):
-    """One event."""
+    """One server-sent event."""
 
     kind: str
     id: str
     data: Mapping[str, Any]
 
     def encode(self) -> bytes:
-        """Return it as the stream has it."""
+        """Return the event in the `text/event-stream` format."""
         data = grammar.encode_object(grammar.unstructure(self.data))
         return f"event: {self.kind}\nid: {self.id}\ndata: ".encode() + data + b"\n\n"
 
 
 class RunEvents:
-    """What happens to a run after the first `seen` steps."""
+    """Produces an event for each step of a run after the first `seen`, and then one for its outcome."""
 
     def __init__(self, talk: Conversation, run: str, seen: int = 0) -> None:
         self._talk = talk
@@ -47,9 +47,9 @@ class RunEvents:
         self.ended = False
 
     def next(self, wait: float = LOOK) -> Call[list[Event]]:
-        """Return what has happened, soon: perhaps nothing. The last event of all is END.
+        """Poll the run for up to `wait` seconds, and return any new events. The last event of all is END.
 
-        A step that is executed again, as its updates were lost, is an event again.
+        A step that is executed again, because its updates were lost, is reported again.
         """
         state = yield from self._talk.progress(self._run, wait)
         steps = state["steps"]
@@ -65,7 +65,7 @@ class RunEvents:
 
 
 class StreamEvents:
-    """What a run emits after an offset. Only one page of it is held at a time."""
+    """Produces events for the items that a run emits after an offset. It holds only one page at a time."""
 
     def __init__(self, talk: Conversation, run: str, after: int) -> None:
         self._talk = talk
@@ -79,7 +79,7 @@ class StreamEvents:
         self._first = yield from self._reader.read(0.0)
 
     def next(self) -> Call[list[Event]]:
-        """Return the next events, soon: perhaps none. The last event of all is END, with the run's outcome."""
+        """Wait briefly for new items, and return their events, if any. The last of all is END, with the outcome."""
         if self._reader.ended and not self._first:
             self.ended = True
             return [Event(END, END, (yield from self._talk.progress(self._run, 0.0)))]
@@ -88,7 +88,7 @@ class StreamEvents:
 
 
 def last_seen(headers: Mapping[str, str]) -> int | None:
-    """Return how many steps a client has seen, None if it has seen the end. Another server's id counts as nothing."""
+    """Return how many steps a client has seen, from `Last-Event-ID`: None for the end, and 0 for an invalid id."""
     last = headers.get("last-event-id", "")
     if last == END:
         return None

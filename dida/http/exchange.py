@@ -1,4 +1,4 @@
-"""What a route of the HTTP interface gets and returns: requests that are checked, responses, problem documents."""
+"""The types that all HTTP routes share: the validated request, the response, and problem documents."""
 
 from __future__ import annotations
 
@@ -29,46 +29,46 @@ BINARY = "application/octet-stream"
 MAX_WAIT = 50.0
 """The longest time that a request waits for the end of a run or for a reply, in seconds."""
 RETRY_AFTER = 1
-"""Seconds after which a client may try again what was not possible."""
+"""The `Retry-After` of a 429 or 503 response, in seconds."""
 
 Applications = Callable[[str], tuple[str, ...]]
-"""Returns the operators of an application by its name; UserError if there is none."""
+"""A function that returns an application's operators by its name, or raises UserError."""
 T = TypeVar("T")
 
 
 @frozen
 class Response:
-    """What a client gets."""
+    """An HTTP response, as a route's handler returns it."""
 
     status: int
     members: Any = None
-    """The body: what is written as JSON, or bytes."""
+    """The body: bytes, or a value to encode as JSON."""
     headers: dict[str, str] = field(factory=dict)
     events: RunEvents | StreamEvents | None = None
-    """What the body goes on with."""
+    """The source of the server-sent events that make up the body, if it is one run's stream."""
     live: bool = False
-    """True if it goes on with all that changes."""
+    """True if the body is the stream of all changes to runs and nodes."""
     download: Download | None = None
-    """The body, if it is too long to be held."""
+    """The body, if it is streamed from a blob instead of held in memory."""
 
 
 @frozen
 class Exchange:
-    """One request: what it has, checked, and the conversation that answers it."""
+    """A validated HTTP request, and the client conversation (`talk`) through which its handler asks the nodes."""
 
     talk: Conversation
     words: tuple[str, ...]
-    """The parts of the path that are not the same each time."""
+    """The path segments that match the route's wildcards."""
     headers: Mapping[str, str]
-    """By lower-case names."""
+    """The request's headers, by lower-case name."""
     query: Any
     body: Any
     applications: Applications
     caller: Caller
     private: bool = False
-    """True if it came with TLS or over loopback."""
+    """True if the request came over TLS, or over loopback and without a proxy's headers."""
     stored_input: str = ""
-    """If the body was large, what stands for its `input`."""
+    """For a large body, its `input` in the form to send, usually a blob reference."""
 
     def prefers(self, preference: str) -> bool:
         """Return True if the `Prefer` header has a preference, such as `return=minimal`."""
@@ -77,7 +77,7 @@ class Exchange:
 
 @frozen
 class Route:
-    """A method and a path; `*` in the path is any one segment."""
+    """An HTTP endpoint: its method, its path, in which `*` matches one segment, and its handler `answer`."""
 
     method: str
     path: str
@@ -86,13 +86,13 @@ class Route:
     query: type[Struct] | None = None
     body: type[Struct] | None = None
     statuses: Mapping[int, str] = field(factory=dict)
-    """Those of success, and of special refusals, with what they mean."""
+    """The descriptions of the route's success statuses and of its special error statuses."""
     headers: Mapping[str, str] = field(factory=dict)
-    """Headers of the request that it understands, and the patterns of their values."""
+    """The request headers that the route accepts, each with a pattern for its value."""
     form: str = JSON
-    """Of the response."""
+    """The content type of the response."""
     open: bool = False
-    """True if everybody may ask."""
+    """True if the route needs no permission."""
     admin: bool = False
     optional_body: bool = False
     """True if an empty body counts as `{}`."""
@@ -111,7 +111,7 @@ class Route:
 
     @property
     def permission(self) -> Permission:
-        """Return what a client needs."""
+        """The permission that a client needs for this route."""
         if self.admin:
             return Permission.ADMIN
         if self.open:
@@ -120,7 +120,7 @@ class Route:
 
 
 def parsed(kind: type[T] | None, members: Any, what: str) -> T | None:
-    """Return the parameters or the body of a request, checked; BadRequest if they are invalid."""
+    """Validate a request's query or body, and return it as a `kind`. Raises BadRequest."""
     if kind is None:
         if members:
             raise BadRequest(f"unexpected {what}: it has none")
@@ -138,7 +138,7 @@ def problem_response(
 
 
 def response_to(problem: DidaError, key: str | None = None) -> Response:
-    """Return the response that says an error, and the key to retry with."""
+    """Return the problem document for an error. With `key`, it tells the client to retry with that key."""
     status, _ = STATUS.get(problem.code, (500, 1))
     if key is not None:
         text = f"{problem.code}: {problem.words[0]}" if isinstance(problem, Unconfirmed) else plain(problem)
@@ -155,12 +155,12 @@ def prefix_of(headers: Mapping[str, str]) -> str:
 
 
 def encode_after(after: Timestamp) -> str:
-    """Return what a client has seen as the header `Dida-After` has it."""
+    """Encode the timestamp of the updates that a client has seen, for the `Dida-After` header."""
     return base64.urlsafe_b64encode(msgspec.json.encode(after)).decode().rstrip("=")
 
 
 def decode_after(text: str) -> Timestamp:
-    """Return what `encode_after` has written; BadRequest if it is something else."""
+    """Decode a `Dida-After` header into a timestamp. Raises BadRequest."""
     try:
         data = base64.urlsafe_b64decode(text + "=" * (-len(text) % 4))
         return decoding.decode(data, type=WireTimestamp)

@@ -1,9 +1,9 @@
-"""Who may use the gateway: no page of another site, and only those whom the gate admits.
+"""The gateway's access checks: it refuses cross-site requests, and authenticates clients.
 
-A page that a browser shows can send requests to any host, this machine included. The browser says where the page comes
-from (`Origin`), and which name it has asked for (`Host`): a name that the gateway does not know may be another site's,
-which has changed its address in the meantime (DNS rebinding). An address can't be, nor a name without a dot: nobody
-can register one.
+A page in a browser can send requests to any host, this machine included. The browser says where the page comes from
+(`Origin`), and which name it has asked for (`Host`). A name that the gateway does not know may belong to another site
+that has changed its address in the meantime (DNS rebinding). IP addresses and names without a dot are safe, since
+nobody can register them.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ READING = ("GET", "HEAD", "OPTIONS")
 
 
 class Guard:
-    """The rules of one gateway."""
+    """Checks the `Host`, `Origin` and content type of a gateway's requests, and identifies their clients."""
 
     def __init__(self, hosts: Collection[str] = (), gate: Gate | None = None) -> None:
-        """`hosts`: names with a dot by which clients call it; `gate`: None if everybody may do all."""
+        """Accept the dotted host names in `hosts`. Without a `gate`, every client has all permissions."""
         self._hosts = {host.lower() for host in hosts}
         self.gate = gate
 
@@ -37,10 +37,10 @@ class Guard:
         return self.gate.shown(request.transport, request.getHeader("authorization") or "")
 
     def refusal(self, request: Request, method: str, upload: bool = False) -> Response | None:
-        """Return why a request is not served at all, whoever sends it; None if it may be."""
+        """Return an error response if a request's `Host`, `Origin` or content type is not acceptable, or else None."""
         try:
             return self._refusal(request, method, upload)
-        except ValueError:  # brackets that do not match, letters of no alphabet
+        except ValueError:  # unbalanced brackets, or invalid characters
             return problem_response(400, "bad-request", "invalid Host or Origin")
 
     def _refusal(self, request: Request, method: str, upload: bool) -> Response | None:
@@ -69,7 +69,7 @@ class Guard:
 
 
 def lacking(needed: Permission, granted: frozenset[Permission], account: str = "") -> Response | None:
-    """Return the response to somebody who may not do that; None if they may."""
+    """Return a 401 or 403 response if the `needed` permission is not granted, or else None."""
     if needed in granted:
         return None
     if account:

@@ -1,8 +1,8 @@
-"""The `Idempotency-Key` header, and commits under one, at whichever gateway they arrive.
+"""Handles the `Idempotency-Key` header, so that a retry takes effect once, whichever gateway receives it.
 
-The key becomes the commit's update id, so the storage answers a retry with the first reply. It would also do so for a
-different body. To detect that, a probe goes first: a commit that is always refused, because it checks the version of an
-absent record named after the body. The remembered refusal names the first body, and no record is written.
+For a commit, the key becomes the update id, so the storage answers a retry with the first reply. It would also do so
+for a different body. To detect that, a probe goes first: a commit that is always refused, because it checks the version
+of an absent record named after the body. The remembered refusal names the first body, and no record is written.
 
 A request without a key has an id from the gateway's session. If its outcome is unknown, the client is told that id,
 which any gateway then accepts as a key and passes on unchanged.
@@ -25,7 +25,7 @@ from dida.protocols.wire.journal import commit_text
 from dida.protocols.wire.messages import Commit
 
 MAX_KEY = 200
-"""Characters in the id of a run."""
+"""The length limit for an idempotency key with its token prefix. It is that of a run's id."""
 KEY_HEADER = {"Idempotency-Key": r"^[!-~]{1,200}$"}
 
 
@@ -38,7 +38,7 @@ def new_session() -> str:
 
 
 def issued_id(request: Exchange) -> str | None:
-    """Return the request's key if it is an id that a gateway has named."""
+    """Return the request's idempotency key if a gateway has generated it, or else None."""
     key = request.headers.get("idempotency-key", "")
     return key if _ISSUED.fullmatch(key) else None
 
@@ -52,13 +52,13 @@ def retry_key(problem: DidaError, given: str | None) -> str | None:
 
 
 def key_of(request: Exchange) -> str | None:
-    """Return the client's idempotency key; each token has its own."""
+    """Return the request's idempotency key, scoped to the caller's token, or None if it has none."""
     key = request.headers.get("idempotency-key")
     return key if key is None else scoped_key(request, key)
 
 
 def call_key_of(request: Exchange) -> str | None:
-    """Return the idempotency key of a change that has a `once`. Such a key may have any length."""
+    """Return the request's idempotency key for the `once` field of a change. A key that is too long is hashed."""
     key = request.headers.get("idempotency-key")
     if not key:
         return None
@@ -68,7 +68,7 @@ def call_key_of(request: Exchange) -> str | None:
 
 
 def scoped_key(request: Exchange, key: str) -> str:
-    """Return a key as the scheduler and the storage know it."""
+    """Prefix an idempotency key with the caller's token name, unless a gateway generated it. Raises BadRequest."""
     if _ISSUED.fullmatch(key):
         return key
     prefix = f"{request.caller.name}/" if request.caller.name else ""
@@ -83,9 +83,9 @@ def replay_header(is_replay: bool) -> dict[str, str]:
 
 
 def commit_once(talk: Conversation, commit: Commit, key: str) -> Call[tuple[Committed | None, bool]]:
-    """Return the result, or None if the key belongs to another commit; and whether the key was used before.
+    """Apply a commit at most once for an idempotency key. Return its result, and whether the key was used before.
 
-    Each storage group remembers its own keys.
+    The result is None if the key belongs to a different commit. Each storage group remembers its own keys.
     """
     if not talk.nodes.replicas.knows_groups:
         yield from talk.find_groups()

@@ -1,4 +1,4 @@
-"""The body that starts a run, when it is too long to be parsed on the reactor. Its input goes to the blob store."""
+"""Parses a new run's body that is too large for the reactor thread. Its input goes to the blob store."""
 
 from __future__ import annotations
 
@@ -12,11 +12,14 @@ from dida.errors import BadRequest, LineTooLong
 from dida.functions.json_text import read_exactly
 
 MAX_REST = 2**20
-"""The most bytes of its other members."""
+"""The size limit for the body's fields other than `input`, in bytes."""
 
 
 def split_input(file: IO[bytes]) -> tuple[Any, str]:
-    """Return a body with an empty `input`, and the text of the real one, which never becomes objects. It blocks."""
+    """Split a JSON body into its fields, with `input` emptied, and the input's text. This blocks.
+
+    The input is never parsed into objects.
+    """
     try:
         with file:
             rest, input = _members(file)
@@ -30,7 +33,7 @@ def split_input(file: IO[bytes]) -> tuple[Any, str]:
 
 
 def _members(file: IO[bytes]) -> tuple[Any, str]:
-    """Return the same, with the input as JSON."""
+    """Return a JSON body's fields, with `input` emptied, and the input as raw JSON."""
     file.seek(0)
     members = msgspec.json.decode(without_bom(file.read()), type=dict[str, msgspec.Raw])
     input = members.pop("input", b"")

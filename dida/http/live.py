@@ -1,7 +1,7 @@
-"""What all open pages follow: the runs that change, and the state of every node.
+"""The event stream that updates the dashboard's pages: changed runs, and the state of every node.
 
-The gateway asks for all of them together, a few times a second, and only while somebody follows. A client that reads
-slowly misses events, and then gets what there is; one that does not read at all is disconnected.
+The gateway polls once for all subscribers, a few times a second, and only while there are any. A slow client misses
+events, and then gets the current state. One that does not read at all is disconnected.
 """
 
 from __future__ import annotations
@@ -26,15 +26,15 @@ from dida.http.backpressure import PATIENCE
 from dida.http.events import Event
 
 WAIT = 10.0
-"""Seconds for which the scheduler may wait for a change."""
+"""How long the scheduler may hold a long poll for changed runs, in seconds."""
 MOST = 100
-"""Runs in one event: of more, which no page could show, only the newest are there."""
+"""The most runs in one event. If more have changed than a page could show, only the newest are sent."""
 PAUSE = 0.5
-"""Seconds between two looks at the runs."""
+"""Seconds between two polls for changed runs."""
 NODES = 0.5
-"""Seconds between two looks at all nodes."""
+"""Seconds between two polls of the nodes' states."""
 STATUS = 1.0
-"""Time-out for the state of one, in seconds."""
+"""The timeout for one node's status request, in seconds."""
 FOREVER = float("inf")
 ALL = 5.0
 """Seconds between two searches for new nodes."""
@@ -44,11 +44,11 @@ _log = Logger()
 
 @implementer(IPushProducer)
 class _Follower:
-    """One client."""
+    """One subscriber to the event stream. It tracks whether the client keeps up."""
 
     def __init__(self, request: Request, now: Callable[[], float], catch_up: Callable[[], None]) -> None:
         self.missed = False
-        """True if an event was left out."""
+        """True if an event was skipped because the client was behind."""
         self._now = now
         self._catch_up = catch_up
         self._behind_since = FOREVER
@@ -56,12 +56,12 @@ class _Follower:
 
     @property
     def is_behind(self) -> bool:
-        """True while there is no room for more on its connection."""
+        """True while the connection's write buffer is full."""
         return self._behind_since < FOREVER
 
     @property
     def is_gone(self) -> bool:
-        """True if that takes so long that nobody seems to read."""
+        """True if the write buffer has been full for so long that the client seems to have stopped reading."""
         return self._now() - self._behind_since > PATIENCE
 
     def pauseProducing(self) -> None:
@@ -78,7 +78,7 @@ class _Follower:
 
 
 class Live:
-    """The clients that follow."""
+    """Polls for changes to runs and nodes, and broadcasts them to the subscribed clients."""
 
     def __init__(self, reactor: Any, talk: Conversation, drive: Drive) -> None:
         self._reactor = reactor
@@ -87,17 +87,17 @@ class Live:
         self._followers: dict[Request, _Follower] = {}
         self._number: int | None = None
         self._nodes: bytes = b""
-        """The newest event about them."""
+        """The latest `nodes` event, encoded."""
         self._search_at = 0.0
         """When to look for new nodes again."""
         self._looking: set[str] = set()
-        """What is looked at now."""
+        """The names of the polling loops that are running: "runs" and "nodes"."""
 
     def __len__(self) -> int:
         return len(self._followers)
 
     def add(self, request: Request) -> None:
-        """Let a client follow until it is gone; it begins with the newest runs."""
+        """Subscribe a client until it disconnects. It first gets the current nodes and the newest runs."""
         request.notifyFinish().addBoth(lambda gone: self._followers.pop(request, None))
         self._followers[request] = _Follower(request, self._reactor.seconds, lambda: self._begin(self._greet(request)))
         if self._nodes:
@@ -115,7 +115,7 @@ class Live:
         try:
             found = await self._drive(self._talk.run_changes(None, WAIT))
         except DidaError:
-            return  # the next change has all
+            return  # the client gets the next change instead
         if request in self._followers:
             request.write(Event("runs", str(found["number"]), found).encode())
 
@@ -125,7 +125,7 @@ class Live:
                 try:
                     await look()
                 except DidaError:
-                    self._say(b":\n\n")  # nobody replies now; who is gone is noticed
+                    self._say(b":\n\n")  # no node replies; a keep-alive reveals disconnected clients
                 await deferLater(self._reactor, pause)
         finally:
             self._looking.discard(what)

@@ -22,7 +22,7 @@ from dida.http.relay import NEEDS_TOKEN
 from dida.protocols.wire.tracebacks import OMITTED, find_copies
 
 MAX_DIGITS = 15
-"""Of an offset."""
+"""The most digits that a stream offset may have."""
 
 
 class StreamQuery(Struct, forbid_unknown_fields=True):
@@ -40,7 +40,7 @@ class LogsQuery(Struct, forbid_unknown_fields=True):
 
 
 class UpgradeOptions(Struct, forbid_unknown_fields=True):
-    """`dry_run` replays and reports, but moves nothing."""
+    """The options for upgrading flows. `dry_run` replays them and reports, but upgrades none."""
 
     dry_run: bool = False
 

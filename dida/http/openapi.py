@@ -1,4 +1,4 @@
-"""The description of the HTTP interface for programs (OpenAPI 3.1): made of the routes and their classes."""
+"""Generates the OpenAPI 3.1 description of the HTTP API from the routes and their classes."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def _modelled(kind: Any) -> Any:
 
 
 def _content(form: str, kind: Any, schemas: dict[str, Any]) -> dict[str, Any]:
-    """Describe a body, and add the classes that it refers to to `schemas`."""
+    """Return the OpenAPI `content` object for a body type, and add the schemas that it uses to `schemas`."""
     (schema,), used = msgspec.json.schema_components(
         [_modelled(kind)], schema_hook=_hook, ref_template="#/components/schemas/{name}"
     )
@@ -69,7 +69,7 @@ def _content(form: str, kind: Any, schemas: dict[str, Any]) -> dict[str, Any]:
 
 @cache
 def document() -> dict[str, Any]:
-    """Return the whole description."""
+    """Return the OpenAPI document for all routes."""
     schemas: dict[str, Any] = {}
     paths: dict[str, Any] = {}
     for route in ROUTES:
@@ -105,6 +105,7 @@ def _operation(route: Route, schemas: dict[str, Any]) -> dict[str, Any]:
     for header, pattern in route.headers.items():
         parameters.append({"name": header, "in": "header", "schema": {"type": "string", "pattern": pattern}})
     parameters.append({"name": "Dida-After", "in": "header", "schema": {"type": "string"}})
+
     problem = _content(PROBLEM, Problem, schemas)
     success = RESPONSES[f"{route.method} {route.path}"] if route.form == JSON else str
     responses = {}
@@ -115,6 +116,7 @@ def _operation(route: Route, schemas: dict[str, Any]) -> dict[str, Any]:
         elif status < 204:
             body = _content(route.form, success[status] if isinstance(success, dict) else success, schemas)
         responses[str(status)] = {"description": text, **body}
+
     operation: dict[str, Any] = {
         "summary": route.about,
         "operationId": re.sub(r"\W+", "-", f"{route.method.lower()}{route.template}").strip("-"),

@@ -1,4 +1,4 @@
-"""The dashboard's files, which browsers get from the gateway; what is on the pages they ask for as any client does."""
+"""Serves the dashboard's static files. The pages fetch their data from the HTTP API, like any client."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from dida.http.exchange import Response
 FOLDER = Path(__file__).parent / "page"
 KINDS = {".html": "text/html", ".css": "text/css", ".js": "text/javascript", ".svg": "image/svg+xml"}
 PAGES = ("", "runs", "failures", "start", "queues", "schedules", "operators", "records", "nodes")
-"""First parts of the paths that the browser shows; the script there knows which page each is."""
+"""The first path segments that serve `index.html`, whose script then selects the page."""
 MAX_DEPTH = 100
 POLICY = (
     "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src 'self'; "
@@ -21,7 +21,10 @@ POLICY = (
 
 @lru_cache(maxsize=128)
 def _file(name: str, depth: int = 0) -> tuple[bytes, dict[str, str]] | None:
-    """Return a file, with its links made relative to a path so many folders deep: a proxy may add any prefix."""
+    """Return a dashboard file's content and headers, or None if there is no such file.
+
+    Its links are made relative to a URL that is `depth` folders deep, since a proxy may add any prefix.
+    """
     path = FOLDER / name
     if path.parent != FOLDER or path.suffix not in KINDS or not path.is_file():
         return None

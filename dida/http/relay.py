@@ -1,7 +1,7 @@
-"""Lines for nodes that a client can't reach itself: the gateway passes them on.
+"""Relays line-protocol requests through the gateway, for clients that cannot reach the nodes.
 
-So `dida` and `dida.connect` work with the URL of a gateway as with that of a node. Only the verbs of clients pass, and
-only nodes that the gateway knows are asked.
+So `dida` and `dida.connect` work with the URL of a gateway as with that of a node. Only client verbs are relayed, and
+only to nodes that the gateway knows.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ NEEDS_TOKEN = "the gateway may not do that: show an admin's token that the node 
 
 
 class NodeLine(Struct, forbid_unknown_fields=True):
-    """The body with a line for a node: its HOST:PORT, or nothing for the gateway, which only knows `system`."""
+    """A protocol line to relay. `node` is a HOST:PORT, or empty for the gateway, which answers only `system`."""
 
     node: Annotated[str, Meta(max_length=300)]
     line: Annotated[str, Meta(max_length=2**20)]
@@ -56,12 +56,12 @@ def needs_private_connection(refusal: Error | DidaError) -> bool:
 
 
 def _concerns_gateway(refusal: Error) -> bool:
-    """Return True unless a node's `forbidden` is about the connection or about a sensitive result."""
+    """Return True if a node's `forbidden` is about the gateway's permissions, not the connection or sensitive data."""
     return not (needs_private_connection(refusal) or refusal.object.get("sensitive"))
 
 
 def pass_line(request: Exchange) -> Call[Response]:
-    """Pass a line on, and return the reply as a line."""
+    """Relay a protocol line to a node, and return its reply as a line."""
     body: NodeLine = request.body
     _, asked = grammar.decode(body.line.encode(), VERBS)
     caller = request.caller
@@ -69,13 +69,14 @@ def pass_line(request: Exchange) -> Call[Response]:
         return refusal
     if isinstance(asked, Upload | Install | Deploy) and not request.private:
         raise errors.Forbidden(LOOPBACK_ONLY)
+
     if body.node:
         address = Address.parse(body.node)
         if address not in _known(request.talk):
             yield from request.talk.find(everywhere=True)
             if address not in _known(request.talk):
                 raise DidaError(errors.NO_SUCH_NODE, str(address))
-        token = caller.token if asked.permission is Permission.ADMIN else ""  # the gateway itself may not
+        token = caller.token if asked.permission is Permission.ADMIN else ""  # the gateway itself is no admin
         try:
             reply = yield Ask(address, asked, asked.deadline + GRACE, token)
         except Unreachable as problem:
@@ -85,6 +86,7 @@ def pass_line(request: Exchange) -> Call[Response]:
         reply = _system(request.talk)
     else:
         raise BadRequest("missing node: write its HOST:PORT, or ask for system")
+
     if isinstance(reply, Error) and reply.code == errors.FORBIDDEN and _concerns_gateway(reply):
         return problem_response(403, errors.FORBIDDEN, NEEDS_TOKEN)
     return Response(200, {"line": grammar.encode_reply(reply).decode()})

@@ -96,7 +96,7 @@ class Progress:
 
 
 class CurrentStep:
-    """The step that a worker has. `ms` is the time since it became due, over all attempts."""
+    """The step that a worker is executing. `ms` is the time since it became due, over all attempts."""
 
     position: int
     operator: str
@@ -197,7 +197,7 @@ class FlowReply:
 
 
 class Log:
-    """`ended` is true if the run has ended, so that no further lines will come."""
+    """A run's log lines. `ended` is true if the run has ended, so that no further lines will come."""
 
     run: str
     lines: list[LogLine]
@@ -206,7 +206,10 @@ class Log:
 
 
 class UpgradedFlow(UpgradeInfo):
-    """`from` and `to` are versions of the code; null is the workers' own folders. `reason` is why the flow stays."""
+    """The result of upgrading one flow. `reason` is why it was not upgraded.
+
+    `from` and `to` are versions of the code; null is the workers' own folders.
+    """
 
     flow: str | None  # type: ignore[assignment]
 
@@ -268,7 +271,7 @@ class Changed(_Warned):
 
 
 class Purged:
-    """`more` is true if runs remain: purge again."""
+    """The result of purging a queue. `more` is true if runs remain: purge again."""
 
     name: str
     purged: int
@@ -360,14 +363,14 @@ class TargetGroup:
 
 
 class Caller:
-    """`name` is empty without a token."""
+    """The client's token name, which is empty without a token, and its permissions."""
 
     name: str
     permissions: list[Literal["admin", "runner", "viewer"]]
 
 
 class Figures:
-    """Finished runs or steps. `rate` is per second."""
+    """The count, rate per second and latency of finished runs or steps."""
 
     count: int
     failed: int
@@ -377,7 +380,10 @@ class Figures:
 
 
 class Trend:
-    """A point every `interval` seconds from `start`; null where nothing was recorded. `queues` has peak due runs."""
+    """Time series of run counts, with a point every `interval` seconds from `start`; null where nothing was recorded.
+
+    `queues` has each queue's peak number of due runs.
+    """
 
     start: int
     interval: int
@@ -388,7 +394,10 @@ class Trend:
 
 
 class Statistics:
-    """`runs` has a point every `interval` seconds, oldest first. The others cover the last `window` seconds."""
+    """Recent throughput, errors and latency.
+
+    `runs` has a point every `interval` seconds, oldest first. The others cover the last `window` seconds.
+    """
 
     interval: float
     runs: list[Figures]
@@ -399,7 +408,7 @@ class Statistics:
 
 
 class UsualWorker:
-    """The worker on which `runs` of a cause's newest runs have failed, of which there are `of`."""
+    """The worker on which a failure mostly occurs. Of the newest `of` runs with that cause, `runs` failed there."""
 
     worker: str
     runs: int
@@ -411,7 +420,7 @@ class FailureGroup:
 
     cause: str
     expected: int | None
-    """How many of them had an expected error, if any."""
+    """How many of the runs had an expected error, if any."""
     operator: str
     type: str
     function: str
@@ -422,7 +431,7 @@ class FailureGroup:
     reason: str
     reason_parts: ReasonParts | None
     mostly_on: UsualWorker | None
-    """This is there if nearly all have failed on one worker, although others have the task too."""
+    """The worker on which nearly all of the runs failed although others have the task too, if there is one."""
 
 
 class FailureList(_Warned):
@@ -433,7 +442,7 @@ class FailureList(_Warned):
 
 
 class StoredBlob:
-    """An operator gets it as a `dida.Blob` from `{"reference": REFERENCE}`."""
+    """A stored blob. An operator receives `{"reference": REFERENCE}` as a `dida.Blob`."""
 
     reference: str
     size: int

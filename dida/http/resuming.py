@@ -14,11 +14,14 @@ from dida.http.exchange import RETRY_AFTER, Response
 from dida.protocols.wire.grammar import encode_object
 
 PASSING = (429, 503, 504)
-"""The statuses of problems that end by themselves."""
+"""The HTTP statuses of temporary errors."""
 
 
 def resumable(method: str, path: str, headers: Mapping[str, str], response: Response) -> Response:
-    """Return the response for a passing problem as it is, or as a stream without events if an EventSource has asked."""
+    """Turn a temporary error into an empty event stream if an EventSource has asked, so that it reconnects.
+
+    Any other client gets the response unchanged.
+    """
     if EVENT_STREAM not in headers.get("accept", "").lower() and "last-event-id" not in headers:
         return response
     found = match(method, path, tuple(path[1:].split("/")))

@@ -1,4 +1,4 @@
-"""Filters what nodes tell the gateway about sensitive runs, since they answer it as they would a runner."""
+"""Redacts sensitive runs in the nodes' replies, since nodes grant the gateway a runner's permissions."""
 
 from __future__ import annotations
 
@@ -17,7 +17,10 @@ T = TypeVar("T")
 
 
 def filtered(call: Call[T], caller: Caller, with_arguments: bool = False, with_errors: bool = False) -> Call[T]:
-    """Return a call that learns only what its caller may. Even a runner's pages get no arguments or error messages."""
+    """Wrap a call so that the nodes' replies are redacted to what the HTTP caller may see.
+
+    Even with the runner permission, sensitive arguments and error messages need `with_arguments` and `with_errors`.
+    """
     try:
         effect = next(call)
         while True:
@@ -35,7 +38,10 @@ def filtered(call: Call[T], caller: Caller, with_arguments: bool = False, with_e
 
 
 def _refusal(effect: object, caller: Caller) -> Error | None:
-    """Refuse an admin's request for an account without that role. The nodes would take it for the owner's."""
+    """Return an error if a local account without the admin role makes an admin request.
+
+    The nodes cannot check that, since they would take the request for the owner's.
+    """
     is_for_admins = isinstance(effect, Ask) and effect.request.permission is Permission.ADMIN
     if is_for_admins and caller.account and Permission.ADMIN not in caller.granted:
         return Error(FORBIDDEN, (account_refusal(caller.account, Permission.ADMIN),))

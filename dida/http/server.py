@@ -1,9 +1,9 @@
-"""The gateway's port: bounded connections, requests and bodies, with the routes of `dida.http.api` behind them.
+"""The gateway's HTTP server, which limits connections, requests and bodies, and serves `dida.http.api`.
 
 A request must be complete in time, and its body is refused as soon as it is too long. When there are too many
 connections, the one that has been idle or unfinished longest is closed for the new one.
 
-The module is a little long because a request meets all bounds here.
+The module is a little long because all limits on a request are enforced here.
 """
 
 from __future__ import annotations
@@ -61,28 +61,28 @@ from dida.protocols.wire import grammar
 MAX_BODY = 2**20
 """The longest body of a request, in bytes."""
 MAX_LARGE_BODY = MAX_VALUE + MAX_BODY
-"""The same if its input may be a large value."""
+"""The size limit for a body whose input may be a large value, in bytes."""
 LARGE_BODIES = 2
-"""How many of those are in memory at a time. The others wait in their files."""
+"""How many bodies over `MAX_BODY` may be in memory at once. The others wait in temporary files."""
 MAX_CONNECTIONS = 1000
 MAX_OPEN = 500
 """The most requests that are answered at a time."""
 MAX_STREAMS = 200
-"""The most clients that follow runs."""
+"""The limit on concurrent event streams."""
 SILENCE = 10.0
-"""Seconds after which a stream without events says that it lives."""
+"""Seconds after which an idle event stream sends a keep-alive comment."""
 COMPLETE = 10.0
-"""Seconds from the first byte of a request to its last."""
+"""The time allowed from a request's first byte to its last, in seconds. An upload's progress extends it."""
 PROXIED = frozenset(("forwarded", "x-forwarded-for", "x-forwarded-prefix", "x-real-ip"))
 """Headers which show that a loopback peer is a proxy, whose client may be anywhere."""
 IDLE = 60.0
-"""Seconds for which a connection may have no request."""
+"""Seconds after which an idle connection is closed."""
 
 _log = Logger()
 
 
 class BoundedChannel(HTTPChannel):
-    """One connection."""
+    """An HTTP connection that enforces deadlines for receiving a request and for authenticating."""
 
     transport: Any
     factory: Any
@@ -92,9 +92,9 @@ class BoundedChannel(HTTPChannel):
     def __init__(self) -> None:
         super().__init__()
         self.is_known = False
-        """True if its last request was of somebody who may ask."""
+        """True if the client of the latest request had any permission."""
         self.visit: Visit | None = None
-        """The bounds for somebody who has not shown who it is."""
+        """The gate's record of this connection, which limits it until it authenticates. None without a gate."""
         self._deadline: IDelayedCall | None = None
 
     @property
@@ -109,7 +109,7 @@ class BoundedChannel(HTTPChannel):
         self.factory.look_after(self)
 
     def turn_away(self) -> None:
-        """End the connection of somebody who has not shown in time who it is; after its response, if one is due."""
+        """Close a connection that has not authenticated in time, after any response that is in progress."""
         if self.is_answering:
             self.persistent = False
         else:
@@ -142,7 +142,7 @@ class BoundedChannel(HTTPChannel):
         return found[0] if not isinstance(found, Response) and (found[0].upload or found[0].large_input) else None
 
     def extend_deadline(self) -> None:
-        """Note that an upload has made progress."""
+        """Restart the request's deadline, because an upload has made progress."""
         if self._deadline is not None and self._deadline.active():
             self._deadline.reset(PATIENCE)
         self.factory.look_after(self)
@@ -172,10 +172,10 @@ class BoundedRequest(Request):
     """The path of its route, for the metrics."""
     _received = 0
     _most = MAX_BODY
-    """The longest body that its client may send."""
+    """The size limit for this request's body, in bytes."""
     _refused = False
     upload: Upload | None = None
-    """Takes the body, if that is a blob or is longer than MAX_BODY."""
+    """Collects the body in a temporary file, if it is a blob or is longer than `MAX_BODY`."""
     is_blob = False
 
     def gotLength(self, length: int | None) -> None:
@@ -192,7 +192,7 @@ class BoundedRequest(Request):
         self._make_room(length or 0)
 
     def _make_room(self, length: int) -> None:
-        """Refuse a JSON body of that length, or move it to a file, if it is too long for memory."""
+        """Refuse a JSON body if `length` exceeds its limit, or move it to a file if it exceeds `MAX_BODY`."""
         channel = cast(BoundedChannel, self.channel)
         if length > self._most:
             self._refuse(channel.factory.refusal_of_account(self))
@@ -227,7 +227,7 @@ class BoundedRequest(Request):
 
 
 class Gateway(Site):
-    """The connections of the gateway."""
+    """The gateway's Twisted site, which tracks and limits its connections and uploads."""
 
     protocol: Any = BoundedChannel
     requestFactory = BoundedRequest
@@ -242,14 +242,14 @@ class Gateway(Site):
         status: Callable[[], Mapping[str, Any]],
         guard: Guard | None = None,
     ) -> None:
-        """`status` returns what `/healthz` says of the gateway itself."""
+        """Set up the site. `status` returns the gateway's own status, for `/healthz`."""
         self.metrics = Exposition(reactor, self._counted)
         self.guard = guard or Guard()
         self._api = _Api(reactor, talk, drive, applications, status, self.metrics, self.guard)
         super().__init__(self._api, reactor=reactor, timeout=IDLE)
         self.reactor = reactor
         self._waiting: dict[BoundedChannel, None] = {}
-        """Connections, the one that was heard of longest ago first."""
+        """All open connections, least recently active first."""
         self._uploads: set[Upload] = set()
 
     def _counted(self) -> Iterable[Metric]:
@@ -260,7 +260,7 @@ class Gateway(Site):
         """Write no access log."""
 
     def most_from(self, request: Request) -> int:
-        """Return the length of the longest body that the client of a request, whose headers are here, may send."""
+        """Authenticate a request by its headers, and return the size limit for its body."""
         try:
             known = self.guard.caller(request).granted != NOTHING
         except UnicodeDecodeError:
@@ -272,12 +272,17 @@ class Gateway(Site):
         return MAX_BODY if known else MAX_BYTES
 
     def refusal_of_account(self, request: Request) -> Response | None:
-        """Return the refusal of a long body if its local account may send none, which explains more than its length."""
+        """Return a 403 response if the client's local account lacks the runner permission, or else None.
+
+        For an oversized body, that explains more than a 413.
+        """
         caller = self.guard.gate.shown(request.transport, "") if self.guard.gate else None
         return lacking(Permission.RUNNER, caller.granted, caller.account) if caller and caller.account else None
 
     def admit_upload(self, request: BoundedRequest, route: Route) -> Response | None:
-        """Give a request, whose headers are here, a place for its body; or return the refusal."""
+        """Check a request's headers, and give it an `Upload` for its body. Return an error response if
+        it is refused.
+        """
         try:
             refusal = self.guard.refusal(request, route.method, route.upload)
             caller = self.guard.caller(request)
@@ -300,7 +305,10 @@ class Gateway(Site):
         return None
 
     def look_after(self, connection: BoundedChannel) -> None:
-        """Note that something has happened on a connection; close the longest idle one if there are too many."""
+        """Record activity on a connection, and close one if too many are open.
+
+        That is the one that has been idle longest, and an unauthenticated one if possible.
+        """
         self._waiting.pop(connection, None)
         self._waiting[connection] = None
         if len(self._waiting) > MAX_CONNECTIONS:
@@ -315,7 +323,7 @@ class Gateway(Site):
 
 
 class _Api(Resource):
-    """All paths: the routes are in a table."""
+    """The root resource, which serves every path and dispatches API requests through the route table."""
 
     isLeaf = True
 
@@ -356,7 +364,7 @@ class _Api(Resource):
         return NOT_DONE_YET
 
     def metrics(self) -> Iterable[Metric]:
-        """Return what has been counted."""
+        """Yield the metrics for the counts and durations of requests."""
         replies = [({"path": path, "status": str(status)}, n) for (path, status), n in sorted(self._responses.items())]
         yield Metric("http_requests_total", "Responses by path and status.", replies, counter=True)
         took = [({"path": path}, durations) for path, durations in sorted(self._durations.items())]
@@ -404,14 +412,17 @@ class _Api(Resource):
                 response = problem_response(500, "internal", "a bug in the gateway; its log has the details")
         finally:
             self._open -= 1
+
         if (response.events is not None or response.live) and self._streams + len(self._live) >= MAX_STREAMS:
             response = problem_response(429, "unavailable", f"too many event streams (limit {MAX_STREAMS}): try again")
         if response.download is not None and self._downloads >= MAX_DOWNLOADS:
             response.download.source.close()
             response = problem_response(429, "unavailable", f"too many downloads (limit {MAX_DOWNLOADS}): try again")
+
         if talk.seen.after:
             response.headers["Dida-After"] = exchange.encode_after(talk.seen.after)
         self.note(request, request.route, response, began)
+
         if response.download is not None:
             self._downloads += 1
             begin(request, response, response.headers)
@@ -428,7 +439,7 @@ class _Api(Resource):
             await self._follow(request, response, response.events)
 
     def _begin_stream(self, request: BoundedRequest, response: Response) -> None:
-        """Send the head of a stream; cut it when the token of its client is revoked, or expires."""
+        """Send an event stream's headers. Abort the connection later if the client's token is revoked or expires."""
 
         def look() -> None:
             if Permission.VIEWER not in self._guard.caller(request).granted:
@@ -461,7 +472,7 @@ class _Api(Resource):
                 elif self._reactor.seconds() - heard < SILENCE:
                     continue
                 else:
-                    request.write(b":\n\n")  # who is gone is noticed
+                    request.write(b":\n\n")  # a keep-alive, which reveals a disconnected client
                 heard = self._reactor.seconds()
         except TookTooLong:
             cast(Any, request.transport).abortConnection()
@@ -492,6 +503,7 @@ class _Api(Resource):
             return Response(200, self._metrics.text(), {"Content-Type": TEXT})
         if raw == "/v1/openapi.json" and method in ("GET", "HEAD"):
             return Response(200, document() | {"servers": [{"url": exchange.prefix_of(headers) or "/"}]})
+
         segments = tuple(_text(part, "path") for part in raw.removeprefix("/").split("/"))
         found = match(method, raw, segments)
         if isinstance(found, Response):
@@ -502,6 +514,7 @@ class _Api(Resource):
             return refusal
         if refusal := unsupported(route, headers):
             return refusal
+
         query = _query(request)
         talk.token = caller.token
         content = cast(Any, request.content).read()
@@ -524,6 +537,7 @@ class _Api(Resource):
             raise BadRequest(f"write the path as {route.template}, without escapes")
         else:
             body = exchange.parsed(route.body, with_floats(body, but="value"), "body")
+
         asked = Exchange(
             talk,
             words,
@@ -539,7 +553,9 @@ class _Api(Resource):
         return await self._drive(filtered(route.answer(asked), caller, with_arguments, with_errors))
 
     async def _store_input(self, talk: Conversation, upload: Upload) -> tuple[Any, str]:
-        """Return a large body without its input, and what stands for that."""
+        """Move a large body's input to the blob store. Return the rest of the body, and the input in
+        the form to send.
+        """
         if self._has_garbage:
             self._has_garbage = False
             gc.collect()
@@ -588,7 +604,7 @@ def _json(content: bytes) -> Any:
 
 
 def encoded(members: Any) -> bytes:
-    """Return the body of a response."""
+    """Encode a value as the JSON body of a response."""
     return grammar.encode_object(grammar.unstructure(members)) + b"\n"
 
 

@@ -1,4 +1,4 @@
-"""Bodies of any size, in bounded memory. Threads do the reading and writing, one piece at a time."""
+"""Streams uploads and downloads of any size in bounded memory. Threads do the file I/O, a chunk at a time."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class Upload:
         self._waiting: Deferred[None] | None = None
 
     def write(self, data: bytes) -> None:
-        """Append."""
+        """Append data to the body. After a disk error it is dropped, and `take` raises."""
         if self._problem:
             return
         self._pending += data
@@ -83,7 +83,7 @@ class Upload:
         return file
 
     def close(self) -> None:
-        """Discard what has not been taken."""
+        """Discard the temporary file, unless `take` has handed it over."""
         self._closed = True
         if self._file is not None and not self._writing:
             with suppress(OSError):
@@ -92,14 +92,16 @@ class Upload:
 
 @frozen
 class Download:
-    """A body of `size` bytes: `first`, and then what `source` has."""
+    """A response body of `size` bytes: the chunk `first`, followed by the rest from `source`."""
 
     source: BinaryIO
     first: bytes
     size: int
 
     async def send(self, request: Request, reactor: Any) -> None:
-        """Write it as fast as the client reads. After an error the connection is cut, so that the client knows."""
+        """Write the body as fast as the client reads. After an error, abort the connection so that the
+        client notices.
+        """
         request.registerProducer(backpressure := Backpressure(reactor, PATIENCE), True)
         try:
             request.write(self.first)

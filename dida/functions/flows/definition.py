@@ -1,4 +1,4 @@
-"""`@dida.flow`: marks a coroutine function, which is found, listed and started like an operator."""
+"""The `@dida.flow` decorator. A workflow is found, listed and started like an operator."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from dida.functions.warnings import warn
 from dida.protocols.wire.flows import Event
 
 AS_WRITTEN = "as written"
-"""Marks a start event whose call has arrived as written. It is kept among its defaults, which are by parameter."""
+"""A key in a start event's recorded defaults: the flow got its arguments as the sender wrote them."""
 
 
 @overload
@@ -51,7 +51,7 @@ def _mark(function: Any, options: dict[str, str]) -> Any:
 
 
 class FlowDefinition(Definition):
-    """A decorated flow."""
+    """The definition of a function that is decorated with `@dida.flow`."""
 
     is_flow = True
 
@@ -75,7 +75,7 @@ class FlowDefinition(Definition):
         return super().describe() | {"flow": True}
 
     def replay(self, run: str, input: str, scheduled: float = 0.0) -> Replay:
-        """Return a new execution, which begins at its start event."""
+        """Return a new execution of the flow, which starts when it gets its start event."""
 
         async def main(replay: Replay, start: Event) -> str:
             for text in self._warnings:

@@ -1,4 +1,4 @@
-"""The exceptions that a flow meets, and how the one that ends it is reported."""
+"""The exceptions that are raised in a flow, and the commands that report an uncaught one."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class Cancelled(asyncio.CancelledError):
 
 
 class Restart(BaseException):
-    """Unwinds a flow that has called `restart`; its argument is the next input."""
+    """Raised by `flow.restart` to unwind the flow. Its argument is the next input."""
 
 
 def awaiting(coroutine: Any) -> Iterator[tuple[FrameType, int]]:
@@ -54,12 +54,12 @@ def place(frames: Iterable[tuple[FrameType, int]], file: str) -> str:
 
 
 def foreign(where: str) -> Command:
-    """Return the end of a flow that has awaited something other than its own calls."""
+    """Return the command that fails a flow for awaiting something that cannot be replayed."""
     return Command("raise", value=f"awaited something that cannot be replayed{where}: {_INSTEAD}")
 
 
 def is_foreign(problem: BaseException) -> bool:
-    """Return True for the error of an awaitable that has found no event loop."""
+    """Return True if an exception comes from using asyncio, or a similar library, without an event loop."""
     if not isinstance(problem, RuntimeError):
         return False
     frames = [frame for frame, _ in traceback.walk_tb(problem.__traceback__)]
@@ -68,7 +68,7 @@ def is_foreign(problem: BaseException) -> bool:
 
 
 def causes(problem: BaseException) -> Iterator[BaseException]:
-    """Yield an exception, those in it if it is a group, and those that have led to them, nearest first."""
+    """Yield an exception and, breadth first, its chained causes and the members of exception groups."""
     found = {id(problem): problem}
     waiting = [problem]
     for each in waiting:
@@ -83,12 +83,16 @@ def causes(problem: BaseException) -> Iterator[BaseException]:
 
 
 def failure(problem: BaseException, file: str, **retry: Any) -> Command:
-    """Return the end of a flow that has raised. `retry`: the members of the command that a retry needs."""
+    """Return the command that ends a flow after an uncaught exception.
+
+    `retry` has the fields of the command that say where a retry resumes.
+    """
     frames = list(traceback.walk_tb(problem.__traceback__))
     if is_foreign(problem):
         return foreign(place(frames, file))
     if isinstance(problem, asyncio.CancelledError):
         return Command("cancelled", **retry)
+
     described = raised(problem)
     reason, error, text = described.reason, (described.kind, described.text), described.text
     kind = "" if isinstance(problem, StepFailed) else described.failure_kind  # a failed call has its own
@@ -101,6 +105,7 @@ def failure(problem: BaseException, file: str, **retry: Any) -> Command:
         if str(problem).endswith(original := f"{problem.type_name}: {problem.message}"):  # unless the flow changed it
             error_start += len(str(problem)) - len(original)
             failed_operator = str(problem.operator)
+
     own = traceback.StackSummary.extract(each for each in frames if each[0].f_globals.get("__package__") not in _HIDDEN)
     trace = f"Traceback (most recent call last):\n{''.join(own.format()[-20:])}{type(problem).__name__}: {text}"
     call = next((each.run for each in causes(problem) if isinstance(each, StepFailed)), "")

@@ -1,6 +1,6 @@
-"""Fetches the large values of a turn before it runs, and stores those of its commands afterwards. Both block.
+"""Loads a flow's large values from the blob store before a turn, and saves new ones after it. Both block.
 
-So the flow's code never meets the blob store, and a failure there only delays the turn.
+The flow's code thus never uses the blob store, and a failure there only delays the turn.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ def _is_large(event: Event) -> bool:
 
 
 def needs_fetching(replay: Replay, turn: Turn) -> bool:
-    """Return True if the turn may have references."""
+    """Return True if the flow's input or the turn's events may refer to blobs."""
     return PREFIX in replay.input or any(map(_is_large, turn.events))
 
 
@@ -37,7 +37,10 @@ def _delaying() -> Iterator[None]:
 
 
 def fetch(replay: Replay, turn: Turn) -> Turn:
-    """Return the turn with the contents of its references. Raises Unavailable."""
+    """Load the blobs that the flow's input and the events refer to, and return the filled-in turn.
+
+    Raises Unavailable.
+    """
     with _delaying():
         replay.input = loaded(turn.blobs, replay.input, replay.references)
         events = (replace(it, value=loaded(turn.blobs, it.value)) if _is_large(it) else it for it in turn.events)
@@ -45,7 +48,10 @@ def fetch(replay: Replay, turn: Turn) -> Turn:
 
 
 def save(replay: Replay, turn: Turn, turned: Turned) -> Turned:
-    """Return the reply to a turn once the blobs that it names are durable. Raises Unavailable."""
+    """Store the flow's unsaved blobs and return `turned`, or a fatal reply if there is no blob store.
+
+    Raises Unavailable.
+    """
     contents, replay.unsaved = replay.unsaved, {}
     if not turn.blobs:
         replay.close()

@@ -1,4 +1,4 @@
-"""Notices, while a flow runs, an operator that it calls directly and a call that it never awaits."""
+"""Detects two mistakes in a running flow: calling an operator directly, and never awaiting a call."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class Mistakes:
         self._dropped: list[tuple[str, str, int]] = []
 
     def watch(self) -> None:
-        """Collect the warnings of the current context."""
+        """Start collecting warnings, and detecting direct calls, in the current `contextvars` context."""
         collector.set(partial(add_warning, self._warnings))
         on_direct_call.set(self._on_direct_call)
 
@@ -60,7 +60,7 @@ class Mistakes:
             self._dropped.append(found)
 
     def discard(self, coroutine: Coroutine[Any, Any, Any]) -> None:
-        """Close a call that is rightly never started."""
+        """Close a call's coroutine without a warning that it was never awaited."""
         self._unstarted.pop(weakref.ref(coroutine), None)
         coroutine.close()
 

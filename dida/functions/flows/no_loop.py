@@ -20,7 +20,7 @@ class _StandIn:
         self._on_use = on_use
 
     def get_name(self) -> str:
-        """Logging asks every current task for this."""
+        """Return a task name, which `logging` requests from the current asyncio task."""
         return self._name
 
     def __getattr__(self, name: str) -> NoReturn:
@@ -41,7 +41,10 @@ def _is_bystander() -> bool:
 
 @contextmanager
 def no_loop(name: str, on_use: Callable[[], NoReturn]) -> Iterator[None]:
-    """Call `on_use` when this thread uses asyncio's loop or task. With a real loop, awaitables yield and are seen."""
+    """Install a fake asyncio loop and task in this thread, which call `on_use` when they are used.
+
+    If a real loop is running, do nothing: its awaitables then yield, which the replay detects.
+    """
     if asyncio._get_running_loop() is not None:
         yield
         return

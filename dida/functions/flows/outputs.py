@@ -1,7 +1,7 @@
-"""What a flow says while it runs: stream items, published values, tags, replies, and the patches that it has taken.
+"""Buffers a flow's side outputs: stream items, published values, tags, replies and patch markers.
 
-None of these is a command, so adding or removing one never makes a replay diverge. A replay leaves out the items
-and replies of the events that the history has already `reached`.
+None of these is a command, so adding or removing one never makes a replay diverge. A replay leaves out the items and
+replies of the events that the history has already `reached`.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ from dida.protocols.wire.options import MAX_TAGS
 T = TypeVar("T")
 
 MAX_NAMES = 100
-"""The most names that a flow may publish, and the most patches of a history."""
+"""The limit on the names that a flow may publish, and also on its `flow.patched` names."""
 
 
 class Outputs:
-    """The outputs of one replay, until they are sent."""
+    """Buffers the stream items, published values and other outputs of one replay until they are sent."""
 
     def __init__(self) -> None:
         self.refused = ""
@@ -36,7 +36,7 @@ class Outputs:
         self._count = 0
         """The number of items that the flow has emitted in reaction to the current event."""
         self._items: deque[tuple[int, str]] = deque()
-        """Each after the number of its event."""
+        """The unsent stream items, as (event number, value)."""
         self._bytes = 0
         self._missing = 0
         self._others: dict[tuple[str, str], Output] = {}
@@ -46,20 +46,20 @@ class Outputs:
         return bool(self._items or self._others)
 
     def begin(self, progress: Progress | None) -> None:
-        """Take note of how far earlier replays have got. None: the schedulers are too old to say."""
+        """Record how far earlier replays got. `progress` is None if the schedulers are too old to report it."""
         self._progress, self._patches = progress, dict(progress.patches if progress else {})
 
     def on_event(self, number: int) -> None:
-        """Note that the flow now reacts to that event."""
+        """Record the number of the event that the flow is about to handle."""
         self._event, self._count = number, 0
 
     @property
     def is_replaying(self) -> bool:
-        """True while the flow reacts to an event for at least the second time, or is being discarded."""
+        """True while the flow handles an event that it has handled before, or is being discarded."""
         return self._closed or (self._progress is not None and self._event < self._progress.reached[0])
 
     def require(self, feature: str) -> None:
-        """Make the flow wait if the schedulers are too old for a feature."""
+        """Record a feature as `refused` if the schedulers are too old for it. The flow then awaits an upgrade."""
         if self._progress is None:
             self.refused = self.refused or feature
 
@@ -93,12 +93,15 @@ class Outputs:
             self._others |= {("tag", name): Output("tag", name, [value]) for name, value in tags.items()}
 
     def reply(self, signal: str, value: str) -> None:
-        """Answer the request with that id."""
+        """Buffer the reply to the request with the id `signal`, unless the flow is replaying."""
         if self._is_new("flow.request"):
             self._others["reply", signal] = Output("reply", signal, [value])
 
     def patched(self, name: str) -> bool:
-        """Return True from the event on at which the flow first asked while it was not replaying."""
+        """Return True if the named patch applies at the current event.
+
+        A patch applies from the event at which the flow first checked for it while not replaying.
+        """
         if self._is_new("flow.patched") and name not in self._patches:
             if len(self._patches) >= MAX_NAMES:
                 raise InvalidValue(f"a flow can have at most {MAX_NAMES} patches: remove those that no open run needs")
@@ -107,13 +110,15 @@ class Outputs:
         return self._event >= self._patches.get(name, self._event + 1)
 
     def close(self, failed: bool = False) -> None:
-        """Take no more outputs. A flow that has `failed` may be retried, and then go on in the middle of this event."""
+        """Stop accepting outputs. If the flow has `failed`, record where, since a retry may resume
+        within this event.
+        """
         if failed and self._progress is not None and not self._closed:
             self._others["failed", ""] = Output("failed", number=self._event, count=self._count)
         self._closed = True
 
     def take(self) -> tuple[list[Output], int]:
-        """Remove and return a page of the outputs, with about its number of bytes."""
+        """Remove and return one page of outputs, and its estimated size in bytes."""
         page, used = [], 0
         if self._missing:
             page.append(Output("gap", count=self._missing))

@@ -41,13 +41,13 @@ from dida.protocols.wire.runs import CallInfo
 E = TypeVar("E", bound=BaseException)
 
 MAX_OPEN = 10_000
-"""The most calls and waits of one flow at a time."""
+"""The limit on the calls, timers and signal waits that one flow may await at once."""
 MAX_UNSENT = 400_000
 _SUSPENDED = object()
 
 
 class _Discarded(BaseException):
-    """Unlike GeneratorExit, it lets a coroutine await again."""
+    """Thrown into a coroutine to unwind it. Unlike GeneratorExit, it lets the coroutine await again."""
 
 
 @coroutine
@@ -80,18 +80,18 @@ class Replay:
         """The number of calls whose outcomes it is waiting for."""
         self.bytes = 0
         self.history_bytes = 0
-        """At most the size of its history so far."""
+        """A lower bound on the size of the flow's history so far."""
         self.closed = False
         self.input = ""
-        """The flow's input. Like the values of events, it is packed with what its references stand for."""
+        """The flow's input. Like the values of events, it carries the contents of the blobs that it refers to."""
         self.references: Members = no_members
-        """Finds those inside the input."""
+        """The function that finds the blob references inside the input."""
         self.unsaved: dict[Reference, bytes] = {}
         """The blobs that must be stored before its commands are sent."""
         self.converting: AbstractContextManager[object] = nullcontext()
-        """Entered while a value is encoded, hashed or decoded. That time is not the flow's own."""
+        """A context manager around encoding, hashing and decoding, whose time is not charged to the flow."""
         self.targets: dict[Any, None] = {}
-        """The functions that it has called: tests run these, wherever they are defined."""
+        """The functions that the flow has called, so that tests can run them wherever they are defined."""
         self.may_run_ahead: Callable[[object], bool] = may_run_ahead
         self._main = main
         self._root: Task | None = None
@@ -104,14 +104,17 @@ class Replay:
         """The numbers of events and commands before the current event."""
         self._open: dict[int, Task] = {}
         self._outcomes: dict[int, tuple[int, Event]] = {}
-        """By command: the event that ends it, and that event's number."""
+        """Maps a command's number to the number of the event that completed it, and that event."""
         self._mailbox = Mailbox()
         self._callers: list[tuple[int, float, float]] = []
-        """For each call: its number, `Task.known` of its task, and the number of events when it was decided on."""
+        """For each call: its command number, its task's `Task.known`, and the `since` that `outcome` was given."""
         self._unanswered: tuple[int, int] | None = None
-        """The point before the first failed call, as long as a retry could go back there and repeat nothing else."""
+        """The event and command counts just before the first failed call, to which a retry may rewind.
+
+        It is reset to None once rewinding there could repeat other work.
+        """
         self.varied = -1
-        """The number of events when the code last took a time or an id, which a retry may change."""
+        """The event count at the last `flow.now` or `flow.uuid`, whose results may differ in a retry."""
         self._defaults: list[tuple[int, str]] = []
         self._context = _new_context()
         self._context.run(self.mistakes.watch)
@@ -119,7 +122,7 @@ class Replay:
 
     @cached_property
     def random(self) -> Random:
-        """The flow's generator."""
+        """The flow's random number generator, seeded alike in every replay."""
         return Random(self.seed)
 
     @property
@@ -132,7 +135,7 @@ class Replay:
         self._context.run(set_up)
 
     def take(self, turn: Turn) -> Turned:
-        """Answer a turn of the leader."""
+        """Process a `Turn` request from the leading scheduler, and return the reply."""
         if not turn.number:
             self.outputs.begin(turn.progress)
         return self.turn(turn.events)
@@ -157,7 +160,7 @@ class Replay:
         )
 
     def close(self) -> None:
-        """Discard the coroutines. That runs their `finally` blocks, from which no command escapes."""
+        """Discard the flow's coroutines. Their `finally` blocks run, but any commands from those are dropped."""
         self.closed = True
         self.mistakes.close()
         self.outputs.close()
@@ -194,7 +197,7 @@ class Replay:
             drop_tracebacks(self._root.error)
 
     def _settle(self) -> None:
-        """Run the tasks until all are waiting. Only then does one get a signal, so the oldest signal wins any race."""
+        """Run the tasks until all are waiting. Signals are handed out only then, so the oldest wins any race."""
         while not self.closed:
             if self._ready:
                 self._step(self._ready.popleft())
@@ -255,7 +258,7 @@ class Replay:
             self._ready.append(task.parent)
 
     def _fail_as_foreign(self) -> None:
-        """End the flow, at the innermost line of its own that the current task is running or suspended in."""
+        """Fail the flow for awaiting something that cannot be replayed, and name the line of its code that did."""
         stack = list(walk_stack(inspect.currentframe()))
         running = list(takewhile(lambda each: each[0].f_code is not Replay._step.__code__, stack))
         suspended = [each for outer in reversed(list(lineage(self._current))) for each in awaiting(outer.code)]
@@ -266,19 +269,25 @@ class Replay:
         raise _Discarded
 
     def caused(self, error: E, task: Task | None = None) -> E:
-        """Mark an exception as the result of the current event, in that task or the current one."""
+        """Tag an exception with the point before the current event, to which a retry rewinds, and return it.
+
+        Also update `known` in `task` (by default the current one) and its ancestors.
+        """
         vars(error)["_dida_rewind"] = self._before
         for each in lineage(task or self._current):
             each.known = self._before[0]
         return error
 
     def call_failed(self, error: E) -> E:
-        """Do the same for a failed call, to which a retry may go back even if the code catches the exception."""
+        """Tag a failed call's exception with its rewind point, and return it.
+
+        A retry may rewind to that call even if the flow catches the exception.
+        """
         self._unanswered = self._unanswered or self._before
         return self.caused(error)
 
     def keep_defaults(self, number: int, event: Event, defaults: str) -> None:
-        """Have the defaults recorded that were generated for the value of an event."""
+        """Add the defaults generated for an event's value to the reply, unless the history has them already."""
         if defaults and not event.defaults:
             self._defaults.append((number, defaults))
 
@@ -292,14 +301,17 @@ class Replay:
         return value
 
     def pack(self, text: str, what: str) -> str:
-        """Return an input or output as a command has it: if it is large, a reference. Raises InvalidValue."""
+        """Return an input or output for use in a command: a large one becomes a blob reference.
+
+        Raises InvalidValue.
+        """
         with self.converting:
             text = expanded(text) if self.legacy else pack(text, what)
         self.unsaved.update(contents_of(text))
         return str.__str__(text)
 
     def fitting(self, input: Input) -> Input:
-        """Do the same for the arguments of a call."""
+        """Return a call's input with large values replaced by blob references. Raises InvalidValue if it is too big."""
         text = self.pack(input.text, "the input")
         if self.legacy and (size := len(text.encode())) > MAX_INLINE:
             raise InvalidValue(
@@ -331,9 +343,9 @@ class Replay:
             self.emit(Command("drop", target=number))
 
     async def outcome(self, command: Command, since: float = inf) -> tuple[int, Event]:
-        """Issue a call or a timer. Return the event that ends it, after that event's number.
+        """Issue a call or a timer and wait for it. Return the event that completes it, as (number, event).
 
-        `since`: for an item of a `map`, the number of events when the map began.
+        For an item of a `map`, `since` is the event count when the map began.
         """
         number = self._begin(command)
         if command.kind == "call":
@@ -359,7 +371,10 @@ class Replay:
             self._unanswered = None
 
     async def signal(self, wait: Command, codec: Codec, kind: str) -> tuple[Any, str]:
-        """Return the next signal that the codec accepts, and its id. Errors call it a `kind`. Raises TimeoutError."""
+        """Wait for the next signal that the codec accepts, and return its value and id. Raises TimeoutError.
+
+        `kind` is the word for it in error messages: "signal" or "request".
+        """
         number, taken = self._begin(wait), False
         self._mailbox.listen(wait.name, number)
         try:
@@ -384,7 +399,10 @@ class Replay:
     async def fan_out(
         self, awaitables: Iterable[Awaitable[Any]], limit: float, decisive: Callable[[Task], bool]
     ) -> tuple[list[Task], Task | None]:
-        """Run at most `limit` at a time, until all have ended or one is `decisive`. Return the tasks and that one."""
+        """Run awaitables as tasks, at most `limit` at once, until all have finished or a finished one is `decisive`.
+
+        Cancel the rest. Return the started tasks, and the decisive one or None.
+        """
         tasks: list[Task] = []
         ended: deque[Task] = deque()
         rest, running, known = iter(awaitables), 0, self._current.known if self._current else -1

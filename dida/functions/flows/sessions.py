@@ -1,7 +1,7 @@
-"""The flows that a worker keeps between turns. Without them, each turn would replay the whole history.
+"""A worker's cache of suspended flows. Without it, each turn would replay the flow's whole history.
 
-The most recently used flows are always kept. In a larger batch, that alone would evict each flow just before its turn.
-So older ones that wait for a call are kept too, while there is room. These extra flows never displace a recent one.
+The most recently used flows are always cached. In a larger batch, that alone would evict each flow just before its
+turn. So older ones that wait for a call stay too, while there is room. These *extra* flows never displace a recent one.
 
 A process seldom gets memory back from the flows that it evicts. So the cache stops growing before the room runs out,
 and from then on only reuses what it has.
@@ -17,17 +17,17 @@ from dida.functions.flows.replay import Replay
 from dida.protocols.wire.flows import Turn, Turned
 
 MAX_FLOWS = 2000
-"""The number of recent flows, which are kept whatever they wait for."""
+"""How many of the most recently used flows are cached, whatever they wait for."""
 MAX_BYTES = 2**27
-"""The most bytes of the events that all kept flows have been given."""
+"""The limit on the total size of the events that the cached flows have received."""
 EXTRA_SECONDS = 600.0
-"""How long an extra flow is kept. Its turn may never come, since it may have gone on at another worker."""
+"""How long a flow stays cached once it is no longer recent. It may have moved to another worker."""
 TRIMMED_PER_TURN = 4
-"""The most extra flows that one turn trims. Closing thousands at once would hold up other turns."""
+"""The most flows that `trim` evicts after one turn. Closing thousands at once would delay other turns."""
 
 
 class Sessions:
-    """The least recently used flows are moved to `evicted`. The owner closes them, since that runs their code.
+    """An LRU cache of suspended flows. The owner closes those in `evicted`, since that runs their code.
 
     `has_room` says whether there is memory for extra flows, `may_grow` whether there is enough for even more of them,
     and `now` returns the time in seconds.
@@ -46,13 +46,13 @@ class Sessions:
         self._now = now
         self._may_grow = may_grow
         self._kept: dict[str, tuple[tuple[str, int], Replay]] = {}
-        """By run: the session and number of its next turn, and its flow. Each run is either recent or extra."""
+        """Maps a run id to its next turn's (session, number) and its flow. Each run is in `_recent` or `_extra`."""
         self._recent: OrderedDict[str, None] = OrderedDict()
         self._extra: OrderedDict[str, float] = OrderedDict()
-        """By run: the time at which it expires."""
+        """The expiry time of each flow that is cached beyond the recent ones, by run id."""
         self._bytes = 0
         self._fitting_bytes = 0
-        """The most bytes of events that the kept flows have had while the cache could still grow."""
+        """The peak of `_bytes` while the cache could still grow. Extra flows must fit within it."""
 
     def take(self, turn: Turn) -> Replay | None:
         """Remove and return the flow that a turn continues, if it is here."""
@@ -98,12 +98,12 @@ class Sessions:
             self._evict_run(run)
 
     def evict(self, keep: int) -> None:
-        """Keep at most so many flows."""
+        """Evict the oldest flows until at most `keep` remain."""
         while len(self._kept) > keep:
             self._evict_oldest()
 
     def _demote(self, run: str) -> None:
-        """Turn a recent flow into an extra one, or else evict it."""
+        """Move a flow from `_recent` to `_extra` if it awaits a call and there is room. Otherwise evict it."""
         _, replay = self._kept[run]
         if replay.open_calls and self._has_room():
             del self._recent[run]
@@ -134,5 +134,8 @@ class Sessions:
 
 
 def _size(text: str) -> int:
-    """A large value counts in part: a flow that holds just one should not be replayed for every turn."""
+    """Return the bytes that a value counts for in the cache.
+
+    A blob counts only in part, so that a flow with just one is not replayed for every turn.
+    """
     return len(text) + (min(large.size, MAX_BYTES) // 16 if (large := value_reference(text)) else 0)

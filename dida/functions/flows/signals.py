@@ -1,4 +1,4 @@
-"""The signals that a running flow has been given and has not read, and the waits for them."""
+"""Matches a running flow's unread signals with its waits for them."""
 
 from __future__ import annotations
 
@@ -9,27 +9,27 @@ from dida.protocols.wire.flows import Event
 
 
 class Mailbox:
-    """Signals are known by the number of their event, and waits by that of their command."""
+    """A flow's unread signals, identified by event number, and its waits for signals, by command number."""
 
     def __init__(self) -> None:
         self._unread: defaultdict[str, deque[tuple[int, Event]]] = defaultdict(deque)
         self._waits: defaultdict[str, dict[int, None]] = defaultdict(dict)
         self._matches: list[tuple[int, str]] = []
-        """A heap of the signals that are next in line for a name with a wait. Some may be out of date."""
+        """A heap of (event number, name) for the oldest unread signal of each awaited name. Entries may be stale."""
         self._admitted: int | None = None
 
     def add(self, number: int, signal: Event) -> None:
-        """Keep a signal."""
+        """Queue a signal until a wait reads it."""
         self._unread[signal.name].append((number, signal))
         self._match(signal.name)
 
     def listen(self, name: str, wait: int) -> None:
-        """Begin a wait."""
+        """Register a wait for the signals with this name."""
         self._waits[name][wait] = None
         self._match(name)
 
     def leave(self, name: str, wait: int) -> None:
-        """End a wait."""
+        """Unregister a wait."""
         del self._waits[name][wait]
 
     def listener(self, name: str) -> int | None:
@@ -41,7 +41,7 @@ class Mailbox:
             heappush(self._matches, (self._unread[name][0][0], name))
 
     def admit_next(self) -> int | None:
-        """Return the wait for the oldest signal that has one, and let it take that signal."""
+        """Find the oldest awaited signal, allow its oldest wait to `take` it, and return that wait, or None."""
         self._admitted = None
         while self._matches and self._admitted is None:
             number, name = heappop(self._matches)
@@ -50,7 +50,7 @@ class Mailbox:
         return self._admitted
 
     def take(self, name: str, wait: int, at_once: bool) -> tuple[int, Event] | None:
-        """Remove and return the oldest signal of a name, if the wait is admitted or may read `at_once`."""
+        """Pop the oldest signal with this name, if `admit_next` chose this wait or `at_once` is set."""
         if not (self._unread.get(name) and (at_once or wait == self._admitted)):
             return None
         self._admitted, found = None, self._unread[name].popleft()

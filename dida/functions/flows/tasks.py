@@ -1,4 +1,4 @@
-"""The coroutines of a flow, and which of them know of a failure."""
+"""The concurrent coroutines of a flow, and which failures each of them may have seen."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ MAX_RANGES = 1000
 
 
 class Task:
-    """One coroutine. It is appended to `ended` when it ends."""
+    """One coroutine of a flow. When it finishes, it is appended to the `ended` queue."""
 
     __slots__ = ("calls", "cancelled", "code", "context", "ended", "error", "known", "parent", "value")
 
@@ -27,17 +27,17 @@ class Task:
         self.parent = parent
         self.ended = ended
         self.known = known
-        """The number of the latest event that has raised an exception to which this task may react; -1 if none.
+        """The number of the latest event that raised an exception that this task may have seen, or -1.
 
-        That is one in the task or its subtasks, or in its parent before the `map`, `gather` or `first` began.
+        That is an exception in the task or its subtasks, or in its parent before the `map`, `gather` or `first` began.
         """
         self.context = context
-        """None if it shares that of its flow."""
+        """The task's own `contextvars` context, or None if it shares the flow's."""
         self.value: Any = None
         self.error: BaseException | None = None
         self.cancelled = False
         self.calls: list[int] = []
-        """Its calls, and those of its subtasks, until it was cancelled."""
+        """The command numbers of the calls that this task and its subtasks made before any cancellation."""
 
 
 def lineage(task: Task | None) -> Iterator[Task]:
@@ -48,7 +48,10 @@ def lineage(task: Task | None) -> Iterator[Task]:
 
 
 def ranges(numbers: Iterable[tuple[int, bool]]) -> tuple[tuple[int, int], ...]:
-    """Return half-open ranges that cover the ascending numbers marked True. Beyond MAX_RANGES they cover others too."""
+    """Compress the ascending numbers that are flagged True into half-open ranges.
+
+    Once there are `MAX_RANGES`, the last range is extended, and may cover unflagged numbers too.
+    """
     found: list[tuple[int, int]] = []
     extend = False
     for number, marked in numbers:

@@ -1,7 +1,7 @@
-"""A server's half of exchanging a worker token for a certificate.
+"""The server side of exchanging a worker token for a certificate.
 
-The server stores nothing: the id follows from the worker's key, and the certificate names the token that it depends
-on. So any server can renew it, and every node can tell from its token file whether it still counts.
+The server stores nothing: the id follows from the worker's key, and the certificate names the token that it depends on.
+So any server can renew it, and every node can tell from its token file whether it is still valid.
 """
 
 from __future__ import annotations
@@ -28,7 +28,10 @@ LIFETIME = 3600.0
 
 
 def exchange(folder: MachineFolder, token: Token | None, request: Certify, peer: str, now: datetime) -> Certified:
-    """Answer the holder of a valid `token`, who has called from the IP address `peer`. Raises DidaError."""
+    """Answer a worker's `Certify` request with its id, the cluster's settings and, for a host, a certificate.
+
+    `token` is the valid token that it presented, if any, and `peer` its IP address. Raises DidaError.
+    """
     if token is None or not token.is_for_workers:
         what = f"the token {token.name} has the role {token.role}" if token else "no valid token was shown"
         advice = "set DIDA_TOKEN to DIDA_WORKER_TOKEN, or to a token from dida token new worker NAME"
@@ -59,7 +62,10 @@ def _view_for(folder: MachineFolder, id: str) -> WorkerView:
 
 
 def _check_host(host: str, peer: str, settings: ClusterSettings) -> None:
-    """Refuse a server's name. A server that is listed by its IP address shares that with a worker on its machine."""
+    """Raise an error if a worker asks for a certificate for an invalid host, or for a server's name.
+
+    A server's IP address is allowed if the worker connects from it, since they then share a machine.
+    """
     if not is_host_name(host) or host.count(":") == 1:
         raise BadRequest(f"invalid host {shown(host)}: set DIDA_HOST to a host name or an IP address, without a port")
     if _canonical(host) in map(_canonical, settings.servers) and _canonical(host) != _canonical(peer):

@@ -24,15 +24,15 @@ STATE = "machine.json"
 KEY = "machine.key"
 ROSTER = "roster.json"
 REVOKED = "revoked"
-"""The hashes of the keys that nodes refuse, one on each line."""
+"""The name of the file that lists the hashes of revoked keys, one on each line."""
 TOKENS = "tokens"
-"""The cluster's access tokens. What `dida token` changes in it on a server goes into the roster."""
+"""The name of the file of access tokens. Changes that `dida token` makes on a server go into the roster."""
 MAX_SETBACK = 60.0
-"""The seconds by which a clock may go back without a renewal."""
+"""How far the clock may go back before the certificates' issue time without causing a renewal, in seconds."""
 
 
 class Machine(Struct, frozen=True):
-    """The content of `machine.json`."""
+    """A machine's identity and settings in its cluster, as stored in `machine.json`."""
 
     name: str
     role: Role
@@ -48,10 +48,10 @@ class Machine(Struct, frozen=True):
     """The flags of `dida join` that every later `dida up` uses."""
     removed: bool = False
     valid_from: float = 0.0
-    """When its certificates begin, by their own dates; 0 if an earlier release has stored them."""
+    """The certificates' own "not before" time, or 0 if an earlier release has stored them."""
 
     def is_due(self, now: float) -> bool:
-        """Return True if its certificates should be renewed, also because they were made by a clock that was ahead."""
+        """Return True if the certificates need renewal: half their lifetime is over, or they date from the future."""
         return now >= self.renew_at or self.is_premature(now)
 
     def is_premature(self, now: float) -> bool:
@@ -71,7 +71,7 @@ class Machine(Struct, frozen=True):
 
     @property
     def is_unlisted(self) -> bool:
-        """True if it has joined as a server, and the list no longer has it."""
+        """True if the machine joined as a server, but is no longer in the list of servers."""
         return self.role == "server" and self.name not in self.settings.servers
 
     def entry_points(self) -> list[str]:
@@ -81,13 +81,13 @@ class Machine(Struct, frozen=True):
 
 
 class MachineFolder:
-    """Several processes may change it at once."""
+    """Reads and writes a machine's membership directory. Several processes may change it at once."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
 
     def read(self) -> Machine | None:
-        """Return the machine; None if it has not joined. Raises UserError."""
+        """Return the content of `machine.json`, or None if the machine has not joined. Raises UserError."""
         try:
             return decoding.decode(read_own(self.path / STATE), type=Machine)
         except (FileNotFoundError, NotADirectoryError):
@@ -97,13 +97,13 @@ class MachineFolder:
 
     @property
     def machine(self) -> Machine:
-        """The machine, which must have joined."""
+        """The content of `machine.json`. Raises UserError if the machine has not joined."""
         if (found := self.read()) is None:
             raise UserError(f"{self.path / STATE} is missing: join the cluster again")
         return found
 
     def dated_machine(self) -> Machine:
-        """Return the machine with the dates of its certificates, which earlier releases took from the local clock."""
+        """Return `machine`, with the dates read from its certificate if an earlier release took them from the clock."""
         machine = self.machine
         if not machine.valid_from:
             with suppress(OSError, ValueError, ImportError):  # a client may lack the cryptography package
@@ -115,13 +115,13 @@ class MachineFolder:
         return self.path / f"{id}.pem"
 
     def change(self, **changes: object) -> None:
-        """Change some members of `machine.json`. A newer list of servers stays."""
+        """Update fields of `machine.json`, but never replace its list of servers with an older one."""
         with alone_in(self.path):
             old = self.machine
             self._write(msgspec.structs.replace(old, **changes), old.settings.server_list)
 
     def learn(self, servers: ServerList) -> None:
-        """Keep a committed list of servers, if it is newer than this machine's."""
+        """Store a committed list of servers, if it is newer than this machine's."""
         if servers.version > self.machine.settings.version:
             with alone_in(self.path):
                 self._write(self.machine, servers)
@@ -131,7 +131,9 @@ class MachineFolder:
         write(self.path / STATE, msgspec.json.encode(machine), 0o600)
 
     def store(self, machine: Machine, enrolment: Enrolment, workers: int, now: float) -> None:
-        """Keep new certificates. `machine.json` is written last, so a machine that has it has all the rest."""
+        """Store an enrolment's certificates and roster. `machine.json` is written last, so it implies
+        the other files.
+        """
         self.update_roster(lambda roster: roster.merged(enrolment.roster))
         with alone_in(self.path):
             key = (self.path / KEY).read_bytes()
@@ -157,7 +159,7 @@ class MachineFolder:
             raise UserError(f"cannot read {self.path / ROSTER} ({problem}): copy it from a server") from None
 
     def update_roster(self, change: Callable[[Roster], Roster]) -> Roster:
-        """Replace the roster by what `change` makes of it, together with the files that nodes read of it."""
+        """Apply `change` to the stored roster, rewrite the token and revocation files to match, and return it."""
         with alone_in(self.path):
             roster = change(self._with_local_tokens(self.roster()))
             tokens = "".join(f"{line}\n" for line, valid in sorted(roster.tokens.items()) if valid)
@@ -177,7 +179,7 @@ class MachineFolder:
 
 
 def _with_dates(machine: Machine, pem: str) -> Machine:
-    """Correct a machine's times by one of its certificates, whose issuer's clock may have been wrong."""
+    """Return a machine with its validity times corrected from a certificate, whose issuer's clock may differ."""
     from cryptography import x509
 
     certificate = x509.load_pem_x509_certificate(pem.encode())

@@ -1,7 +1,7 @@
-"""The generation of a machine, and the highest one that it has heard of. tests/models has the model of the rules.
+"""Tracks a machine's generation, which each disaster recovery raises, and the highest one it has heard of.
 
 A server that has heard of a higher generation than its own is superseded, and stays stopped. A worker machine restarts
-its nodes, and then makes that generation its own.
+its nodes, and then makes that generation its own. tests/models has a model of these rules.
 """
 
 from __future__ import annotations
@@ -21,7 +21,10 @@ _PURPOSE = b"dida generation"
 
 
 class Generations:
-    """The files in a machine's membership directory, or in the `.dida` of a project without a cluster."""
+    """Reads and writes a machine's own generation, and the highest that it has heard of.
+
+    The files are in its membership directory, or in the `.dida` of a project without a cluster.
+    """
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -43,7 +46,7 @@ class Generations:
         return max(self.own(), self._read(HEARD), key=lambda each: each.rank)
 
     def is_behind(self) -> bool:
-        """Return True if that is not its own."""
+        """Return True if this machine has heard of a higher generation than its own."""
         return self.highest().rank > self.own().rank
 
     def adopt(self, generation: Generation) -> None:

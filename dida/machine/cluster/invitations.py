@@ -28,12 +28,12 @@ _INVITATION = b"dida invitation"
 
 
 def sign(key: Any, purpose: bytes, *parts: bytes) -> str:
-    """Return a signature of some parts, which is good for one purpose only."""
+    """Sign `parts` with a private key. `purpose` is signed too, so the signature is valid for no other use."""
     return urlsafe_b64encode(key.sign(_message(purpose, parts), ec.ECDSA(SHA256()))).decode().rstrip("=")
 
 
 def has_signed(public_key: Any, signature: str, purpose: bytes, *parts: bytes) -> bool:
-    """Return True if `sign` has made the signature with that key's private half."""
+    """Return True if `signature` is valid for this public key, purpose and parts."""
     with suppress(InvalidSignature, ValueError):
         if isinstance(public_key, ec.EllipticCurvePublicKey):
             public_key.verify(_decoded(signature), _message(purpose, parts), ec.ECDSA(SHA256()))
@@ -53,17 +53,17 @@ def _decoded(text: str) -> bytes:
 
 
 def fingerprint(authority: x509.Certificate) -> bytes:
-    """Return the hash that a token has of its authority's certificate."""
+    """Return the SHA-256 hash of the authority's certificate, which every invitation contains."""
     return sha256(authority.public_bytes(Encoding.DER)).digest()
 
 
 class Invitation(Struct, frozen=True):
-    """What a token says."""
+    """The parsed content of an invitation token."""
 
     authority: bytes
     role: Role
     expires: int
-    """In seconds since 1970."""
+    """The expiry time, in seconds since 1970."""
     id: str
     signature: str
 
@@ -82,7 +82,7 @@ class Invitation(Struct, frozen=True):
         return _BODY.pack(self.authority, ROLES.index(self.role), self.expires, bytes.fromhex(self.id))
 
     def is_for(self, authority: bytes) -> bool:
-        """Return True if it names the authority with that certificate, in PEM."""
+        """Return True if the invitation has the fingerprint of this certificate authority, given in PEM."""
         return fingerprint(x509.load_pem_x509_certificate(authority)) == self.authority
 
     def is_from(self, authority: x509.Certificate) -> bool:
@@ -91,6 +91,6 @@ class Invitation(Struct, frozen=True):
 
 
 def invite(authority: x509.Certificate, key: Any, role: Role, expires: float) -> str:
-    """Return a new token."""
+    """Return a new signed invitation token for a role."""
     body = _BODY.pack(fingerprint(authority), ROLES.index(role), round(expires), os.urandom(8))
     return f"{PREFIX}{urlsafe_b64encode(body).decode().rstrip('=')}.{sign(key, _INVITATION, body)}"

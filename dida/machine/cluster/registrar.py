@@ -55,7 +55,7 @@ def make_key(folder: Path) -> Any:
 
 
 def join_request(key: Any, token: str, name: str, workers: int) -> JoinCluster:
-    """Return the request with which the holder of a key joins."""
+    """Return a signed request to join a cluster with an invitation token."""
     public = key.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo).decode()
     signature = sign(key, _JOIN, token.encode(), name.encode())
     return JoinCluster(
@@ -64,14 +64,14 @@ def join_request(key: Any, token: str, name: str, workers: int) -> JoinCluster:
 
 
 def renew_request(folder: MachineFolder, workers: int) -> Renew:
-    """Return the request by which a machine proves its key. It may be replayed, since certificates are no secret."""
+    """Return a signed request to renew this machine's certificates. A replay is harmless: they are not secret."""
     certificate = folder.certificate(folder.machine.own_id).read_text()
     signature = sign(authority.load_key(folder.path / KEY), _RENEW, certificate.encode(), bytes([workers]))
     return Renew(certificate=certificate, workers=workers, signature=signature)
 
 
 def found(folder: MachineFolder, name: str, settings: ClusterSettings, workers: int, now: datetime) -> None:
-    """Make a new authority, and this machine the first server of its cluster."""
+    """Found a cluster: create its certificate authority, and enrol this machine as its first server."""
     make_key(folder.path)
     for stale in folder.path.iterdir():  # of an attempt that was interrupted
         if stale.name != KEY:
@@ -83,7 +83,10 @@ def found(folder: MachineFolder, name: str, settings: ClusterSettings, workers: 
 def enrol_first(
     folder: MachineFolder, name: str, settings: ClusterSettings, workers: int, now: datetime, earlier: Roster
 ) -> None:
-    """Make this machine a server under the authority in its directory. `earlier` has any recovered members."""
+    """Enrol this machine as a server, using the certificate authority in its own directory.
+
+    `earlier` has any members from before a recovery.
+    """
     key = make_key(folder.path).public_key()
     joined = max([now.timestamp(), *(it.joined + 1 for it in earlier.members.values() if it.name == name)])
     machine = Machine(name, "server", settings, authority.key_hash(key))
@@ -93,7 +96,7 @@ def enrol_first(
 
 
 class Registrar:
-    """Its methods raise DidaError."""
+    """Admits machines to a cluster, renews their certificates and revokes their keys. Methods raise DidaError."""
 
     def __init__(self, folder: MachineFolder) -> None:
         self._folder = folder
@@ -101,15 +104,15 @@ class Registrar:
 
     @property
     def certificate(self) -> str:
-        """That of the authority, in PEM."""
+        """The certificate of the cluster's authority, in PEM."""
         return self._authority.public_bytes(Encoding.PEM).decode()
 
     def invite(self, role: Role, expires: datetime) -> str:
-        """Return a new token."""
+        """Return a new invitation token for a role."""
         return invite(self._authority, authority.load_key(self._folder.path / "ca.key"), role, expires.timestamp())
 
     def check(self, request: JoinCluster, now: datetime) -> tuple[Invitation, Member | None]:
-        """Return a request's invitation if it may join, and the machine with nodes that it would replace."""
+        """Validate a join request. Return its invitation, and the server or worker machine that it would replace."""
         invitation, name, roster = Invitation.parse(request.token), request.name, self._folder.roster()
         if not invitation.is_from(self._authority):
             raise Forbidden("the token is not from this cluster, or was changed: get a new one with dida invite")
@@ -120,6 +123,7 @@ class Registrar:
             raise Forbidden("the request is not signed with its key")
         if roster.is_spent(invitation.id):
             raise Forbidden("the token was used by a machine that has been removed: get a new one with dida invite")
+
         servers = self._folder.machine.settings.servers
         if not is_host_name(name) or name in ("ca", "machine"):
             raise advised(BadRequest, f"invalid name {shown(name)}", "give --host a host name or an IP address")
@@ -131,6 +135,7 @@ class Registrar:
             raise BadRequest(f"the release on {name} cannot read worker tokens: upgrade it, and join again")
         if invitation.role == "worker" and name in servers:
             raise Forbidden(f"{name} is a server, but the token is for a worker: use dida invite --role server")
+
         own = roster.members.get(hashed := authority.key_hash(key))
         if hashed in roster.revoked() or (own and (own.name, own.role) != (name, invitation.role)):
             raise BadRequest("this key has joined before: join from an empty directory")
@@ -140,7 +145,9 @@ class Registrar:
         return invitation, next((it for it in rivals if it.name == name and invitation.role in WITH_NODES), None)
 
     def admit(self, request: JoinCluster, now: datetime) -> Enrolment:
-        """Add a machine to the roster, and return what it needs. That revokes the key of one that it replaces."""
+        """Add a machine to the roster, and return its certificates and settings. A replaced machine's
+        key is revoked.
+        """
         role, key = (invitation := self.check(request, now)[0]).role, authority.parse_public_key(request.key)
 
         def add(roster: Roster) -> Roster:
@@ -161,7 +168,7 @@ class Registrar:
         )
 
     def renew(self, request: Renew, now: datetime) -> Enrolment:
-        """Return new certificates for the holder of one that this authority has issued, at any time."""
+        """Return new certificates for a member that proves it holds one from this authority, even an expired one."""
         try:
             old = x509.load_pem_x509_certificate(request.certificate.encode())
             old.verify_directly_issued_by(self._authority)

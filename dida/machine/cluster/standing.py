@@ -1,4 +1,4 @@
-"""A machine's standing towards its cluster, and what it may do in each standing.
+"""A machine's membership state (its *standing*) in a cluster, and what it may do in each state.
 
 This module is pure. `dida.supervisor.facts` reads the facts from a machine's files. The rules cover only what the
 machine knows by itself, so the servers can still refuse an action that is allowed here.
@@ -154,7 +154,10 @@ def require_local_variables(variables: Mapping[str, str], nodes: Collection[str]
 
 
 def require_local_urls(setting: str, urls: Iterable[str], nodes: Collection[str], advice: str) -> None:
-    """Raise UserError if a setting names anything but these nodes. Another local port may be a tunnel to a cluster."""
+    """Raise UserError if a setting's URLs point to anything but the given nodes on localhost.
+
+    Even another local port is refused, since it may be a tunnel to a cluster.
+    """
     ports = {entry_address(node).port for node in nodes}
     for url in urls:
         hosts = [
@@ -226,7 +229,7 @@ class Report(Struct, frozen=True):
     """A random id of the process."""
     listed: tuple[str, ...]
     volume: Literal["empty", "member", "used"]
-    """A used volume is neither empty nor able to admit others, such as that of a server that is joining."""
+    """The state of the server's volume. `used` is neither empty nor able to admit others, as during a join."""
     founding: str = ""
     generation: tuple[int, str] = (0, "")
     invitation: str = ""
@@ -239,24 +242,24 @@ Survey = Mapping[str, Report | str]
 
 @frozen
 class Start:
-    """The server starts its nodes."""
+    """The decision that the server starts its nodes."""
 
 
 @frozen
 class Found:
-    """The server founds a cluster, unless the blob store or the backups show that there has been one."""
+    """The decision to found a cluster, unless the blob store or the backups show that there has been one."""
 
 
 @frozen
 class Join:
-    """The server joins through any of these members."""
+    """The decision to join the cluster through any of these members."""
 
     members: tuple[Report, ...]
 
 
 @frozen
 class Wait:
-    """The server asks the others again. The reason follows the word "waiting"."""
+    """The decision to wait and ask the other servers again. `reason` is worded to follow "waiting"."""
 
     reason: str
 
@@ -289,6 +292,7 @@ def next_step(facts: Facts, survey: Survey, previous: Survey, is_invited: bool =
         raise _removed_error(facts.name)
     if members:
         return _join_step(facts.name, members, is_invited)
+
     obstacles = {name: _obstacle(name, survey.get(name), facts.listed) for name in facts.listed if name != facts.name}
     awaited = ", ".join(f"{name} ({obstacle})" for name, obstacle in obstacles.items() if obstacle)
     if standing is not Standing.EMPTY:
@@ -306,7 +310,7 @@ def next_step(facts: Facts, survey: Survey, previous: Survey, is_invited: bool =
 
 
 def is_conclusive(facts: Facts, survey: Survey) -> bool:
-    """Return True if a member would start whatever the servers that are missing from an unfinished survey answer."""
+    """Return True if a partial survey already lets a member start, whatever the remaining servers answer."""
     if standing_of(facts) is not Standing.MEMBER:
         return False
     missing = [name for name in facts.listed if name != facts.name and name not in survey]
@@ -315,7 +319,7 @@ def is_conclusive(facts: Facts, survey: Survey) -> bool:
 
 
 def _obstacle(name: str, report: Report | str | None, listed: tuple[str, ...]) -> str:
-    """Return why a server's answer does not permit a founding, or nothing if it does."""
+    """Return why a server's report prevents founding a cluster, or an empty string if it does not."""
     if not isinstance(report, Report):
         return report or "no answer"
     if report.name != name:
@@ -326,7 +330,10 @@ def _obstacle(name: str, report: Report | str | None, listed: tuple[str, ...]) -
 
 
 def _start_step(facts: Facts, members: list[Report]) -> Start | Wait:
-    """Keep a stray volume out of a later founding, which has the same authority and would accept its scheduler."""
+    """Decide that a member starts, or waits if most listed servers belong to a separately founded cluster.
+
+    That cluster has the same certificate authority, so it would accept this stray volume's scheduler.
+    """
     others = [each.name for each in members if each.founding not in ("", facts.founding)]
     if facts.founding and 2 * len(others) > len(facts.listed):
         return Wait(
@@ -364,6 +371,9 @@ def was_removed(name: str, servers: ServerList, roster: Roster, generation: Gene
 
 
 def awaited_for_majority(servers: ServerList, serving: Collection[str]) -> list[str]:
-    """Return the servers that a new cluster waits for, given the ids of the storage nodes that serve together."""
+    """Return the servers that a new cluster still awaits, or none once a majority is up.
+
+    `serving` has the ids of the storage nodes that serve together.
+    """
     missing = [name for name in servers.names if f"s{servers.number_of(name)}" not in serving]
     return missing if servers.version == FOUNDING and 2 * len(missing) >= len(servers.names) else []

@@ -1,4 +1,4 @@
-"""What the PCS of `dida up` knows about backups and recoveries, from the files in the project's `.dida`."""
+"""The PCS's verbs and status for backups and recoveries, based on the files in the project's `.dida`."""
 
 from __future__ import annotations
 
@@ -34,39 +34,39 @@ from dida.protocols.wire.messages import Ok
 
 SCHEDULE_STATE = StateFolder(Path()).backup_state.name  # earlier releases export this name
 VISIBLE_FOR = 600.0
-"""Seconds after its last contact for which a machine that must rejoin is named."""
+"""How long after its last contact the status still reports a machine that must rejoin, in seconds."""
 ROSTER_DELAY = 5.0
-"""Seconds in which this server learns of a machine that has joined through another one."""
+"""The time allowed for this server to learn of a machine that has joined through another one, in seconds."""
 
 _log = Logger("dida.pcs.backups")
 
 
 class ScheduleState(Struct, frozen=True):
-    """What `dida up` records about its `[backup]` table. The PCS judges it, so a backup that hangs is noticed too."""
+    """The state of scheduled backups, which `dida up` records. The PCS evaluates it, so a hung backup is noticed."""
 
     to: str
     since: float
     """The time of the newest backup, or at which backups were set up, in seconds since 1970."""
     allowed: float
-    """The seconds after that from which the next backup is overdue."""
+    """The seconds after `since` at which the next backup becomes overdue."""
     problem: str = ""
     """Why the last attempt failed."""
     has_backups: bool = False
-    """True if the destination had a backup of this system at the last look."""
+    """True if the destination had a backup of this system at the last check."""
     seen: tuple[str, ...] = ()
     """The names of the newest backups that the destination has had."""
     vanished_at: float | None = None
-    """The time at which those were found to be gone, while they still are."""
+    """When the backups in `seen` were found to be missing, or None if they are not."""
     pruning_problem: str = ""
     """Why this machine could not delete old backups."""
     defects: tuple[str, ...] = ()
     """What is wrong with the backups that were made, as sentences for the status."""
     newest: float | None = None
-    """The time of the newest backup at the last look. Earlier releases did not record it."""
+    """The time of the newest backup at the last check. Earlier releases did not record it."""
 
 
 def schedule_state(folder: Path) -> ScheduleState | None:
-    """Return the state in a project's `.dida`; None if this machine makes no backups."""
+    """Read the state of scheduled backups from a project's `.dida`. Return None if it is missing or unreadable."""
     with suppress(OSError, msgspec.DecodeError):
         return decoding.decode(StateFolder(folder).backup_state.read_bytes(), type=ScheduleState)
     return None
@@ -83,9 +83,10 @@ def system_name(folder: Path) -> str:
 
 
 def store_system_name(folder: Path, data: str | None) -> None:
-    """Give a one-machine system a lasting name. One that has run before keeps its name, but its copy does not.
+    """Store the name that identifies a one-machine system in backups.
 
-    The name is also kept beside the records, once there are any, since a container may keep nothing else.
+    A system that has run before keeps its name, but a copy of its directory gets a new one. The name is also stored
+    beside the records, once there are any, since a container may retain nothing else.
     """
     files = StateFolder(folder)
     here = folder.resolve()
@@ -106,7 +107,7 @@ def store_system_name(folder: Path, data: str | None) -> None:
 
 
 def _read_id(file: Path) -> tuple[str, Path]:
-    """Return a stored name, which is empty if there is none, and the state directory for which it was stored."""
+    """Read a system's stored name, which is empty if there is none, and the `.dida` path that it was stored for."""
     name, _, home = _text(file).strip().partition(" ")
     return name, Path(os.fsdecode(unquote_to_bytes(home)))
 
@@ -130,7 +131,7 @@ def _text(path: Path) -> str:
 
 
 class BackupPort:
-    """Its methods raise DidaError."""
+    """Handles the PCS's verbs for backups and generations, and reports backup problems. Methods raise DidaError."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -140,7 +141,7 @@ class BackupPort:
         """For each key, the name of its machine, and the times of its first and last contact."""
 
     def setup(self, secrets: bool) -> Ok:
-        """Answer `backup-setup`."""
+        """Answer `backup-setup` with the system's configuration or, with `secrets`, its authority's key and tokens."""
         machine = self._membership.read()
         if machine is not None and machine.role != "server":
             raise BadRequest("this machine is not a server: ask a server")
@@ -169,13 +170,13 @@ class BackupPort:
         return Roster(tokens=dict.fromkeys(map(str, entries(path)), True))
 
     def exchange(self, theirs: Generation) -> Ok:
-        """Answer `generation`."""
+        """Answer `generation`: record the asker's generation, and reply with the highest one known here."""
         self._generations.hear(theirs)
         highest = msgspec.to_builtins(self._generations.highest())
         return Ok((), {"highest": highest, "behind": self._generations.is_behind()})
 
     def on_visit(self, visit: Visit | None) -> None:
-        """Note who has shown a certificate."""
+        """Record a contact from a machine with a certificate, to detect those that must rejoin after a recovery."""
         if visit is None or visit.identity is None or visit.identity.kind in ("storage", "scheduler", "worker", "http"):
             return
         now = monotonic()
@@ -185,7 +186,7 @@ class BackupPort:
             del self._visitors[next(iter(self._visitors))]
 
     def status(self) -> dict[str, Any]:
-        """Return the members that it adds to the PCS's status."""
+        """Return the fields about backups and recoveries for the PCS's status."""
         state = schedule_state(self._folder)
         members = {
             "backup_to": state and state.to,
@@ -195,7 +196,7 @@ class BackupPort:
         return {name: value for name, value in members.items() if value}
 
     def overdue(self) -> str:
-        """Return a sentence if the scheduled backup is overdue."""
+        """Return a warning if the scheduled backup is overdue, or else an empty string."""
         state = schedule_state(self._folder)
         if state is None or time_of_day() <= state.since + state.allowed:
             return ""

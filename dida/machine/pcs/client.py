@@ -1,5 +1,4 @@
-"""The client of a PCS: its table of nodes, kept up to date, and the replies to its verbs
-(`dida.machine.pcs.messages`)."""
+"""The client of a PCS. It sends the verbs of `dida.machine.pcs.messages`, and mirrors the table of nodes."""
 
 from __future__ import annotations
 
@@ -31,13 +30,13 @@ from dida.protocols.wire import grammar
 from dida.protocols.wire.messages import Ok, Request
 
 WATCH_TIME = 3.0
-"""Time that one request for the table stays open, in seconds; a PCS that is silent for longer does not answer."""
+"""How long one long poll for the node table stays open, in seconds. A much later reply counts as none."""
 RETRY_INTERVAL = 0.5
 """Pause before the next request to a PCS that did not answer, in seconds."""
 OWN_TIME = 60.0
-"""Time that one `own` stays open, in seconds."""
+"""How long one `own` request, the lease that keeps an owner's nodes running, stays open, in seconds."""
 OWN_INTERVAL = 20.0
-"""Time between two `own`, in seconds: one is always open."""
+"""Seconds between two `own` requests. It is below `OWN_TIME`, so that one is always open."""
 
 _FAILED_EXIT = re.compile(r"exit status [1-9]|signal (?!SIGTERM)")
 _LOGGED_ERROR = re.compile(r'#(?:error|critical)\] (.*)|"level": "(?:error|critical)".*"event": "(.*)"')
@@ -47,7 +46,7 @@ _log = Logger("dida.pcs.client")
 
 @frozen
 class NodeTable:
-    """The object of a `watch` reply."""
+    """The PCS's table of nodes and its change number, as `watch` returns them."""
 
     number: int
     nodes: list[NodeEntry]
@@ -63,9 +62,9 @@ def stop_error(entry: NodeEntry, lines: list[str]) -> str:
 
 
 def joint_activity(status: Mapping[str, Any], ids: Iterable[str], cpu_seconds: dict[str, float]) -> Activity:
-    """Return the activity of nodes that start together, and may wait for each other, from the status of their PCS.
+    """Return the combined CPU activity of nodes that start together, and may wait for each other.
 
-    The status has only those that are slow to start, so `cpu_seconds` keeps the share of those that have become ready.
+    The PCS's `status` lists only nodes that are slow to start, so `cpu_seconds` remembers the time of those now ready.
     """
     reported = status.get("activity", {})
     found = {id: Activity(*reported[id]) for id in ids if id in reported}
@@ -74,16 +73,16 @@ def joint_activity(status: Mapping[str, Any], ids: Iterable[str], cpu_seconds: d
 
 
 class PcsListener(Protocol):
-    """Hears what happens at a PCS whose table is watched."""
+    """The callbacks through which `Pcs.watch` reports changes."""
 
     def table_changed(self, pcs: Pcs) -> None:
-        """`pcs.table` is new."""
+        """Called after `pcs.table` has been refreshed."""
 
     def pcs_back(self, pcs: Pcs) -> None:
-        """The PCS answers again; called before `table_changed`."""
+        """Called when a silent PCS answers again, before `table_changed`."""
 
     def trouble(self, text: str) -> None:
-        """Something that users should know of."""
+        """Called with a message for the user when the PCS stops answering or comes back."""
 
 
 class Pcs:
@@ -93,10 +92,10 @@ class Pcs:
         self.reactor = reactor
         self.address = address
         self.owner = owner
-        """Owner whose nodes live as long as the table is watched."""
+        """The owner name whose nodes this client keeps running while it watches the table."""
         self.answers = True
         self.replication_factor: int | None = None
-        """The one that it gives to storage nodes: 0 for none, and None if it has not said."""
+        """The replication factor that the PCS gives to storage nodes: 0 for none, and None if it has not said."""
         self.has_data = False
         """Whether its storage nodes keep their records on disk."""
         self.table: dict[str, NodeEntry] = {}
@@ -111,7 +110,7 @@ class Pcs:
         return self._link.local_host or HERE
 
     async def ask(self, request: Request) -> Ok:
-        """Return the `ok` to a request."""
+        """Send the PCS a request, and return its `ok` reply."""
         return await self._link.ask_ok(request, request.deadline + stretched(2 * GRACE))
 
     async def start(self, request: Start) -> int:
@@ -127,7 +126,7 @@ class Pcs:
         return stop_error(entry, (await self.ask(Output(id))).object["lines"])
 
     async def tell(self, id: str, request: Request) -> Ok:
-        """Return a node's `ok` to a request."""
+        """Relay a request through the PCS to one of its nodes, and return the `ok` reply."""
         return await self.ask(Tell(id, grammar.encode(request).decode(), deadline=request.deadline))
 
     def watch(self, listener: PcsListener) -> None:
@@ -173,7 +172,7 @@ class Pcs:
             owned.addErrback(self._not_owned)
 
     def _not_owned(self, failure: Failure) -> None:
-        """Send `own` again as soon as the PCS answers; the watch reports the trouble."""
+        """Handle a failed `own` request by making the next one due at once. The watch loop reports the outage."""
         failure.trap(DidaError, CancelledError)
         self._next_own = 0.0
 

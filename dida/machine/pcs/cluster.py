@@ -31,7 +31,7 @@ from dida.protocols.wire.servers import ChangeServers, ServerList
 MAX_FAILURES = 10
 """Failed attempts to join or renew that one address may make in a row."""
 FORGIVEN_AFTER = 3.0
-"""Seconds after which it may make one more."""
+"""Seconds after which one failed attempt to join or renew no longer counts against an address."""
 MAX_ADDRESSES = 10_000
 PROBE_TIMEOUT = 2.0
 PRESENT_FOR = 30.0
@@ -41,7 +41,7 @@ _log = Logger("dida.pcs.cluster")
 
 
 class ClusterPort:
-    """Its methods raise DidaError."""
+    """Handles the PCS's verbs for cluster membership, such as `join` and `remove`. Methods raise DidaError."""
 
     def __init__(self, reactor: Any, folder: Path) -> None:
         self._reactor = reactor
@@ -53,7 +53,7 @@ class ClusterPort:
 
     @property
     def _machine(self) -> Machine:
-        """Read each time, since the list of servers can change."""
+        """The content of `machine.json`. It is read each time, since the list of servers can change."""
         return self._folder.machine
 
     @property
@@ -64,7 +64,7 @@ class ClusterPort:
 
     @property
     def tokens(self) -> TokenPort:
-        """The token verbs, which only a server has."""
+        """The handler of the token verbs. Raises BadRequest unless this machine is a server."""
         self._server  # noqa: B018 - it raises on a worker machine
         return TokenPort(self._reactor, self._folder)
 
@@ -82,7 +82,7 @@ class ClusterPort:
         return [name for name in self.servers.names if name not in joined]
 
     def status(self) -> dict[str, object]:
-        """Return the members that it adds to the PCS's status."""
+        """Return the fields about cluster membership for the PCS's status."""
         status: dict[str, object] = {"machine": self._machine.name, "servers": self.servers.names}
         status["worker_tokens"] = True
         status["absent"] = self._absent()
@@ -105,7 +105,7 @@ class ClusterPort:
         return [node for it in others for node in machine.settings.nodes_of(it.name, it.role, 0)]
 
     def authority(self) -> Ok:
-        """Answer `authority`."""
+        """Answer `authority` with the authority's certificate, and the cluster's servers and ports."""
         settings = self._machine.settings
         return ok(
             self._server.certificate,
@@ -116,7 +116,7 @@ class ClusterPort:
         )
 
     async def enrol(self, request: JoinCluster | Renew, host: str) -> Ok:
-        """Answer `join` or `renew` from that address."""
+        """Answer `join` or `renew` with certificates. Failed attempts are rate-limited by the client's `host`."""
         server, now = self._server, self._reactor.seconds()
         debt = max(0.0, self._failures.get(host, now) - now)
         if debt > (MAX_FAILURES - 1) * FORGIVEN_AFTER:
@@ -157,9 +157,9 @@ class ClusterPort:
             raise advised(Unavailable, f"{self._machine.name} cannot reach {where}", advice, waiting_for=awaited)
 
     async def _change(self, add: str = "", remove: str = "") -> None:
-        """Change the list of servers, provided that all other machines can follow.
+        """Add or remove a server, provided that all other machines run a release that supports such changes.
 
-        A machine that is off does not prevent the removal of another one that is off, or neither could ever go.
+        An outdated machine that is off does not block removing another that is off, or neither could ever be removed.
         """
         roster = self._folder.roster()
         names = {it.name for key, it in roster.active().items() if it.role in WITH_NODES and key not in roster.upgraded}
@@ -178,7 +178,10 @@ class ClusterPort:
         return name == machine.name or await listens(self._reactor, Address(name, machine.settings.ports.pcs), 1.5)
 
     async def probe(self, name: str) -> Ok:
-        """Answer `probe`. An open port is not enough, since a proxy accepts connections for a machine that is off."""
+        """Answer `probe`: say whether a member's PCS replies to a ping.
+
+        An open port is not enough, since a proxy accepts connections for a machine that is off.
+        """
         is_member = any(it.name == name and it.role in WITH_NODES for it in self._folder.roster().active().values())
         if not is_member or not await self._is_running(name):
             return ok(running=False)
@@ -192,7 +195,11 @@ class ClusterPort:
         return ok(running=True)
 
     def roster(self, digest: str, visit: Visit | None, servers: ServerList | None = None) -> Ok:
-        """Answer `roster`. The asker's `servers` reach a server that was off while all that it knew were replaced."""
+        """Answer `roster` with the member list and the servers, unless the asker's `digest` is current.
+
+        Another server's newer `servers` are adopted. That updates a server that was off while all its peers were
+        replaced.
+        """
         roster = self._folder.roster()
         if visit is not None and visit.key:
             self._present[visit.key] = self._reactor.seconds()
@@ -210,14 +217,14 @@ class ClusterPort:
         return Ok((own,), {} if own == digest else msgspec.json.decode(text) | {"servers": msgspec.to_builtins(listed)})
 
     async def unlist(self, name: str) -> Ok:
-        """Answer `unlist`."""
+        """Answer `unlist`: take a machine off the list of servers, without revoking its key."""
         self._server  # noqa: B018 - it raises on a worker machine
         if name in self.servers.names:
             await self._change(remove=name)
         return ok(servers=self.servers)
 
     async def remove(self, name: str) -> Ok:
-        """Answer `remove`. A server's keys are revoked last, since the storage may need its vote."""
+        """Answer `remove`: unlist a machine, and then revoke its keys. The storage may need its vote until then."""
         if name == self._machine.name:
             raise BadRequest(f"{name} cannot remove itself: run dida leave there, or ask another server")
         await self.unlist(name)
@@ -232,7 +239,7 @@ class ClusterPort:
         return ok(roles=sorted({each.role for each in removed}), servers=self.servers, voided=voided)
 
     async def leave(self, visit: Visit | None) -> Ok:
-        """Answer `leave`."""
+        """Answer `leave`: remove the calling machine from the cluster."""
         self._server  # noqa: B018 - it raises on a worker machine
         members = self._folder.roster().members
         if visit is None or visit.key not in members:

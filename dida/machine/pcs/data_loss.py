@@ -7,7 +7,10 @@ from typing import Any
 
 
 class DataLoss:
-    """A group gets a new lineage only when it begins afresh, which one without disks does when all its nodes die."""
+    """Detects and reports storage groups that have lost their records.
+
+    A group gets a new lineage id only when it starts empty, which one without disks does after all its nodes have died.
+    """
 
     def __init__(self) -> None:
         self._lineages: dict[int, str] = {}
@@ -27,7 +30,7 @@ class DataLoss:
         )
 
     def on_ready(self, status: Mapping[str, Any]) -> str:
-        """Take the status of a node that has become ready. Return the report if it shows a new loss."""
+        """Check the status of a node that has become ready. Return a report if it shows a new data loss."""
         if not status.get("lineage") or "disk" in status:
             return ""
         before, self._lineages[status["group"]] = self._lineages.get(status["group"]), status["lineage"]

@@ -1,6 +1,6 @@
 """Decides how long a stop waits for a worker's steps, and tells the user what it awaits or interrupts.
 
-It only reads the worker's status. `dida.machine.pcs.shutdown` asks for that, and ends the worker.
+It only reads the worker's status. `dida.machine.pcs.shutdown` fetches that, and stops the worker.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from dida.protocols.wire.defaults import LATEST
 from dida.protocols.wire.stops import HURRIED, Awaited, StepKind, StopSettings, seconds_for
 
 LOOK_INTERVAL = 0.5
-"""Seconds between two looks at a worker that is stopping."""
+"""Seconds between two status polls of a worker that is stopping."""
 REPORT_TIME = 5.0
 """Seconds for the outcomes of the last durable steps to reach the scheduler."""
 LAST_SECOND = 1
@@ -28,7 +28,7 @@ SET_DEFAULTS = f'dida down --wait lets runs finish, and defaults = "{LATEST}" un
 
 @define
 class DrainWatch:
-    """Follows one worker that was asked to stop at the time `began`."""
+    """Tracks the remaining steps of one worker that was asked to stop at the time `began`."""
 
     _worker: NodeEntry
     _awaited: Awaited
@@ -48,11 +48,12 @@ class DrainWatch:
     _named_unrepeatable: list[str] = Factory(list)
 
     def on_status(self, status: Mapping[str, Any] | None, now: float) -> None:
-        """Take the worker's status. It is None if the worker is silent, as it is while its runners end."""
+        """Update the wait from the worker's status, which is None if it is silent, as while its runners exit."""
         if status is None:
             self.is_waiting = False
             self.waiting_for = []
             return
+
         unrepeatable = status.get("unrepeatable", [])
         durable, plain = status.get("durable_steps", []), status.get("plain_steps", [])
         seconds = status.get("drain_left", 0)
@@ -63,6 +64,7 @@ class DrainWatch:
             self._last_waited = now
         self.waiting_for = list(unrepeatable)
         self._name_unrepeatable(unrepeatable)
+
         if status.get("deadlocked"):
             self.name_interrupted(DEADLOCKED)
             return
@@ -72,6 +74,7 @@ class DrainWatch:
             self._name_limit(steps, seconds)
         if unrepeatable:
             return
+
         if self._awaited is Awaited.NONE:
             self.name_interrupted(SET_DEFAULTS)
         elif uses_drain:
@@ -84,7 +87,7 @@ class DrainWatch:
             self.name_interrupted(ONLY_DURABLE)
 
     def name_interrupted(self, why: str) -> None:
-        """Name the steps that were running at the last look, once."""
+        """Tell the user, only once, which running steps the stop is about to interrupt."""
         if self._running and not self._has_named_interrupted:
             self._has_named_interrupted = True
             self._say(f"stopping {self._worker.id} is about to interrupt {', '.join(self._running)}; {why}")

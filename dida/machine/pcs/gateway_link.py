@@ -1,4 +1,4 @@
-"""The way to the gateway of a system, which speaks HTTP and no lines: its status, and nothing else.
+"""A minimal HTTP client with which the PCS asks a gateway for its status.
 
 `twisted.web` has a client, but a PCS would take twice the time to start with it.
 """
@@ -23,7 +23,7 @@ MOST = 2**16
 
 
 class GatewayLink:
-    """Takes the same calls as a `ReconnectingClient`."""
+    """Asks a gateway for its status over HTTP, with the interface of a `ReconnectingClient`."""
 
     def __init__(self, reactor: Any, address: Address) -> None:
         self._reactor = reactor
@@ -48,7 +48,7 @@ class GatewayLink:
         except (ConnectError, DNSLookupError, ValueError):
             raise Unavailable(f"the gateway at {self._address} does not reply") from None
         finally:
-            if health.transport is not None:  # it may be late
+            if health.transport is not None:  # still open after a timeout
                 cast(Any, health.transport).abortConnection()
 
     def stop(self) -> Deferred[None]:
@@ -57,5 +57,5 @@ class GatewayLink:
 
 
 def link_to(reactor: Any, role: str, address: Address) -> ReconnectingClient | GatewayLink:
-    """Return the way to a node of that role."""
+    """Return a client for a node: HTTP for a gateway, and the line protocol for any other role."""
     return GatewayLink(reactor, address) if role == "http" else ReconnectingClient(reactor, address.host, address.port)

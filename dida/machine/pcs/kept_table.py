@@ -1,4 +1,4 @@
-"""The file with the table of a PCS's running nodes, from which the next PCS takes them over."""
+"""The file in which a PCS saves its table of running nodes, so that its successor can adopt them."""
 
 from __future__ import annotations
 
@@ -32,13 +32,13 @@ class KeptEntry:
 
 
 class KeptTable:
-    """The file at `path`."""
+    """The file that lists a PCS's running nodes."""
 
     def __init__(self, path: str) -> None:
         self.path = path
 
     def write(self, entries: Sequence[KeptEntry]) -> None:
-        """Replace the content. OSError when that fails; the old content then stays."""
+        """Replace the file's entries atomically. Raises OSError, which leaves the old ones."""
         new = self.path + ".new"
         with open(new, "wb", opener=private) as file:
             file.write(msgspec.json.encode(entries))
@@ -47,12 +47,12 @@ class KeptTable:
         os.replace(new, self.path)
 
     def remove(self) -> None:
-        """Remove the file, as no node runs."""
+        """Delete the file, once no node is running."""
         with suppress(FileNotFoundError):
             os.remove(self.path)
 
     def read(self) -> list[KeptEntry]:
-        """Return the content; nothing, and a line in the log, when it cannot be read."""
+        """Return the saved entries, or none if the file is missing or unreadable. The latter is logged."""
         try:
             with open(self.path, "rb") as file:
                 return decoding.decode(file.read(), type=list[KeptEntry])

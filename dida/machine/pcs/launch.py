@@ -1,4 +1,4 @@
-"""The program of a child process: `python -m dida.machine.pcs.launch …` is `twistd -n …` in a new session.
+"""Launches a child process: `python -m dida.machine.pcs.launch …` runs `twistd -n …` in a new session.
 
 So Ctrl-C on the parent's terminal does not reach the child, twistd need not be on the path, and output and errors keep
 their order in one file. With `--output=FILE` that file is FILE, the node's log (see `dida.services.logs`).
@@ -35,7 +35,7 @@ def runs_users_code(words: Sequence[str]) -> bool:
 
 
 def main(words: Sequence[str]) -> None:
-    """Become twistd. No garbage collection while it imports, which saves a tenth of the time."""
+    """Run twistd in this process. Garbage collection is off during the imports, which saves a tenth of the time."""
     gc.disable()  # dida.services.own_process enables it
     for number in (signal.SIGHUP, signal.SIGUSR1):
         signal.signal(number, lambda number, frame: None)
@@ -67,10 +67,10 @@ def node_arguments(
     pcs: Address | None = None,
     shared: Sequence[str] = (),
 ) -> list[str]:
-    """Return the command line of the node that `request` describes; BadRequest when that is invalid.
+    """Return the command line of the node that `request` describes. Raises BadRequest if it is invalid.
 
-    `data` is the folder with the data folders of nodes, `pcs` the address of this PCS, which knows the system,
-    `shared` are options that all nodes have.
+    `data` is the parent of the nodes' data folders. `pcs` is this PCS's address, through which a gateway finds the
+    system. `shared` has the options for all nodes.
     """
     if request.role not in ROLES:
         raise BadRequest(f"invalid role {request.role!r}: write one of {', '.join(ROLES)}")
@@ -119,8 +119,10 @@ def data_folder(data: str, id: str) -> str:
 
 
 def number_of(request: Start) -> int:
-    """Return the replica number of the storage node that `request` describes, 0 of other nodes; UserError when its
-    members are invalid."""
+    """Return the replica number for the storage node that `request` starts, or 0 for another role.
+
+    Raises UserError if an address in `request.storage` is invalid.
+    """
     if request.replica or request.role != "storage":
         return request.replica
     members = [StorageAddress.parse(member) for member in request.storage]

@@ -14,14 +14,14 @@ from dida.base.ownership import make_directory
 from dida.machine.project.files import StateFolder
 
 KEPT_LOGS = 3
-"""Older files of a node's log; `NAME.1` is the newest of them."""
+"""How many rotated log files are retained for each node. `NAME.1` is the newest."""
 LOCK = StateFolder(Path()).pcs_lock.name
 MOST = 1000
-"""PCSs that log below one folder at a time."""
+"""The most PCSs that can log under one folder at the same time."""
 
 
 class LogFolder:
-    """The folder of one PCS's logs: `top`, or `pcs-2`, `pcs-3` … in it while other PCSs use those before.
+    """One PCS's locked log folder: `top`, or the first free one of `top/pcs-2`, `top/pcs-3` and so on.
 
     Otherwise two PCSs in one folder would write into the same files, as their nodes have the same ids.
     """
@@ -31,7 +31,7 @@ class LogFolder:
         self._lock: IO[bytes] | None = None
 
     def take(self) -> None:
-        """Keep other PCSs out. OSError when the folder is not writable."""
+        """Lock the first log folder that no other PCS is using. Raises OSError if it is not writable."""
         for number in range(1, MOST + 1):
             path = self._top if number == 1 else os.path.join(self._top, f"pcs-{number}")
             make_directory(path, PRIVATE_DIRECTORY, parents=True)
@@ -58,7 +58,7 @@ class LogFolder:
             fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
     def release(self) -> None:
-        """Let other PCSs use it."""
+        """Unlock the folder, so that another PCS can use it."""
         if self._lock is not None:
             self._lock.close()
             self._lock = None

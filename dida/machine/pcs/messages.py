@@ -18,14 +18,14 @@ from dida.protocols.wire.tokens import TOKEN_VERBS
 STOP_DEADLINE = 40.0
 """Time-out for `stop`, in seconds: nodes finish their current work first."""
 END_DEADLINE = 10.0
-"""Time-out for a PCS to end a node that has no such work, in seconds."""
+"""The timeout for stopping a node that has no work to finish, in seconds."""
 STOP_ORDER = (
     (("worker",), END_DEADLINE),
     (("http",), END_DEADLINE),
     (("scheduler",), END_DEADLINE),
     (("storage",), STOP_DEADLINE),
 )
-"""The roles that are stopped together, each with its time-out."""
+"""The order in which roles are stopped, each with its timeout."""
 ROLES = ("storage", "worker", "scheduler", "http")
 """The roles of the nodes that a PCS starts."""
 
@@ -37,7 +37,7 @@ Members = Annotated[list[Annotated[str, Meta(max_length=500)]], Meta(max_length=
 
 @frozen
 class NodeEntry:
-    """A row of the PCS's table."""
+    """The state of one node, as a row in the PCS's table."""
 
     id: str
     role: str
@@ -48,22 +48,22 @@ class NodeEntry:
     ended: str = ""
     """How it ended: `exit status 1`, `signal SIGKILL`."""
     asked: bool = False
-    """Whether a command ended it (stop, crash)."""
+    """True if a `stop` or `crash` command has told the node to exit."""
     line: str = ""
     """The newest line of its output, once it has ended."""
     log: str = ""
     """The file with its output."""
     owner: str = ""
-    """The owner that it ends with; empty: none."""
+    """The owner whose `own` requests keep the node running, or empty if it has none."""
     paused: bool = False
     replica: int = 0
     """The replica number of a storage node."""
     restarts: int = 0
     """Restarts after failures."""
     failures: int = 0
-    """Failures in a row, each soon after a start."""
+    """The number of consecutive failures, each soon after a start."""
     last_failure: str = ""
-    """How it has ended the last time that it failed, with its last error."""
+    """How the process exited at its last failure, with its last error message."""
     restarting: bool = False
     """Whether it has ended and will be restarted."""
     drain: float = 0.0
@@ -91,19 +91,19 @@ class Start(Request, frozen=True):
     url: Url
     gossip_delay: Milliseconds = 0
     replica: Replica = 0
-    """The replica number of a storage node; 0: its number in `storage`, or the next one."""
+    """A storage node's replica number. With 0, it gets its number in `storage`, or else the next one."""
     storage: Members = []
-    """`R=ID@URL`, for storage nodes, the scheduler and gateways."""
+    """The storage nodes, each as `R=ID@URL`. Storage nodes, schedulers and gateways need them."""
     worker: Members = []
-    """`ID=URL`, for the scheduler."""
+    """The workers, each as `ID=URL`. A scheduler needs them."""
     owner: Owner = ""
-    """The node ends when no `own` of this owner is open any more; empty: it goes on."""
+    """The node's owner, if any. The node stops once that owner has no `own` request open."""
     fresh: bool = False
-    """The node begins with an empty data folder: the one that is there gets another name."""
+    """True to start with an empty data folder. An existing one is renamed."""
     options: Members | None = None
-    """Further options of the node, in place of --node-option. They hold for later nodes of its role, too."""
+    """Extra command-line options, in place of --node-option. They also apply to later nodes of the same role."""
     only_this: bool = False
-    """True if the `options` do not hold for later nodes."""
+    """True if `options` apply only to this node, and not to later ones."""
     permission: ClassVar[Permission] = Permission.ADMIN
 
 
@@ -132,13 +132,16 @@ class Stop(Request, frozen=True):
     about: ClassVar[str] = "stop that node gracefully (SIGTERM); without ID: all nodes started here; {within: seconds}"
     id: Name | None = None
     within: Seconds | None = None
-    """Seconds until a second signal ends the node at once; None: its `--drain` holds."""
+    """Seconds until a second signal stops the node at once. With None, its `--drain` applies."""
     forget: bool = False
-    """The node is not needed any more, so it does not count as dead."""
+    """True if the node is no longer needed, so that it is not reported as dead."""
     back_within: Seconds | None = None
-    """The stop is part of a restart, which may take this long once the process has ended."""
+    """If the stop is part of a worker's restart, the seconds that this may take after the process exits."""
     replaced_within: Seconds | None = None
-    """The same for a storage node or a scheduler. An earlier release would take any restarting node for a worker."""
+    """The seconds that a storage node's or scheduler's restart may take after the process exits.
+
+    It is separate from `back_within`, because an earlier release would take any restarting node for a worker.
+    """
     deadline: Seconds = STOP_DEADLINE
     permission: ClassVar[Permission] = Permission.ADMIN
 
@@ -147,9 +150,9 @@ class Shutdown(Request, frozen=True):
     usage: ClassVar[str] = "shutdown"
     about: ClassVar[str] = "stop all nodes for good, workers first; replies with the progress at the end or deadline"
     seen: Counter = 0
-    """The number of lines that earlier replies have brought."""
+    """The number of progress messages that the client has from earlier replies."""
     hurry: bool = False
-    """Workers wait only for the steps that cannot run again."""
+    """True if workers are to wait only for the steps that cannot run again."""
     force: Members = []
     """With `hurry`, the workers that end at once."""
     permission: ClassVar[Permission] = Permission.ADMIN
@@ -157,13 +160,13 @@ class Shutdown(Request, frozen=True):
 
 @frozen
 class StopProgress:
-    """The object of a `shutdown` reply."""
+    """The progress of a shutdown, as the `shutdown` verb reports it."""
 
     done: bool = False
     draining: list[str] = Factory(list)
     """The workers that have not ended yet."""
     waiting: list[str] = Factory(list)
-    """Those of them that have awaited steps."""
+    """The draining workers that still have steps for which the shutdown waits."""
     lines: list[str] = Factory(list)
     """What to tell the user."""
     errors: list[str] = Factory(list)

@@ -1,4 +1,4 @@
-"""The PCS on the line protocol: its verbs. Their client is `dida.machine.pcs.client`."""
+"""The PCS's handlers for its line-protocol verbs. Their client is `dida.machine.pcs.client`."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ RELAYED = vocabulary(
     *(Ping, Status, System, Slow, WorkerDebug, ListRecords, Read, Home, Versions, ListOperators, ListRuns, ListWorkers),
     TryImport,
 )
-"""The verbs that `tell` forwards: queries, the debug switch, the gossip delay, the trial of an import."""
+"""The verbs that `tell` may forward to a node: queries, the debug and gossip-delay switches, and a trial import."""
 
 
 class PcsNode(NodeCommands):
@@ -95,14 +95,14 @@ class PcsNode(NodeCommands):
         url: Address | None = None,
         cluster: ClusterPort | None = None,
     ) -> None:
-        """`url` is its address."""
+        """Set up the PCS that listens at `url`. Without a `cluster`, it has no membership or token verbs."""
         self._cluster = cluster
         if cluster is None:
             self.vocabulary = {verb: kind for verb, kind in PCS.items() if kind not in (*CLUSTER, *TOKEN_VERBS)}
         self.backups: BackupPort | None = None
-        """Set if it belongs to the project of a `dida up`."""
+        """The handler of the backup verbs, or None unless `dida up` runs this PCS for a project."""
         self.supervisor_problems: list[str] = []
-        """The lasting errors of the supervisor's duties."""
+        """The persistent errors of the supervisor's periodic tasks, for the status."""
         self.slow_nodes: Callable[[], Mapping[str, object]] = dict
         """Returns the activity of the processes that are slow to start or to stop."""
         self._restarts = PlannedRestarts(monotonic)
@@ -111,7 +111,7 @@ class PcsNode(NodeCommands):
         self.table = table
         self.shutdown = OrderlyStop(table)
         self.serves = serves
-        """The puppetmaster that has started it for itself, and sends `own` while it lives; empty: none."""
+        """The owner name of the puppetmaster that started this PCS, if any. It sends `own` while it is alive."""
         self._owners = 0
         self._was_owned = False
 
@@ -162,7 +162,7 @@ class PcsNode(NodeCommands):
         )
 
     def cmd_system(self, request: System) -> Answer:
-        """Other PCSs have an empty id, as only their addresses are known."""
+        """List all known nodes by role. A PCS that is known only by its address has an empty id."""
         nodes: list[NodeEntry | Elsewhere] = [entry for entry in self.table.entries() if entry.state != "ended"]
         nodes += self.table.elsewhere
         known = [(node.role, node.replica, node.id, Address.parse(node.url)) for node in nodes]
@@ -181,7 +181,7 @@ class PcsNode(NodeCommands):
         return reply if self._cluster is None else ok(**reply.object, servers=self._cluster.servers)
 
     def cmd_debug(self, request: Debug) -> Answer:
-        """There is no more to log: each node's output is in its file."""
+        """Accept `debug` and do nothing, since each node's output is already in its log file."""
         return ok()
 
     def cmd_start(self, request: Start) -> Answer:

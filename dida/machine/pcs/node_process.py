@@ -1,4 +1,4 @@
-"""A node of a PCS: its process, its readiness, its output and its end."""
+"""Supervises one node's process: starts it, detects readiness, reads its output and stops it."""
 
 from __future__ import annotations
 
@@ -30,41 +30,44 @@ PROBE_INTERVAL = 0.03
 SLOW_START = 5.0
 """Seconds after which a start or a stop counts as slow."""
 SLOW_PROBE_INTERVAL = 0.25
-"""Time between two probes from then on, so that answering them does not look like progress."""
+"""Seconds between two probes of a slow node. It is long, so that answering them does not look like progress."""
 SILENCE = 1.0
 """Time after which a starting node is probed though it has printed nothing, in seconds."""
 PROBE_TIMEOUT = 2.0
 """Time-out for one probe, in seconds."""
 REFRESH_INTERVAL = 2.0
-"""Time between two questions to a gateway about its problems, in seconds."""
+"""Seconds between two polls of a gateway's status, which has its problems."""
 STEADY = 60.0
 """Uptime after which a failure counts as the first one again, in seconds."""
 LAST_LOOKS = 4
-"""How often a worker must name no more steps that cannot run again, so that it has time to report the last one."""
+"""How many polls in a row must show no unrepeatable steps before a stopping worker is forced to exit.
+
+That gives it time to report the last such step.
+"""
 IN_ORDER = ("exit status 0", "signal SIGTERM", "signal SIGINT")
-"""Ends that are not failures: the node was shut down."""
+"""The exit statuses and signals that count as a graceful shutdown, and not as a failure."""
 SHUT_DOWN = "Server Shut Down"
-"""What twistd logs last when a node ends in order."""
+"""The last message that twistd logs in a graceful shutdown."""
 MAX_ERROR = 300
 
 _log = Logger("dida.pcs.node_process")
 
 
 class NodeListener(Protocol):
-    """Hears what happens to nodes."""
+    """The callbacks through which a `NodeProcess` reports changes."""
 
     def node_changed(self, node: NodeProcess) -> None:
-        """`node.entry` is new."""
+        """Called after `node.entry` has changed."""
 
     def node_ended(self, node: NodeProcess) -> None:
-        """The process has ended; `node_changed` follows."""
+        """Called when the node's process has exited, just before `node_changed`."""
 
     def show(self, id: str, line: bytes) -> None:
-        """A node has printed a line."""
+        """Called with each line that a node prints."""
 
 
 class NodeProcess:
-    """One node, with its row of the table. `words` is its command line, `drain` its `--drain` in seconds.
+    """One node's process, and its row in the PCS's table. `words` is its command line, and `drain` its `--drain`.
 
     A node that is shutting down is killed `grace` seconds after its `--drain`, unless it is making progress.
     """
@@ -85,11 +88,11 @@ class NodeProcess:
         self.drain = drain
         self.grace = grace
         self.since: float = reactor.seconds()
-        """When it was started, or taken over."""
+        """The time at which the process was started or adopted."""
         self.again: IDelayedCall | None = None
-        """Its restart, once it has failed."""
+        """The timer for the node's restart after a failure, or None."""
         self.status: Mapping[str, Any] = {}
-        """Its reply to `status` when it became ready, or the latest one of a gateway."""
+        """The node's `status` reply from when it became ready. A gateway's is refreshed regularly."""
         self.start_time = ""
         self.address = Address.parse(entry.url)
         self.link = link_to(reactor, entry.role, self.address)
@@ -117,7 +120,7 @@ class NodeProcess:
         return activity(self.entry.pid)
 
     def set(self, **changes: Any) -> None:
-        """Change the node's row."""
+        """Update fields of the node's `entry`, and notify the listener."""
         self.entry = evolve(self.entry, **changes)
         self._listener.node_changed(self)
 
@@ -187,7 +190,10 @@ class NodeProcess:
                 self.status = (await self.link.ask(Status(), PROBE_TIMEOUT)).object
 
     async def _until_listening(self) -> None:
-        """Probe the port at a steady pace once the node has printed something; cheaper than the link's own attempts."""
+        """Wait until the node's port accepts connections. Probing begins at its first output, or after `SILENCE`.
+
+        These steady probes are cheaper than the link's own attempts to connect.
+        """
         if not self._talks.called:
             self._talks.addTimeout(SILENCE, self.reactor, lambda result, seconds: None)
         await self._talks
@@ -206,7 +212,7 @@ class NodeProcess:
 
     @property
     def kept(self) -> KeptEntry:
-        """Its row of the table on disk."""
+        """The node's entry for the table that is saved on disk."""
         return KeptEntry(self.entry, self.start_time, list(self.words), self.drain)
 
     def kill(self) -> Deferred[None]:
@@ -216,10 +222,10 @@ class NodeProcess:
         return gone
 
     def end(self, within: float | None = None) -> Deferred[None]:
-        """End the process in order; the result fires when it has ended.
+        """Stop the process gracefully. The Deferred fires when it has exited.
 
-        A second signal after `within` seconds ends it at once; after its `--drain` it is killed. Both wait while a
-        worker has steps that cannot run again.
+        After `within` seconds, a second signal stops it at once. After its `--drain`, it is killed once it makes no
+        progress. Both wait while a worker has steps that cannot run again.
         """
         if not self.alive:
             return succeed(None)
@@ -255,7 +261,7 @@ class NodeProcess:
         self._signal("KILL")
 
     async def _await_drain(self) -> None:
-        """Wait for the node's `--drain`, which begins anew while a worker says that its tasks have more time left."""
+        """Wait for the node's `--drain` time. The wait restarts whenever a worker reports more time left than that."""
         ends = self.reactor.seconds() + self.drain
         while (left := ends - self.reactor.seconds()) > 0:
             await deferLater(self.reactor, min(left, 1.0))
@@ -281,7 +287,10 @@ class NodeProcess:
         return "unrepeatable" in await self._worker_status()
 
     async def _worker_status(self) -> Mapping[str, Any]:
-        """A worker that is too busy to answer is asked again. The result is empty for another node, or a silent one."""
+        """Return a worker's status, or an empty mapping for another role or a silent worker.
+
+        A worker that is too busy to answer is asked again.
+        """
         pid = self.entry.pid
         deadline = ProgressDeadline(lambda: activity(pid, children=False), PROBE_TIMEOUT, self.reactor.seconds())
         while self.entry.role == "worker" and self.entry.state == "ready":
@@ -293,7 +302,7 @@ class NodeProcess:
         return {}
 
     def _gone(self) -> Deferred[None]:
-        """Note that the process is to end; the result fires when it has ended."""
+        """Mark the node as asked to stop, and return a Deferred that fires when it has exited."""
         if not self.alive:
             return succeed(None)
         self.entry = evolve(self.entry, asked=True)
@@ -341,7 +350,7 @@ class NodeProcess:
         return self.link.stop()
 
     def release(self) -> Deferred[None]:
-        """Leave the process alone."""
+        """Stop watching the process, and leave it running."""
         if self._process is not None:
             self._process.release()
         self.output.close()
