@@ -16,9 +16,9 @@ from dida.protocols.wire.runs import FAILED
 from dida.scheduler.runs.run_record import RunRecord
 
 INTERVAL, POINTS = 5.0, 180
-"""The series of runs: seconds per point, and the most points."""
+"""The seconds per point in the time series of runs, and the most points in it."""
 SLOT, SLOTS = 30.0, 10
-"""The window for steps: seconds by which it slides, and its length in those."""
+"""The seconds per slot of the sliding window for step statistics, and the number of slots in it."""
 MAX_OPERATORS = 500
 """The most pairs of operator and deployment that are counted in one slot."""
 GROWTH = 1.1
@@ -41,7 +41,7 @@ class Tally:
         self.buckets[round(log(max(ms, SHORTEST_MS), GROWTH))] += 1
 
     def figures(self, seconds: float) -> dict[str, Any]:
-        """Return the counts, the rate over so many seconds, and the percentiles."""
+        """Return the counts, the rate per second over a period of `seconds`, and the percentiles."""
         buckets = sorted(self.buckets)
         ranks = list(accumulate(self.buckets[each] for each in buckets))
         count = ranks[-1] if ranks else 0
@@ -50,7 +50,7 @@ class Tally:
 
 
 class Activity:
-    """What has finished lately. `now` is in seconds on a steady clock."""
+    """Statistics of the recently finished runs and steps. `now` is in seconds on a monotonic clock."""
 
     def __init__(self, now: float) -> None:
         self.reset(now)

@@ -13,12 +13,13 @@ from dida.scheduler.runs.runs import Runs
 
 
 def adopt(runs: Runs, request: Execute, now: float, ago: float = 0.0, late: float = 0.0) -> RunRecord | None:
-    """Take note of a request that a worker had so many seconds ago; adopt its run if it is unknown here.
+    """Process a step's request that a worker has reported, and adopt its run if it is unknown here. Return the run.
 
-    `late`: time since a worker is known to have had the step; it may have died since, before this incarnation of
-    the scheduler began.
+    The worker had the request `ago` seconds ago. `late` is the time since a worker was last known to have the step.
+    That worker may have died since, before this incarnation of the scheduler began.
 
-    Return None for a run that this incarnation has started and dropped since.
+    Return None if the run is not adopted: it was started or has ended here and was dropped, the table is full, or it is
+    an unknown or outdated child.
     """
     id = request.meta.run
     kept = runs.get(id)
@@ -31,6 +32,7 @@ def adopt(runs: Runs, request: Execute, now: float, ago: float = 0.0, late: floa
         return kept
     elif request.began_in(runs.incarnation) or runs.ids.forgotten(id) or runs.full:
         return None
+
     runs.adopted += 1
     operators = [step.operator for step in request.chain]
     named = request.id
@@ -71,6 +73,7 @@ def adopt(runs: Runs, request: Execute, now: float, ago: float = 0.0, late: floa
         confirmed=dict.fromkeys(range(request.next), request.round),
         carried={request.next - 1: Carried.from_message(request)},
     )
+
     for step in run.chain[request.next :]:
         runs.policy.on_move(step.worker)
     runs.add(run)
@@ -80,14 +83,16 @@ def adopt(runs: Runs, request: Execute, now: float, ago: float = 0.0, late: floa
 
 
 def _follow(runs: Runs, run: RunRecord, request: Execute, in_hand: bool, now: float) -> None:
-    """Note that a step is with another worker than was planned here, chosen without this scheduler.
+    """Update a known run from a reported request, whose step may have gone to a worker that this scheduler did not
+    choose.
 
-    A newer execution than those that are known here supersedes them: what they have done behind the step does not
-    count. If the step is not `in_hand` for certain, its worker must say that it has it, or it is sent from here.
+    A newer execution supersedes the known ones, so their work from that step on does not count. `in_hand` means that
+    the worker certainly has the step. Otherwise it must confirm that, or the step is sent from here.
     """
     step = request.assignment
     if run.state != GOING_ON or request.epoch < run.epoch or step.position >= len(run.chain):
         return
+
     newer = request.epoch > run.epoch
     run.epoch = request.epoch
     if in_hand and step.worker == run.chain[step.position].worker:
@@ -103,6 +108,7 @@ def _follow(runs: Runs, run: RunRecord, request: Execute, in_hand: bool, now: fl
         _take_done(runs, run, request)  # a report has told of this execution first, but not of what it had done
     if request.round > run.round or step.position in run.confirmed:
         return
+
     old = run.chain[step.position]
     later = step.attempt > old.attempt or (step.attempt == old.attempt and step.worker != old.worker)
     if later or (newer and step.worker != old.worker):
@@ -118,7 +124,7 @@ def _follow(runs: Runs, run: RunRecord, request: Execute, in_hand: bool, now: fl
 
 
 def _take_done(runs: Runs, run: RunRecord, request: Execute) -> None:
-    """Take the steps as executed that the execution has behind it: their reports may never come."""
+    """Mark the steps before a request's current one as executed, since their own reports may never come."""
     for done in request.chain[: request.next]:
         if done.position not in run.confirmed:
             runs.confirm(run, done.position)

@@ -1,4 +1,4 @@
-"""An ended run as an archive keeps it: its entry, the terms that find it, and the replies that show it."""
+"""Converts ended runs to archive entries with index terms, and answers requests from those entries."""
 
 from __future__ import annotations
 
@@ -22,18 +22,20 @@ from dida.scheduler.runs.run_view import RunView, result, summary, summary_as_ar
 MAX_VALUE = 4096
 """The most characters of a value in an entry."""
 MAX_CHILDREN = 1000
-"""The most calls and waits of a flow in an entry, and the most steps or records."""
+"""The most items of a list in an archive entry, such as a flow's calls and waits, its steps, or its records."""
 MAX_ENTRY = 2**17
 """The most bytes of an entry's detail. A larger one has its lists, and the values in them, cut further."""
 MAX_CAUSES = 200
 """The most causes in the reply to `failures`."""
 RECENT = 600.0
-"""Seconds after its end for which a run's timestamp is passed on. An old one may name storage nodes that are gone."""
+"""Seconds after a run's end for which replies include its vector timestamp. An old one may name storage nodes that are
+gone.
+"""
 _NEVER = 2**63 - 1
 _TOP = ("top", "")
-"""The term of every run that lists do not leave to its flow."""
+"""The index term of every run that is listed by itself, and not only as part of its flow."""
 EXPECTED = ("expected", "")
-"""The term of every run that has failed with an expected error."""
+"""The index term of every run that has failed with an expected error."""
 
 _encode = msgspec.json.Encoder(enc_hook=str).encode
 
@@ -41,7 +43,10 @@ Position = tuple[int, str]
 
 
 class Search(NamedTuple):
-    """The entries that have all `terms` and one of the `endings`, from `first` back to the place `last`."""
+    """A query for the archive entries that have all `terms` and one of the `endings`.
+
+    It goes back in time, from the position `first` to the sort number `last`.
+    """
 
     terms: list[int]
     endings: list[int]
@@ -49,12 +54,15 @@ class Search(NamedTuple):
     last: int
     cause: str | None = None
     failed_within: tuple[int, int] = (0, _NEVER)
-    """For a search of failures, their earliest time and the time that they precede, in milliseconds since 1970."""
+    """In a search for failures, the half-open range in which they ended, in milliseconds since 1970."""
     lists_expected: bool = True
 
 
 def position(start: float, id: str) -> Position:
-    """Return what listings are sorted by. Within a millisecond, that is the number in the id."""
+    """Return a run's sort key in listings: a sort number, and its id.
+
+    The sort number orders runs by their start in milliseconds, and then by the number in their id.
+    """
     number = id[1:].partition("-")[0]
     return round(start * 1000) * 10**6 + (int(number[-6:]) if number.isdecimal() else 0), id
 
@@ -66,7 +74,7 @@ def start_of(at: Position) -> float:
 
 @lru_cache(1024)
 def term(kind: str, value: str) -> int:
-    """Return the 64-bit hash under which the index has a property of runs."""
+    """Return the index term for a property of runs, such as their queue: a 64-bit hash of its kind and value."""
     return int.from_bytes(blake2b(f"{kind} {value}".encode(), digest_size=8).digest(), signed=True)
 
 
@@ -76,13 +84,13 @@ def _terms(pairs: Iterable[tuple[str, str | None]], tags: Mapping[str, str]) -> 
 
 
 def _place_from(time: float) -> int:
-    """Return the first place of the runs that start at that time or later. Starts are whole milliseconds."""
+    """Return the lowest sort number of a run that starts at `time` or later. Starts are whole milliseconds."""
     ms = round(min(time, 9e9) * 1000)
     return (ms + (ms / 1000 < time)) * 10**6
 
 
 def search(request: ListRuns, first: Position | None) -> Search:
-    """Return what to ask an archive for a listing that continues at `first`."""
+    """Return the archive query for a listing request that continues at the position `first`."""
     pairs = [(name, getattr(request, name)) for name in ("operator", "queue", "application", "key", "record")]
     pairs.append(("sent_by", request.sent_by))
     endings = [
@@ -100,7 +108,9 @@ def search(request: ListRuns, first: Position | None) -> Search:
 
 
 def _shortened(value: Any, length: int, items: int, most: int = MAX_VALUE) -> Any:
-    """Cut lists to so many `items`, the texts in them to `length` characters, and other texts to `most`."""
+    """Shorten a JSON value: cut lists to `items` items, texts in lists to `length` characters, and other texts to
+    `most`.
+    """
     if isinstance(value, str) and len(value) > most:
         return f"{value[:most]}… [cut from {len(value):,} characters]"
     if isinstance(value, dict):
@@ -111,7 +121,7 @@ def _shortened(value: Any, length: int, items: int, most: int = MAX_VALUE) -> An
 
 
 def _first(values: list[Any], count: int) -> list[Any]:
-    """Return so many values, in their order. The failed calls of a tree take the place of earlier ones."""
+    """Return the first `count` values, in order, except that a tree's failed calls displace earlier values."""
     if len(values) <= count:
         return values
     failed = {at for at, each in enumerate(values) if isinstance(each, dict) and each.get("phase") == FAILED}
@@ -138,6 +148,7 @@ def entry_of(
         parts["cause"] = run.cause
     if due != 0:
         parts["due"] = due
+
     whole = _encode(parts)
     detail, length, items = whole, MAX_VALUE, MAX_CHILDREN
     while len(detail) > (MAX_VALUE if detail is whole else MAX_ENTRY):
@@ -146,6 +157,7 @@ def entry_of(
         if not items:
             break
         length, items = (length // 4, items) if length > 64 else (length, items // 2)
+
     parent = run.durable.parent if run.durable else ""
     written = dict.fromkeys(it.key for step in run.steps for it in step.records if it.how not in run.READS)
     pairs = [
@@ -165,7 +177,9 @@ def entry_of(
 
 
 def with_cause(summary: str, detail: str) -> tuple[str, str, str]:
-    """Return the id of the cause of an earlier release's entry, and its summary and detail with that cause."""
+    """Add a failure cause to an entry that an earlier release archived. Return the cause's id, the summary and the
+    detail.
+    """
     parts = msgspec.json.decode(detail)
     outcome = parts["outcome"]
     cause = cause_of(outcome.get("operator", ""), parts["text"], outcome.get("traceback", ""))
@@ -205,7 +219,7 @@ def listed(entry: Entry, record: str | None) -> dict[str, Any]:
 
 
 def answer(entry: Entry, request: Request, now: float) -> Ok:
-    """Answer a request about a run of which only the entry is left. Raises no-such-run if that is not enough."""
+    """Answer a request about a run from its archive entry. Raises no-such-run if the entry is not enough."""
     detail, phase = msgspec.json.decode(entry.detail), ENDINGS[entry.ending]
     match request:
         case Result():

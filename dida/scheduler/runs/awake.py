@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 MAX_GAP = 0.5
-"""The most seconds that count between two ticks, which are due every quarter of a second."""
+"""The longest gap between two ticks that counts in full, in seconds. Ticks are due every quarter of a second."""
 
 
 class AwakeClock:
-    """The seconds for which a process was able to hear its peers. `now` is on the steady clock."""
+    """Counts the seconds for which this process was not stalled, and so could hear its peers. `now` is monotonic."""
 
     def __init__(self, now: float) -> None:
         self._ticked = now

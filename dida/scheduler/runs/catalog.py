@@ -1,7 +1,8 @@
 """Answers which workers can execute a step, from what they have offered (`dida.scheduler.runs.offers`).
 
 A worker that has not reported may have any operator. No worker gets an operator that it lacks, and a chain with an
-operator that every worker lacks is not started. `dida.scheduler.runs.declared_code` has what the code says of itself.
+operator that every worker lacks is not started. What the code itself declares is in
+`dida.scheduler.runs.declared_code`.
 """
 
 from __future__ import annotations
@@ -29,13 +30,13 @@ NO_BUILD = ""
 
 
 class Catalog:
-    """The questions about the workers and their own code."""
+    """Answers which workers can execute what, for the workers' own code. `of` returns the catalog of a deployment."""
 
     code = ""
-    """The workers' own code has no version."""
+    """The deployment version that this catalog describes. It is empty, because the workers' own code has none."""
 
     def __init__(self, declared: DeclaredCode | None = None) -> None:
-        """`declared` replaces the specs that workers and deployments report."""
+        """Create an empty catalog. A given `declared` replaces the specs that workers and deployments report."""
         self.offers = Offers(declared)
         self.declared = self.offers.declared
         self.blobs = ""
@@ -53,7 +54,7 @@ class Catalog:
 
     @remembered
     def preferring(self, build: str | None, workers: Places) -> Places:
-        """Return the workers of a build, or all of them if it has none."""
+        """Return the workers that run `build`, or all the workers if none does."""
         if build is None:
             return workers
         return among(workers, lambda id: self.build_of(id) == build) or workers
@@ -96,7 +97,7 @@ class Catalog:
         return not code and operator in self.offers.everywhere
 
     def with_label(self, label: str, workers: Places) -> Places:
-        """Return the workers that have a label, or all of several that are separated by spaces."""
+        """Return the workers that have a label. If `label` lists several, separated by spaces, they must have all."""
         if not label or (label == UNRESERVED and not self.offers.reservations.queues):
             return workers
         for each in label.split():
@@ -130,7 +131,8 @@ class Catalog:
         return next(filter(None, problems), "") or self.declared.listed(operator, code).problem
 
     def is_awaited(self, operator: str, call: CallInfo | None, code: str, workers: Places) -> bool:
-        """Return True if a durable run waits while the workers lack an operator, and is neither refused nor failed.
+        """Return True if a durable run should wait for an operator that the workers lack, instead of being refused or
+        failed.
 
         A name that was given as text may be misspelt, but nobody can tell while an import is broken.
         """
@@ -151,7 +153,10 @@ class Catalog:
 
     @remembered
     def able(self, operator: str, workers: Places) -> Places:
-        """Return the workers that are not known to lack the operator. Broken ones count only if all are broken."""
+        """Return the workers that are not known to lack the operator.
+
+        Workers that have failed to import it are returned only if there are no others.
+        """
         workers = self.with_label(self.declared.spec(operator, "").label, workers)
         lists = self.offers.lists
         if self.offers.builds and not workers.keys() <= lists.keys():  # a newcomer may run another image
@@ -162,7 +167,7 @@ class Catalog:
 
     @remembered
     def knowing(self, semantics: int, workers: Places) -> Places:
-        """Return the workers that know those rules for flows."""
+        """Return the workers that support the given version of the flow semantics."""
         return among(workers, lambda id: self.offers.semantics.get(id, SEMANTICS) >= semantics)
 
     @remembered
@@ -174,11 +179,14 @@ class Catalog:
 
     @property
     def blob_store(self) -> dict[str, object]:
-        """The reply to `blobs`. New values are paused while a worker would take a reference for the value itself."""
+        """The reply to `blobs`: the store's location, and whether new blobs are paused.
+
+        They are paused while some worker is too old for blobs, and would mistake a reference for the value.
+        """
         return {"location": self.blobs, **({"paused": True} if self.offers.without_blobs else {})}
 
     def common_semantics(self) -> int:
-        """Return the rules for a flow that starts now: the newest that every worker knows."""
+        """Return the version of the flow semantics for a new flow: the newest that every worker supports."""
         return min([SEMANTICS, *self.offers.semantics.values()])
 
     @remembered
@@ -208,7 +216,7 @@ class Catalog:
         return next((operator for operator in operators if workers and not self.able(operator, workers)), None)
 
     def hint(self, operator: str, workers: Places) -> str:
-        """Return a hint what a client may have meant by an operator that all these workers lack."""
+        """Return a hint for the user about an operator that all these workers lack: why, or which name may be meant."""
         if (label := self.declared.spec(operator, "").label) and not self.with_label(label, workers):
             return label_hint(label)
         lists = self.offers.lists
@@ -221,16 +229,16 @@ class Catalog:
 
 @define
 class BundleCatalog:
-    """The operators of one deployment, with the queries of `Catalog`. Workers differ in engines and labels."""
+    """The counterpart of `Catalog` for one deployment. Workers share its code, and differ in engines and labels."""
 
     code: str
     manifest: Manifest | None
-    """None if this scheduler has not loaded it; then it may have any operator."""
+    """The deployment's manifest, or None if this scheduler has not loaded it. It may then have any operator."""
     _workers: Catalog
 
     @property
     def offers(self) -> Offers:
-        """The workers' offers, whose revision says how long an answer holds."""
+        """The workers' offers. Cached answers are valid until their `revision` changes."""
         return self._workers.offers
 
     @remembered
@@ -283,7 +291,7 @@ class BundleCatalog:
 
 
 def meant(name: str, names: Collection[str], code: str = "") -> str:
-    """Return a hint which of `names` may have been meant."""
+    """Return a hint for an unknown operator name: the closest of `names`, or else advice on what to check."""
     by_lower = {each.lower(): each for each in sorted(names)}
     longer = [each for lower, each in by_lower.items() if lower.startswith(name.lower())]
     near = longer or [by_lower[each] for each in get_close_matches(name.lower(), by_lower, n=1)]

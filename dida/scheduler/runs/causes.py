@@ -1,4 +1,4 @@
-"""The cause of a failure: the operator, the exception's type and the application's innermost function.
+"""Derives the *cause* by which failures are grouped: operator, exception type and innermost application function.
 
 A cause follows from a failure's kind and traceback. A failure without a kind, such as one that an earlier release has
 stored or reported, gets it from the words of its reason. So does a flow that a failed call has ended. A cause leaves
@@ -36,11 +36,13 @@ _WITHOUT_EXCEPTION = {
     FailureKind.LOST_WORKER: "^was lost|^lost its|when they died|its (process|runner)",
     FailureKind.INVALID_VALUE: "^failed: ",
 }
-"""The patterns of the reasons that name no exception. The first match counts."""
+"""The pattern for each kind of failure whose reason names no exception. The first match counts."""
 
 
 class Cause(Struct, frozen=True):
-    """What failures have in common. `function` is `FILE:NAME`, or empty if no code of the application has raised."""
+    """The key by which similar failures are grouped. `function` is `FILE:NAME`, or empty if no
+    application code raised.
+    """
 
     operator: str
     type: str
@@ -84,7 +86,10 @@ def _type_of(reason: str) -> str:
 
 
 def _innermost_function(traceback: str, operator: str) -> str:
-    """Return `FILE:NAME`. An exception group counts as its first exception, as it does in the reason."""
+    """Return the innermost application function of a traceback as `FILE:NAME`, or an empty string.
+
+    An exception group counts as its first exception, as it does in the reason.
+    """
     frames = application_frames(traceback.partition(_SECOND_IN_GROUP)[0], operator)
     frames = [frame for frame in frames if frame.function.isidentifier()] or frames  # no lambdas or comprehensions
     if not frames:
@@ -104,7 +109,10 @@ def _below_shared_directory(path: str, other: str) -> str:
 
 
 def whole_cause(prefix: str, matching: Collection[str]) -> str:
-    """Return the one id that begins with a prefix, or the prefix if there is none. Raises BadRequest for several."""
+    """Expand a prefix of a cause id to the one `matching` id, or return it as it is if none matches.
+
+    Raises BadRequest if several match.
+    """
     if len(matching) > 1:
         raise BadRequest(f"cause {prefix} may mean {' or '.join(sorted(matching))}: give more of its digits")
     return next(iter(matching), prefix)

@@ -1,4 +1,4 @@
-"""Which runs have changed lately, for those who watch them all."""
+"""Tracks which runs have changed lately, for clients that watch all runs."""
 
 from __future__ import annotations
 
@@ -8,17 +8,17 @@ from itertools import takewhile
 from attrs import Factory, define
 
 MOST = 10_000
-"""Runs whose last change is remembered."""
+"""The most runs whose last change is remembered."""
 
 
 @define
 class ChangedRuns:
-    """The runs by their last change; each change has a number."""
+    """The recently changed runs, ordered by their last change. Each change has a sequence number."""
 
     number: int = 0
-    """That of the newest change."""
+    """The sequence number of the newest change."""
     _at: OrderedDict[str, int] = Factory(OrderedDict)
-    """Run to the number of its last change, the newest last."""
+    """The number of each run's last change, by run id, newest last."""
     _dropped: int = 0
     """The number of the newest change that is not remembered any more."""
 
@@ -33,9 +33,9 @@ class ChangedRuns:
             self._dropped = self._at.popitem(last=False)[1]
 
     def after(self, number: int) -> list[str]:
-        """Return the runs that have changed after that change, the newest change first."""
+        """Return the ids of the runs that have changed since the change `number`, most recent first."""
         return [run for run, _ in takewhile(lambda each: each[1] > number, reversed(self._at.items()))]
 
     def has_gap(self, number: int) -> bool:
-        """Return True if runs that have changed after that change are not remembered any more."""
+        """Return True if some changes since the change `number` have been forgotten."""
         return number < self._dropped

@@ -18,7 +18,7 @@ from dida.protocols.wire.sensitive import Patterns
 from dida.protocols.wire.specs import Specs, TaskSpec, merged
 
 MAX_NAMES = 20_000
-"""The most operators that are kept of one worker; a worker with more may have any operator."""
+"""The most operator names that are stored for one worker. A worker with more counts as possibly having any operator."""
 UNLISTED = TaskSpec(is_complete=False)
 """Stands for the spec of a name that the code is not known to have."""
 
@@ -35,29 +35,34 @@ class OwnCode(NamedTuple):
     is_outdated: bool = False
     """True for a worker that is too old to report what is sensitive."""
     other_queues: tuple[ChangeQueue, ...] = ()
-    """The limits beside the code for queues that only senders name."""
+    """The limits that are configured alongside the code for queues that only senders name."""
 
 
 class DeclaredCode:
-    """`on_change` is called whenever a spec may have changed. Only `Offers` passes on what workers report."""
+    """The task specs, queues and schedules that deployments and the workers' own code declare.
+
+    `on_change` is called whenever a spec may have changed. Workers' reports must come through `Offers`.
+    """
 
     def __init__(self, on_change: Callable[[], None]) -> None:
         self._on_change = on_change
         self._reports: dict[str, OwnCode] = {}
-        """By worker, in the order of their last changes."""
+        """Each worker's report about its own code, least recently changed first."""
         self._listed: Specs = {}
         self._last_known: dict[str, TaskSpec] = {}
-        """The listed specs, and those of workers that have gone, until another one lists those names."""
+        """The specs that workers list now, and those of departed workers until another worker lists the same name."""
         self._own_patterns: frozenset[str] = frozenset()
         self.sensitive = Patterns()
-        """The patterns of the workers' own code and of the current deployment."""
+        """The name patterns of the sensitive operators, in the workers' own code and in the current deployment."""
         self.bundles: dict[str, Manifest] = {}
         self.current = ""
-        """The version for new plain runs."""
+        """The current deployment, which new plain runs use. It is empty for the workers' own code."""
         self.deployed = 0.0
-        """When that became current, in seconds since 1970."""
+        """When the current deployment became current, in seconds since 1970."""
         self.has_pools = self.has_labels = self.has_rates = self.has_incomplete = False
-        """Each is True once any spec has had that property. Until then, runs skip all that is about it."""
+        """Whether any spec has ever had a pool, a label or a rate, or been incomplete. Until then, runs skip those
+        checks.
+        """
         self.needed: frozenset[str] = frozenset()
         """The operators of the workers' own code whose incomplete specs some run has asked about."""
         self._declarations: dict[str, Declaration] = {}
@@ -67,12 +72,14 @@ class DeclaredCode:
         self.periodic: Mapping[str, Periodic] = self._periodic
         """The periodic tasks of each worker that has imported an application of its own."""
         self.declaration_changes = 0
-        """It grows whenever those two change."""
+        """A counter that grows whenever `declarations` or `periodic` changes."""
 
     # --- reports --------------------------------------------------------------------------------
 
     def on_report(self, worker: str, code: OwnCode | None) -> None:
-        """Take note of a worker's own code. None is for one that has gone, or may be back with other code."""
+        """Record a worker's report about its own code. `code` is None if the worker has gone, or may be back with other
+        code.
+        """
         if code == self._reports.get(worker):
             return
         self._reports.pop(worker, None)
@@ -122,7 +129,10 @@ class DeclaredCode:
         self._on_change()
 
     def _collect_patterns(self) -> None:
-        """A pattern lasts until a worker has imported an operator that it matches, and no worker reports it."""
+        """Rebuild the patterns of sensitive operators from the reports and the current deployment.
+
+        A pattern that no worker reports any more stays until a worker has imported an operator that it matches.
+        """
         reports = self._reports.values()
         patterns = frozenset[str]().union(*(each.sensitive for each in reports))
         if dropped := self._own_patterns - patterns:
@@ -145,7 +155,10 @@ class DeclaredCode:
         return specs.get(name, UNLISTED)
 
     def is_pending(self, name: str, version: str) -> bool:
-        """Return True if the code has a run's operator, but no worker has completed its spec. It is then `needed`."""
+        """Return True if the code lists an operator, but no worker has completed its spec yet.
+
+        For the workers' own code, this also adds the operator to `needed`.
+        """
         if not self.has_incomplete:
             return False
         spec = self.listed(name, version)

@@ -9,7 +9,7 @@ from typing import Generic, TypeVar
 T = TypeVar("T")
 
 SUCCESS_SHARE = 0.25
-"""The part of the room that older failures cannot take from successes, whose clients may not have read them yet."""
+"""The share of the room that older failures cannot take from successes, whose clients may not have read them yet."""
 
 
 class EndedRuns(Generic[T]):
@@ -17,7 +17,7 @@ class EndedRuns(Generic[T]):
 
     def __init__(self) -> None:
         self._successes: OrderedDict[T, tuple[int, int]] = OrderedDict()
-        """Oldest first, each with its place in the order of all ends, and its size."""
+        """The successful runs, oldest first, each with its sequence number among all ended runs, and its size."""
         self._failures: OrderedDict[T, tuple[int, int]] = OrderedDict()
         self._places = count(1)
         self._success_bytes = 0
@@ -66,7 +66,9 @@ class EndedRuns(Generic[T]):
         return next(iter(self._failures if failed else self._successes), None)
 
     def next_to_drop(self, by_size: bool) -> T:
-        """Return the run that makes room, when there are too many or (`by_size`) they are too large."""
+        """Return the run to drop next, because there are too many runs or, with `by_size`, they take
+        too much memory.
+        """
         if not (self._successes and self._failures):
             return next(iter(self._successes or self._failures))
         success, (place, size) = next(iter(self._successes.items()))

@@ -26,7 +26,7 @@ def on_ended(
     ago: float = 0.0,
     epoch: Epoch = FIRST,
 ) -> RunRecord | None:
-    """End a run: the last operator was executed so many seconds ago.
+    """End a run as done, because its last operator finished `ago` seconds ago. Return the run.
 
     Return None if it had ended before, or goes on in a higher epoch.
     """
@@ -60,9 +60,9 @@ def on_failed(
     parts: ReasonParts | None = None,
     traceback: str = "",
 ) -> RunRecord | None:
-    """Fail a run. Return None if it had ended before, or goes on elsewhere. `epoch`: of the worker that reports.
+    """Fail a run and return it. Return None if it had ended before, or goes on in another attempt or execution.
 
-    A failure that is not `final` may be amended, and is counted by `finalize`.
+    `epoch` is that of the reporting worker. A failure that is not `final` may be amended, and is counted by `finalize`.
     """
     run = runs[id]
     if run.state != GOING_ON or (epoch is not None and epoch < run.epoch):
@@ -75,6 +75,7 @@ def on_failed(
         epochs.start_new_epoch(runs, run, epoch or FIRST)
         run.current_since, run.redispatch_reason = now, "it depended on lost updates"
         return None
+
     run.steps = steps(chain, run.why, run.printed) if chain else run.executed
     run.reason, run.failure_kind, run.expected = reason, kind, expected
     run.reason_parts = parts
@@ -91,7 +92,7 @@ def on_failed(
 
 
 def finalize(runs: Runs, run: RunRecord) -> None:
-    """Count a run whose failure was not final, with the outcome that it has now."""
+    """Add a run whose failure was provisional to the metrics, with the outcome that it has now."""
     if run in runs.provisional:
         runs.provisional.remove(run)
         runs.count(run)
@@ -100,9 +101,9 @@ def finalize(runs: Runs, run: RunRecord) -> None:
 def amend(
     runs: Runs, run: RunRecord, reason: str, outputs: Mapping[int, str] | None = None, seen: Iterable[Timestamp] = ()
 ) -> None:
-    """Correct a failure that nobody has heard of. Without a `reason` the run is done.
+    """Correct a failure before any client has heard of it. An empty `reason` turns it into a success.
 
-    `outputs`: of the steps that have committed after all, by position; the run got no further than the last one.
+    `outputs` has, by position, the outputs of the steps that committed after all. The run got no further than the last.
     """
     if not reason.startswith(run.reason):  # the parts stay valid if something is only appended
         run.reason_parts = None
@@ -124,7 +125,9 @@ def amend(
 
 
 def expire(runs: Runs, now: float, final: bool = True) -> list[RunRecord]:
-    """Fail the runs that are past their deadline. `final`: as for `on_failed`."""
+    """Fail and return the runs that are past their deadline. Unless `final`, a plain run's failure may still be
+    amended.
+    """
     late = []
     for run in list(runs.open):
         if run.parent and run.redispatch_reason:  # a durable run waits for workers

@@ -8,14 +8,13 @@ from dida.scheduler.runs.run_record import RunRecord
 from dida.scheduler.runs.runs import Runs
 
 SEAL = 1_000_000
-"""How far above the known ones the epoch is that no other scheduler's can exceed."""
+"""How far above the known epochs a sealing epoch is numbered, so that no other scheduler's epoch can exceed it."""
 
 
 def start_new_epoch(runs: Runs, run: RunRecord, above: Epoch = FIRST, position: int | None = None) -> None:
-    """Let the run go on as a new execution from that position, or the current one.
+    """Continue a run as a new execution, from the step at `position` or else from its current step.
 
-    It supersedes all executions that are known here, and that of the epoch `above`. What those have done behind the
-    position does not count.
+    The new epoch is above all known ones, and above `above`. Their work from that step on does not count.
     """
     if position is None:
         position = run.current.position if run.current is not None else len(run.chain)
@@ -25,7 +24,9 @@ def start_new_epoch(runs: Runs, run: RunRecord, above: Epoch = FIRST, position: 
 
 
 def learn_epoch(runs: Runs, run: RunRecord, epoch: Epoch, position: int) -> None:
-    """Note that an execution is at that position. If it is newer, what others did from there on does not count."""
+    """Note that the execution `epoch` is at `position`. If it is newer, older executions' work from there on does not
+    count.
+    """
     if epoch > run.epoch:
         run.epoch = epoch
         runs.reopen_from(run, position)
@@ -42,7 +43,10 @@ def seal(runs: Runs, run: RunRecord, reported: Epoch = FIRST) -> Epoch:
 
 
 def on_sealed(runs: Runs, run: RunRecord, epoch: Epoch, now: float, borne_out: bool) -> None:
-    """Note that the storage is fenced to that epoch; let the run go on unless its outcome is `borne_out`."""
+    """Note that the storage is fenced to the sealing `epoch`.
+
+    Unless the reported outcome has passed verification (`borne_out`), an open run goes on in a new execution.
+    """
     run.epoch, run.sealed = epoch, True
     if not borne_out and run.state == GOING_ON:
         start_new_epoch(runs, run)
@@ -61,7 +65,7 @@ def on_superseded(runs: Runs, id: str, by: Epoch, now: float) -> None:
 
 
 def on_returned(runs: Runs, id: str, position: int, round: int, now: float, epoch: Epoch = FIRST) -> None:
-    """Go back to the step at `position`: updates were lost."""
+    """Rewind a run to the step at `position`, after a worker has reported that storage updates were lost."""
     run = runs.reported(id)
     if run.state == GOING_ON and position < len(run.chain) and round >= run.round and epoch >= run.epoch:
         rival = run.epoch.number == epoch.number and run.epoch != epoch

@@ -1,4 +1,4 @@
-"""Says when the runs of a cause have nearly all failed on one worker, whose machine may then be to blame."""
+"""Detects when nearly all failures with one cause happened on one worker, whose machine may then be to blame."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 from dida.scheduler.runs.catalog import Catalog, Places
 
 NEWEST_RUNS = 200
-"""The most runs of a cause that are looked at."""
+"""How many of a cause's newest failed runs are examined."""
 LEAST_RUNS = 5
 NEARLY_ALL = 0.9
 
@@ -20,7 +20,10 @@ class FailedStep(NamedTuple):
 
 
 def usual_worker(steps: Sequence[FailedStep], catalog: Catalog, workers: Places) -> dict[str, Any]:
-    """Return the members that name such a worker for a cause, or none. Workflows fail wherever their calls have."""
+    """Return a `mostly_on` field if nearly all of these failed steps were on one worker, though others could take them.
+
+    Otherwise return no field. Workflows are left out, since they fail wherever their calls have failed.
+    """
     code = catalog.declared.current
     tasks = [it for it in steps if it.operator and it.worker and not catalog.declared.listed(it.operator, code).is_flow]
     if len(tasks) < LEAST_RUNS:

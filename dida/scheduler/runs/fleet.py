@@ -1,4 +1,4 @@
-"""Lets the catalog answer each question about the reachable workers once, instead of once for every step."""
+"""Caches the catalog's answers about a set of reachable workers, so that they are not computed again for every step."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ Places = Mapping[str, tuple[str, int]]
 """Reachable workers, with host and port."""
 
 MAX_ANSWERS = 256
-"""The most answers that are kept about one fleet. Clients can name any number of operators."""
+"""The most cached answers for one `Fleet`. It needs a limit because clients can name any number of operators."""
 
 
 class Fleet(dict[str, tuple[str, int]]):
-    """Workers with their hosts and ports. Nobody may change a fleet, or an answer about it.
+    """A mapping of worker ids to hosts and ports that also caches the catalog's answers about those workers.
 
-    The answers hold for one `Offers.revision`.
+    The answers hold for one `Offers.revision`. Nobody may change a fleet, or a cached answer.
     """
 
     __slots__ = ("answers", "revision")
@@ -30,7 +30,7 @@ class Fleet(dict[str, tuple[str, int]]):
 
 
 def remembered(question: F) -> F:
-    """Decorate a catalog's method whose last argument is the workers, so that a `Fleet` keeps its answer."""
+    """Decorate a catalog method so that its result is cached in its last argument, if that is a `Fleet`."""
 
     @wraps(question)
     def ask(catalog: Any, *arguments: Any) -> Any:

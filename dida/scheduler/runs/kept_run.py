@@ -16,7 +16,7 @@ from dida.scheduler.runs.run_record import FOREVER, Carried, RunRecord
 
 
 class KeptRun(Struct, frozen=True, omit_defaults=True):
-    """The stored form of a `RunRecord`. Its members keep their names when those of the record change."""
+    """The stored form of a `RunRecord`. Its fields keep their names when those of `RunRecord` are renamed."""
 
     id: str
     input: str
@@ -33,7 +33,7 @@ class KeptRun(Struct, frozen=True, omit_defaults=True):
     reason: str = ""
     failed_at: int | None = None
     printed: str = ""
-    """What the operator has printed of which it failed."""
+    """What the failed operator has printed."""
     traceback: str = ""
     failure_kind: str = ""
     expected: bool = False
@@ -43,12 +43,12 @@ class KeptRun(Struct, frozen=True, omit_defaults=True):
     steps: tuple[Step, ...] = ()
     values: tuple[KnownValue, ...] = ()
     left: float | None = None
-    """What remained of a deadline that the client gave."""
+    """The seconds that remained of the client's deadline, or None if the client gave none."""
     limit: float = 0.0
     done: tuple[Assignment, ...] = ()
     """The steps before the current one."""
     carried: Carried = Carried()
-    """What they have passed on."""
+    """What the steps in `done` have passed on to the current step."""
     epoch: Epoch = FIRST
     code: str = ""
     call: CallInfo | None = None
@@ -63,7 +63,7 @@ class KeptRun(Struct, frozen=True, omit_defaults=True):
 
 
 def kept(run: RunRecord, now: float = 0.0) -> KeptRun:
-    """Return what is to be kept of a run as it is now."""
+    """Return the stored form of a run's current state."""
     asked = KeptRun(
         id=run.id,
         input=run.input,
@@ -170,7 +170,7 @@ def encoded(kept: KeptRun) -> str:
 
 
 def decoded(text: str) -> KeptRun:
-    """Return the run that `encoded` has written; BadRequest if it is none."""
+    """Parse the JSON that `encoded` has written. Raises BadRequest if it is not a valid run."""
     try:
         members = msgspec.json.decode(text)
     except ValueError as problem:

@@ -1,4 +1,4 @@
-"""The lost updates that each client was told about, so that a loss fails only one of its runs.
+"""Remembers which lost storage updates each client was told about, so that a loss fails only one of its runs.
 
 A client that never asks for results, or has many runs in flight, goes on sending a timestamp with the lost updates.
 """
@@ -27,7 +27,11 @@ class ReportedLosses:
         return {stream: count for stream, count in after.items() if (client, stream) in self._reported}
 
     def excuse(self, run: RunRecord, lost: Mapping[str, int]) -> bool:
-        """Note that a run met lost updates. If that is old news to its client, remove them from it and return True."""
+        """Return True if a run may go on despite lost updates, because they have already failed another run of its
+        client.
+
+        They are then removed from the run's timestamps. Otherwise the loss is remembered for that client.
+        """
         if not run.client:
             return False
         inherited = all(run.since.get(stream, -1) >= count for stream, count in lost.items())

@@ -1,4 +1,4 @@
-"""Decides which worker imports an operator of its own folder, when a run needs the spec.
+"""Decides which worker imports an operator of the workers' own code, when a run needs the operator's spec.
 
 An import may hang or crash its worker. So one worker is asked at a time, and all of them only once it has failed.
 """
@@ -19,12 +19,15 @@ class NeededImports:
         self._suspect: set[str] = set()
 
     def has_more_for(self, worker: str, offered: Collection[str]) -> bool:
-        """Return True if a worker that has `offered` those operators should be asked now."""
+        """Return True if a worker should now be asked to import more of the operators that it has `offered`."""
         new = self._declared.needed - self._asked.get(worker, frozenset())
         return any(name in offered and self._is_free(name) for name in new)
 
     def assign(self, worker: str, offered: Collection[str] | None) -> tuple[tuple[str, ...], tuple[str, ...]]:
-        """Return a request's `needed` and `suspect` operators. A busy worker offers None, and gets no more."""
+        """Choose the operators that a worker is asked to import. Return them, and those suspected of harming a worker.
+
+        For a busy worker, `offered` is None, and it gets no new ones.
+        """
         before = self._asked.pop(worker, frozenset())
         possible = self._declared.needed.intersection(before if offered is None else offered)
         names = sorted(name for name in possible if name in before or self._is_free(name))
@@ -34,7 +37,9 @@ class NeededImports:
         return tuple(names), tuple(name for name in names if name in self._suspect)
 
     def on_lost(self, worker: str) -> None:
-        """Give the imports of a worker that has gone or is silent to others. One of them may be the cause."""
+        """Free the imports of a lost or silent worker for other workers, and mark them as suspect, since one may be the
+        cause.
+        """
         self._suspect |= self._asked.pop(worker, frozenset()) & self._declared.needed
 
     def _is_free(self, name: str) -> bool:

@@ -18,7 +18,7 @@ from dida.scheduler.runs.catalog import Catalog, Places
 from dida.scheduler.runs.run_record import RunRecord
 
 NO_FREE_PROCESS = "it was waiting for a free process of a pool"
-"""The `redispatch_reason` of a run that waits here."""
+"""The `redispatch_reason` of a run that waits at the scheduler for a pool process."""
 
 
 class Pools:
@@ -33,7 +33,7 @@ class Pools:
         self._taken: Counter[str] = Counter()
 
     def note(self, run: RunRecord, step: Assignment | None) -> None:
-        """Note a run's current step, or with None that the run has ended."""
+        """Update which worker's process a run occupies, given its current `step`. None frees the process."""
         if step is not None and self.waiting.get(run) is step:
             return
         self.waiting.pop(run, None)
@@ -43,13 +43,15 @@ class Pools:
             self._taken[step.worker] += 1
 
     def hold(self, run: RunRecord, step: Assignment) -> None:
-        """Let a run wait. One that is waiting already keeps its place."""
+        """Make a run wait for a free process. A run that is already waiting keeps its position."""
         self._release(run)
         self.waiting[run] = run.queued = step
         run.redispatch_reason = NO_FREE_PROCESS
 
     def free(self, workers: Places, run: RunRecord | None = None) -> dict[str, int]:
-        """Return the number of free processes of each worker that has some. That of a run counts as free."""
+        """Return the number of free processes of each worker that has any. The process that `run` occupies counts as
+        free.
+        """
         return dict(self._with_free(workers, self.workers.get(run, "") if run is not None else ""))
 
     def is_needed_by(self, run: RunRecord) -> bool:
@@ -61,7 +63,7 @@ class Pools:
         return self._taken.get(worker, 0)
 
     def has_room(self, worker: str, workers: Places, run: RunRecord) -> bool:
-        """Return True if that worker, among those, has a process for a run."""
+        """Return True if `worker` has a process for `run`, when each group's limit is divided among `workers`."""
         share = self._catalog.pool_shares(workers).get(worker, 0)
         return self._free_at(worker, share, self.workers.get(run, "")) > 0
 

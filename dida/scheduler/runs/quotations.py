@@ -6,11 +6,11 @@ import json
 from collections.abc import Iterable
 
 QUOTED = 20
-"""A text quotes a message if it has so many of its first characters, since either may have been cut."""
+"""How many leading characters of a message a text must contain to count as quoting it, since either may be cut."""
 
 
 def quotes_any(text: str, messages: Iterable[str]) -> bool:
-    """Return True if a text has one of those messages."""
+    """Return True if `text` contains the beginning of any of the `messages`, plain or escaped."""
     return any(spelling in text for message in messages for spelling in _spellings(message[:QUOTED]))
 
 

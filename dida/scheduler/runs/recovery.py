@@ -13,27 +13,31 @@ from dida.scheduler.runs.run_record import RunRecord
 from dida.scheduler.runs.runs import Runs
 
 SUSPECTS = 10
-"""The most steps lost with a worker for which each of them is suspected the first time."""
+"""The most steps that may be lost with one worker for each to be suspected of killing it, even on its first loss."""
 MAX_ATTEMPTS = 5
-"""The most executions of one step that may end with the loss of its worker; after one more the run has failed."""
+"""A run fails once this many workers were lost while one of its steps may have been executing on them."""
 MAX_LOSSES = 50
-"""The same, counting also the workers at which the step was only queued."""
+"""A run fails once this many workers were lost with one of its steps, even if the step was only queued there."""
 
 
 def lost_runs(runs: Runs, lost_at: Mapping[str, float], there: Collection[str], now: float) -> list[RunRecord]:
-    """Return the runs whose current step was with a worker that was lost (`lost_at`) or is not `there`."""
+    """Return the runs whose current step was on a worker that was lost (`lost_at`), or is no longer in `there`."""
     return [run for run in runs.open if run.is_lost(lost_at, there, now)]
 
 
 def doubtful_runs(
     runs: Runs, lost_at: Mapping[str, float], now: float, spared: Callable[[RunRecord], bool] = lambda run: False
 ) -> list[RunRecord]:
-    """Return the runs whose current step nobody may have: the worker before was lost, maybe before it handed on.
+    """Start a new epoch for the runs whose current step may not have reached any worker, and return them.
 
-    Or its own worker was lost, and the step before it was reported so shortly after that it may have been reported
-    late. Or that report is all that is known of the run, and its worker has not reported that it has it (`doubts`).
-    They must be sent (see `Runs.to_redispatch`) to the worker of the step, which recognises a duplicate. `spared` runs
-    are left as they are for now.
+    A step is doubtful in three cases:
+
+    - The previous step's worker was lost, perhaps before it handed the step on.
+    - Its own worker was lost, and the previous step's report came so soon afterwards that it may have been late.
+    - No worker has confirmed in time that it has the step (`Runs.doubts`).
+
+    The step must be sent again (`Runs.to_redispatch`), and its worker recognises a duplicate. In the first two cases,
+    `spared` runs are left alone for now.
     """
     found = []
     run: RunRecord | None

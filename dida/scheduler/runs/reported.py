@@ -24,7 +24,7 @@ from dida.scheduler.runs.run_record import Carried, RunRecord
 from dida.scheduler.runs.runs import Runs
 
 MAX_PRINTED = 256 * 1024
-"""The most characters that are kept of what the operators of a run print."""
+"""The most characters of printed output that are stored for one run."""
 
 
 def on_report(runs: Runs, it: Request, workers: Places, now: float) -> Ok:
@@ -85,7 +85,10 @@ def _note_pauses(runs: Runs, report: Holding) -> None:
 
 
 def on_outcome(runs: Runs, it: Ended | Failed, epoch: Epoch, now: float) -> RunRecord | None:
-    """End a run with an outcome that counts in `epoch`. Return None if it was superseded."""
+    """End a run with a worker's report of its success or failure, which counts as coming from `epoch`.
+
+    Return the run, or None if the report does not end it, as when it was superseded.
+    """
     if isinstance(it, Ended):
         on_printed(runs, it.run, len(it.chain) - 1, it.printed)
         record = runs[it.run]
@@ -135,15 +138,16 @@ def on_completed(
 ) -> Assignment | None:
     """Note that a worker has executed the operator at `position`. A late or repeated report changes nothing.
 
-    `ago`: age of the report. If it is late, the worker of the next step may have died before this incarnation of
-    the scheduler began.
+    `ago` is the age of the report. If it is old, the next step's worker may have died before this incarnation of the
+    scheduler began.
 
-    With `workers`, return the next step if another one of them than planned is to execute it.
+    If `workers` is given, the next step's worker is chosen again. Return that step if its worker has changed.
     """
     run = runs.reported(id)
     late = epoch < run.epoch and position >= run.continued_epochs.get(epoch, -1)
     if run.state != GOING_ON or position >= len(run.chain) or round < run.round or late:
         return None
+
     older = epoch < run.epoch  # the run has been sent anew behind this step, or will be
     epochs.learn_epoch(runs, run, epoch, position)
     run.carried[position] = carried
@@ -154,6 +158,7 @@ def on_completed(
         runs.go_back(run, position, round)
     if position in run.confirmed:
         return None
+
     done = step if step is not None else replace(run.chain[position], ms=ms)
     runs.confirm(run, position)
     run.chain[position] = done if done.position == position else replace(done, position=position)
@@ -165,6 +170,7 @@ def on_completed(
     run.redispatch_reason = run.redispatch_reason if older else ""
     runs.policy.on_turn(run.active_worker, "")
     run.active_worker = ""
+
     new = None
     due = run.current
     if due is None or due.position == position + 1:  # else it was handed on before, if at all
@@ -175,7 +181,9 @@ def on_completed(
 
 
 def on_holding(runs: Runs, worker: str, id: str, left: float, queued: bool, now: float) -> bool:
-    """Note that a worker has a step of the run, with so many seconds left. Return False if the run has failed."""
+    """Note that a worker holds a step of a run, with `left` seconds to its deadline. Return False if the run has
+    failed.
+    """
     run = runs.get(id)
     if run is not None and run.state == GOING_ON:
         run.extend(left, now)

@@ -21,7 +21,7 @@ class Reservations:
         self._named: frozenset[str] = frozenset()
 
     def set(self, worker: str, queues: Collection[str]) -> bool:
-        """Note a worker's queues, or with none that it is not reserved. Return True if that is a change."""
+        """Set the queues for which a worker is reserved; none means unreserved. Return True if that is a change."""
         if frozenset(queues) == self.queues.get(worker, frozenset()):
             return False
         self._queues[worker] = frozenset(queues)
@@ -31,13 +31,13 @@ class Reservations:
         return True
 
     def label_for(self, queue: str) -> str:
-        """Return the word for the workers that serve a queue. It is empty while no worker is reserved."""
+        """Return the label that selects the workers which serve a queue. It is empty while no worker is reserved."""
         if not self.queues:
             return ""
         return UNRESERVED + queue if queue in self._named else UNRESERVED
 
     def serves(self, worker: str, queue: str) -> bool:
-        """Return True if a worker takes the runs of a queue. Plain runs have the empty name."""
+        """Return True if a worker takes the runs of a queue. For plain runs, `queue` is empty."""
         return worker not in self.queues or queue in self.queues[worker]
 
 
@@ -52,7 +52,7 @@ def users_labels(label: str) -> str:
 
 
 def worker_with(label: str) -> str:
-    """Describe the workers that `Catalog.with_label` returns."""
+    """Return a phrase for the workers that a label selects, such as "a worker with the label gpu"."""
     labels = users_labels(label).split()
     _, sign, rest = label.partition(UNRESERVED)
     queue = rest.partition(" ")[0]

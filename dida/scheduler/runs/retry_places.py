@@ -21,7 +21,7 @@ from dida.scheduler.runs.catalog import Places
 MAX_WAIT = 30.0
 """The most seconds that a retry waits for a better worker."""
 RECENTLY = 30.0
-"""A worker that has been sent nothing for so many seconds is not waited for, since its tasks are long."""
+"""Seconds after a worker was last sent work for which a retry may wait for it. After that, its tasks count as long."""
 MAX_STEPS = 100_000
 """The most steps whose failures are remembered. Beyond that, the oldest are forgotten."""
 
@@ -37,7 +37,7 @@ class StepFailures:
 
 
 class RetryPlaces:
-    """What one scheduler knows of its workers' failures."""
+    """Remembers where steps have failed, and chooses the workers for their retries."""
 
     def __init__(self) -> None:
         self._steps: OrderedDict[str, StepFailures] = OrderedDict()
@@ -58,7 +58,9 @@ class RetryPlaces:
         self._failing.setdefault(worker, set()).add(operator)
 
     def on_retry(self, run: str, operator: str, worker: str, machine: str, total: int, expires: bool) -> None:
-        """Note that a step has failed and will be retried. `total` counts its failures, including those in place."""
+        """Note that a step has failed and will be retried. `total` counts all its failures, even those retried on the
+        worker.
+        """
         self._failing.setdefault(worker, set()).add(operator)
         step = self._steps.setdefault(run, StepFailures())
         new = max(1, total - step.by_worker.total())

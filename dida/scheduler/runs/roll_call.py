@@ -1,7 +1,7 @@
-"""The workers that have yet to report their steps to a scheduler that has started, or has a new role.
+"""Tracks the workers that have yet to report their steps to a scheduler that has just started or changed its role.
 
-A step that nobody reports is executed again. So a worker that is alive is awaited, however late it is, up to a limit
-that only one reaches whose reports cannot get through. A worker that is lost is not awaited at all.
+A step that nobody reports is executed again. So a live worker is awaited however late it is, up to a timeout that is
+only reached if its reports cannot get through. A lost worker is not awaited at all.
 """
 
 from __future__ import annotations
@@ -13,12 +13,12 @@ REPORT_TIMEOUT = 120.0
 
 
 class RollCall:
-    """All times are on an `AwakeClock`."""
+    """The workers that still owe the scheduler a report of their steps. All times are on an `AwakeClock`."""
 
     def __init__(self, timeout: float = REPORT_TIMEOUT) -> None:
         self._timeout = timeout
         self._asked: dict[str, float] = {}
-        """When each worker was asked whose report is missing."""
+        """For each worker whose report is missing, when it was asked."""
 
     def expect(self, worker: str, now: float) -> None:
         """Note that a worker owes a report from now on."""
@@ -33,5 +33,7 @@ class RollCall:
         return worker not in self._asked
 
     def awaited(self, alive: Iterable[str], now: float, late_by: float = 0.0) -> list[str]:
-        """Return those of the workers that must still be waited for, and were asked at least `late_by` seconds ago."""
+        """Return the workers in `alive` that have owed a report for at least `late_by` seconds, and
+        have not timed out.
+        """
         return [id for id in alive if id in self._asked and late_by <= now - self._asked[id] < self._timeout]

@@ -12,7 +12,10 @@ from dida.protocols.wire.runs import KEY_ORDER
 from dida.scheduler.runs.run_record import RunRecord
 
 MAX_FORGOTTEN = 100_000
-"""The most runs of clients' ids that are remembered after they were dropped, and are not started again."""
+"""How many ids of dropped runs are remembered, so that a repeated request does not start them again.
+
+Runs with and without a journal are counted separately.
+"""
 
 
 class RunIds:
@@ -20,18 +23,23 @@ class RunIds:
 
     def __init__(self) -> None:
         self.suffix = ""
-        """The host of tests adds this to computed ids, so that they differ between tests."""
+        """A suffix for computed run ids. Test systems set it, so that ids differ between tests."""
         self._named: dict[str, RunRecord] = {}
-        """By the client's id."""
+        """The runs by the id that their client gave them."""
         self._short: dict[str, RunRecord] = {}
-        """By the part before the hyphen, and by `short_id`; the newest run."""
+        """The newest run for each short name: the part of its id before the hyphen, and its `short_id`."""
         self._forgotten: OrderedDict[str, None] = OrderedDict()
         self._journalled: OrderedDict[str, None] = OrderedDict()
-        """Those that had a journal. The storage refuses their ids for longer, since it does not count the others."""
+        """The ids of dropped runs that had a journal.
+
+        They have their own limit because the storage counts only such runs, and so refuses their ids for longer.
+        """
 
     def in_short(self, name: str) -> RunRecord | None:
-        """Return the newest run of a client's id with the short id `r7` (the client's id ends in 7), or `r7-` and
-        the next characters."""
+        """Return the newest client-named run with the short id `name`.
+
+        That is `r7` if the client's id ends in 7, or `r7-` followed by the next characters of the run's id.
+        """
         return self._short.get(name)
 
     def with_key(self, key: str) -> RunRecord | None:
@@ -39,8 +47,10 @@ class RunIds:
         return self._named.get(key)
 
     def known(self, id: str, input: str, operators: Sequence[str], application: str) -> str | None:
-        """Return the id of the run that the same request has started; id-in-use if another request has the client's
-        id."""
+        """Return the id of the run that an identical request has started, or None.
+
+        Raises id-in-use if a different request has the client's `id`.
+        """
         run = self._named.get(id)
         if run is None:
             if not (self._forgotten or self._journalled):
@@ -57,7 +67,7 @@ class RunIds:
         return run in self._forgotten or run in self._journalled
 
     def keep(self, run: RunRecord) -> None:
-        """Remember a run."""
+        """Index a run by its client's id and its short ids, if its client gave it an id."""
         if run.client_id:
             self._named.setdefault(run.client_id, run)
             for name in _short_names(run):
@@ -69,7 +79,7 @@ class RunIds:
         self.forget(run.id, run.updated)
 
     def release(self, run: RunRecord) -> None:
-        """Let another record of the same run take the place of this one."""
+        """Remove a run from the indexes without marking it as ended, so that another record of it can be added."""
         if self._named.get(run.client_id) is run:
             del self._named[run.client_id]
         for name in _short_names(run):
@@ -77,7 +87,7 @@ class RunIds:
                 del self._short[name]
 
     def forget(self, run: str, journalled: bool = False) -> None:
-        """Remember the id of a run that has ended and is not known any more."""
+        """Add the id of an ended run to the dropped ids, for which `forgotten` returns True."""
         ids = self._journalled if journalled else self._forgotten
         ids[run] = None
         if len(ids) > MAX_FORGOTTEN:

@@ -22,7 +22,7 @@ MAX_BYTES = 2**28
 MAX_LOOKED = 10_000
 """The most runs that are looked at for one page of a list."""
 MAX_CURSORS = 1000
-"""The most listings that can continue after the run at their cursor was dropped."""
+"""How many listing cursors are remembered, so that a listing can continue even if its next run was dropped."""
 
 
 def matches(run: RunView, request: ListRuns) -> bool:
@@ -45,12 +45,12 @@ def matches(run: RunView, request: ListRuns) -> bool:
 
 
 def listed(run: RunView, request: ListRuns) -> dict[str, object]:
-    """Return a run as that listing shows it."""
+    """Return a run's entry in the reply to a listing request."""
     return summary(run) | ({"wrote": run.wrote(request.record)} if request.record is not None else {})
 
 
 class PageEnd(NamedTuple):
-    """Says that a page has taken enough work. The next one begins with this run."""
+    """A marker that ends a page of a listing early, to limit its work. It names the run that begins the next page."""
 
     id: str
     start: float
@@ -66,14 +66,17 @@ class DurableRuns(Protocol):
         """Return the run that has this idempotency key."""
 
     def seek(self, first: RunView, wanted: ListRuns) -> bool:
-        """Prepare to list from `first` on. Return False if there is more to do than one request may."""
+        """Prepare a listing that starts at `first`. Return False if that takes more work than one request may do."""
 
     def newest_first(self, first: RunView | None, wanted: ListRuns | None) -> Iterator[RunView | PageEnd]:
-        """Return those that are no newer than `first`; it may leave out some that are not `wanted`."""
+        """Return the durable runs from `first` on, newest first. Runs that do not match `wanted` may be left out."""
 
 
 class RunIndex:
-    """All open runs and the newest ended ones: `keep` in all, fewer if they are large. Successes go first."""
+    """Holds all open runs and the newest ended ones: `keep` in all, or fewer if they are large.
+
+    When room is needed, successes are dropped before failures, as `EndedRuns` decides.
+    """
 
     def __init__(self, incarnation: str, keep: int, max_bytes: int, max_looked: int) -> None:
         self.incarnation = incarnation
@@ -86,18 +89,20 @@ class RunIndex:
         self._going_on: dict[str, RunRecord] = {}
         self._ended: EndedRuns[RunRecord] = EndedRuns()
         self._cursors: OrderedDict[str, float] = OrderedDict()
-        """The runs that listings have named as `next`, with their starts."""
+        """The start time of each run that a listing has named as `next`, by run id."""
         self.durable: DurableRuns | None = None
         self.children: dict[str, RunRecord] = {}
-        """The open runs that execute steps of durable ones. Clients do not see them, and they take no room."""
+        """The open runs that execute steps of durable runs. Clients do not see them, and they do not count against
+        `keep`.
+        """
 
     @property
     def _bytes(self) -> int:
-        """About the memory that the ended runs take."""
+        """The approximate memory that the ended runs take."""
         return self._ended.bytes
 
     def __getitem__(self, id: str) -> RunRecord:
-        """Return the run; no-such-run if it is unknown or was dropped. `r7` is enough for a run of this incarnation."""
+        """Return a run by its id, or by a short id such as `r7`. Raises no-such-run if it is unknown or was dropped."""
         run = self._all.get(id) or self._all.get(f"{id}-{self.incarnation}") or self.ids.in_short(id)
         if run is None:
             raise DidaError(NO_SUCH_RUN, id)
@@ -108,7 +113,7 @@ class RunIndex:
         return self._all.get(id)
 
     def shown(self, name: str) -> RunView | None:
-        """Return the plain or durable run that a client means."""
+        """Return the view of the plain or durable run with the id or short id `name`, or None."""
         if name in self._all and not is_child(name):
             return RunView.of(self._all[name])
         plain = self._all.get(f"{name}-{self.incarnation}") or self.ids.in_short(name)
@@ -141,7 +146,10 @@ class RunIndex:
         return id in self._all
 
     def reported(self, id: str) -> RunRecord:
-        """Return a run of which a worker has reported; no-such-run if it must report the request first (`adopt`)."""
+        """Return the run that a worker's report is about.
+
+        Raises no-such-run if it is unknown or has no workers. The worker must then report its request first (`adopt`).
+        """
         run = self[id]
         if run.unassigned:
             raise DidaError(NO_SUCH_RUN, id)
@@ -156,16 +164,16 @@ class RunIndex:
         return self.shown(name) or (RunView("", self._cursors[name]) if name in self._cursors else None)
 
     def note_cursor(self, id: str, start: float) -> None:
-        """Let a listing continue at a run even if that is dropped."""
+        """Remember the run at which a listing continues, so that it can do so even if that run is dropped."""
         self._cursors[id] = start
         self._cursors.move_to_end(id)
         if len(self._cursors) > MAX_CURSORS:
             self._cursors.popitem(last=False)
 
     def _page(self, request: ListRuns, first: RunView | None) -> tuple[list[RunView], RunView | PageEnd | None]:
-        """Return the newest of the matching runs, from `first` on, and the first run of the next page.
+        """Return one page of matching runs, newest first from `first` on, and the first run of the next page.
 
-        It looks at no more than `max_looked` runs, so there may be fewer though there are more.
+        It examines at most `max_looked` runs, so a page may be short even though more runs match.
         """
         found: list[RunView] = []
         plain = self.newest_first()
@@ -184,6 +192,7 @@ class RunIndex:
             if first is not None and not self.durable.seek(first, request):
                 return [], PageEnd(first.id or request.from_, first.start)
             runs = merge(runs, self.durable.newest_first(first, request), key=lambda run: -run.start)
+
         for looked, run in enumerate(runs):
             if looked == self.max_looked or isinstance(run, PageEnd):
                 return found, run
@@ -205,11 +214,11 @@ class RunIndex:
 
     @property
     def full(self) -> bool:
-        """True while so many runs go on that there is no room for another one."""
+        """True if `keep` plain runs are open, so that there is no room for another."""
         return len(self._all) - len(self.children) >= self.keep and not self._ended
 
     def restore(self, kept: KeptRun, now: float) -> None:
-        """Take a run of an earlier incarnation of the scheduler as it was kept on disk."""
+        """Add a run that an earlier incarnation of the scheduler has stored on disk."""
         run = self._all[kept.id] = restored(kept, now)
         self.ids.keep(run)
         if run.unassigned:

@@ -27,24 +27,24 @@ from dida.scheduler.runs.run_record import MAX_SHOWN, RunRecord, cut
 MAX_OPERATORS_SHOWN = 10
 """The most operators of a chain in a list of runs."""
 MAX_NAME = 200
-"""The most characters of the first operator's name there, which is enough for any task."""
+"""The most characters of the first operator's name in a list of runs, which is enough for any task."""
 MAX_REASON = 500
-"""The most characters of the reason for a failure there."""
+"""The most characters of a failure's reason in a list of runs."""
 NO_CALL = CallInfo()
 
 
 class Lineage(NamedTuple):
-    """A durable run's place in its trace."""
+    """A durable run's ancestry, which determines its position in a trace."""
 
     root: str
-    """The outermost flow's run, or its own."""
+    """The run id of the outermost flow, or the run's own id if no flow called it."""
     retried: bool = False
     caller: tuple[str, float, int] | None = None
-    """The run, `began` and position of the flow that called it."""
+    """The run id, `began` time and step position of the flow that called it."""
 
 
 class Durable(Struct, frozen=True, omit_defaults=True):
-    """The members that replies have only for durable runs."""
+    """The fields that replies have only for durable runs."""
 
     phase: str
     queue: str
@@ -53,7 +53,7 @@ class Durable(Struct, frozen=True, omit_defaults=True):
     schedule: str = ""
     waiting_for: str = ""
     turn_holder: str = ""
-    """The run that has the turn for which this one is waiting."""
+    """The id of the run whose turn on a contended record this run is waiting behind."""
     flow: bool = False
     parent: str = ""
     failed_compensations: list[str] = []
@@ -76,7 +76,7 @@ class Durable(Struct, frozen=True, omit_defaults=True):
     own_failure: bool = False
     """True for a failed compensation that is listed and retried by itself, because its flow has not failed."""
     purpose: str = ""
-    """COMPENSATION or EPILOGUE if an open run is one, or is below one."""
+    """`COMPENSATION` or `EPILOGUE` if an open run, or one of its ancestors, is such a run. Otherwise it is empty."""
     cancel_pending: bool = False
     """True if its flow has been cancelled, but no worker has run its code since."""
 
@@ -109,13 +109,13 @@ class RunView(Struct, frozen=True):
 
     id: str
     start: float
-    """In seconds since 1970."""
+    """When the run was started, in seconds since 1970."""
     state: str = GOING_ON
     phase: str = ""
     input: str = ""
     chain: Sequence[Assignment] = ()
     steps: Sequence[Step] = ()
-    """Those that have finished."""
+    """The steps that have finished."""
     ms: float = 0.0
     after: Timestamp = {}
     client_id: str = ""
@@ -140,9 +140,9 @@ class RunView(Struct, frozen=True):
     ended: float = 0.0
     """When it ended, in seconds since 1970; 0 if it has not."""
     has_sensitive_error: bool = False
-    """True if its error may quote that of a sensitive call."""
+    """True if its error may quote the error of a sensitive call."""
     READS: ClassVar[tuple[str, ...]] = ("read", "refused", "stale")
-    """The accesses that leave a record as it is."""
+    """The kinds of access that do not change a record."""
 
     @classmethod
     def of(cls, run: RunRecord) -> RunView:
@@ -189,22 +189,22 @@ class RunView(Struct, frozen=True):
 
     @property
     def failed_step(self) -> Assignment | None:
-        """The step that has failed it."""
+        """The step at which the run failed, if any."""
         return None if self.failure is None or self.failure.position is None else self.chain[self.failure.position]
 
     @property
     def is_part_of_flow(self) -> bool:
-        """True for a call or a compensation that lists leave to its flow."""
+        """True for a call or compensation that listings show only as part of its flow."""
         return self.durable is not None and bool(self.durable.parent) and not self.durable.own_failure
 
     @property
     def hides_errors(self) -> bool:
-        """True if only a runner may read the messages of its errors."""
+        """True if the run's error messages are sensitive, so that only a runner may read them."""
         return self.call.sensitive or self.has_sensitive_error
 
     @property
     def shown_failure(self) -> RunFailure | None:
-        """Its failure as anybody may read it."""
+        """The run's failure, with sensitive messages hidden."""
         failure = self.failure
         if failure is None or not self.hides_errors:
             return failure
@@ -215,7 +215,9 @@ class RunView(Struct, frozen=True):
 
     @property
     def cause(self) -> Cause | None:
-        """What it has in common with similar failures. A cancelled run has no cause."""
+        """The `Cause` that groups the run with similar failures, or None unless it has failed. A cancelled run has
+        none.
+        """
         failure = self.shown_failure if self.phase == FAILED else None
         if failure is None:
             return None
@@ -248,7 +250,7 @@ def _step(step: Step) -> dict[str, object]:
 
 
 def _optional(run: RunView) -> Mapping[str, object]:
-    """Return the members that only some runs have."""
+    """Return the reply fields that only some runs have."""
     last_error, cause = run.last_error, run.cause
     if run.state == GOING_ON and (it := run.execution) and it.last_retry and it.last_retry[0] not in it.confirmed:
         last_error = it.last_retry[2]
@@ -314,7 +316,7 @@ def brief(run: RunView) -> dict[str, object]:
 
 
 def outcome(run: RunView, detail: bool = False) -> dict[str, object]:
-    """Return the object of a `result` reply; with `detail` also the start and values."""
+    """Return the JSON object of a `result` reply. `detail` adds further fields, such as the start and record values."""
     execution, failure = run.execution, run.failure
     plain = None if run.durable else execution
     members: dict[str, object] = {

@@ -1,10 +1,10 @@
-"""The policies: which worker executes an operator.
+"""The scheduling policies, which choose the worker that executes an operator.
 
 A policy counts, for each worker, the assignments that are not yet confirmed, and how many of them are being executed
 (one of each run). The route of a whole chain is assigned at once, as a plan, and each assignment counts from then on.
-When an operator's turn has come, its worker is chosen by what is being executed, and a planned one may be replaced
-(`on_due`). The caller passes the reachable workers. A lost worker gets no more assignments; those that it has count
-until their runs have ended, and every run ends.
+When a step is due, its worker is chosen by what is being executed, and a planned one may be replaced (`on_due`). The
+caller passes the reachable workers. A lost worker gets no more assignments; those that it has count until their runs
+have ended, and every run ends.
 """
 
 from __future__ import annotations
@@ -18,34 +18,34 @@ from msgspec import Struct
 from dida.errors import Unavailable
 
 MAX_NAMED = 10
-"""The most workers whose counts are given as the reason for a choice."""
+"""The most workers whose loads are listed in the reason for a choice."""
 
 
 class Load(Struct, order=True, kw_only=True, gc=False):
-    """The counts of one worker. Of two loads, the lesser one is that of the less busy worker."""
+    """The assignment counts of one worker. Loads are ordered, with the least busy worker first."""
 
     executing: int = 0
-    """Assignments whose turn it is."""
+    """The number of its assignments that are the current step of their run."""
     active: int = 0
-    """Assignments not yet confirmed, including those."""
+    """The number of its unconfirmed assignments, including the executing ones."""
     last: int = 0
-    """The time of the last assignment, counted in assignments of all workers."""
+    """The sequence number of its latest assignment, among the assignments of all workers."""
     number: int
-    """Workers are numbered in the order in which they came."""
+    """The worker's sequence number, in the order in which workers joined."""
     worker: str
     assigned: int = 0
     """All assignments so far."""
 
 
 class LeastActive:
-    """The worker that executes the fewest operators; of several, the one with the fewest planned ones.
+    """The policy that chooses the worker which is executing the fewest steps.
 
-    If there are still several, it is the one longest not assigned any.
+    Ties go to the worker with the fewest planned steps, and then to the one that was least recently assigned any.
     """
 
     name = "least-active"
     due_anew = True
-    """True if an operator whose turn has come may go to another worker than planned."""
+    """True if a step may go to another worker than planned, once it is due."""
 
     def __init__(self) -> None:
         self.loads: dict[str, Load] = {}
@@ -58,13 +58,13 @@ class LeastActive:
             self.loads[worker] = Load(number=next(self._numbers), worker=worker)
 
     def on_gone(self, worker: str) -> None:
-        """Remove a worker; none of its assignments counts."""
+        """Remove a worker, and forget its assignments."""
         self.loads.pop(worker, None)
 
     def on_assign(self, reachable: Collection[str], due: bool = True, before: str = "") -> str:
-        """Choose the worker for an operator, for now or, if it is not `due`, for later; Unavailable if there is none.
+        """Choose and return the worker for a step that is `due` now, or else planned for later.
 
-        `before`: the worker of the step before in the plan.
+        `before` is the planned worker of the previous step. Raises Unavailable if there is no worker.
         """
         load = self._choose(self._loads_of(reachable), due)
         if load is None:
@@ -73,9 +73,10 @@ class LeastActive:
         return load.worker
 
     def on_due(self, planned: str, reachable: Collection[str], before: str = "") -> str:
-        """Choose the worker for an operator whose turn has come: the planned one, unless another one executes less.
+        """Choose the worker for a step that is now due: the planned one, unless another is less busy or it is
+        unreachable.
 
-        `before`: the worker that has executed the step before.
+        `before` is the worker that executed the previous step.
         """
         plan = self.loads.get(planned)
         if plan is None or not self.due_anew:
@@ -87,7 +88,7 @@ class LeastActive:
         return load.worker
 
     def _keeps(self, plan: Load, other: Load) -> bool:
-        """Return True if an operator stays with the worker of the plan, though there is that other one."""
+        """Return True if a step should stay with its planned worker, whose load is `plan`, and not move to `other`."""
         return (other.executing, other.active) >= (plan.executing, plan.active - 1)
 
     def _replan(self, plan: Load, load: Load) -> None:
@@ -96,7 +97,9 @@ class LeastActive:
         self._give(load)
 
     def on_turn(self, before: str, now: str) -> None:
-        """Move a run's current operator from the worker `before` to `now`; empty: no worker."""
+        """Move the count of a run's executing step from the worker `before` to the worker `now`. Either
+        may be empty.
+        """
         for worker, change in ((before, -1), (now, 1)):
             if worker in self.loads:
                 self.loads[worker].executing += change
@@ -115,7 +118,9 @@ class LeastActive:
         load.assigned += 1
 
     def reason(self, chosen: str, workers: Collection[str], due: bool = True) -> str:
-        """Return the counts by which one of the workers has just been chosen. Of many, only that one is named."""
+        """Return a text that explains the choice of a worker by listing the loads. Beyond `MAX_NAMED`, it lists only
+        `chosen`.
+        """
         named = workers if len(workers) <= MAX_NAMED else (chosen,)
         loads = self._loads_of(named)
         counts = sorted([(it.executing if due else it.active - (it.worker == chosen), it.worker) for it in loads])
@@ -138,7 +143,7 @@ class LeastActive:
 
 
 class RoundRobin(LeastActive):
-    """One worker after the other, whatever they execute."""
+    """The policy that chooses each worker in rotation, whatever its load."""
 
     name = "round-robin"
     due_anew = False
@@ -148,7 +153,10 @@ class RoundRobin(LeastActive):
 
 
 class Affinity(LeastActive):
-    """The worker of the step before, unless another one executes fewer operators. A chain is planned for one worker."""
+    """The policy that chooses the previous step's worker, unless another is executing fewer steps.
+
+    A whole chain is planned for one worker.
+    """
 
     name = "affinity"
 
@@ -169,4 +177,4 @@ class Affinity(LeastActive):
 
 
 POLICIES = {policy.name: policy for policy in (LeastActive, RoundRobin, Affinity)}
-"""By the name of the option."""
+"""The policy classes, by the name that selects them in the scheduler's options."""

@@ -19,14 +19,16 @@ from dida.protocols.wire.runs import DONE, FAILED
 RANGES = {"hour": (60, 60), "day": (900, 96), "week": (3600, 168)}
 """The seconds per point and the number of points of each range."""
 MAX_BUCKETS = {interval: 5 * points for interval, points in RANGES.values()}
-"""The number of buckets that are kept for each interval. Every restart or failover takes an extra one."""
+"""The most buckets that are retained for each interval. Every restart or failover uses an extra bucket."""
 MAX_QUEUES = 100
 """The maximum number of queues in a report."""
 PAGE_BYTES = 2**16
 
 
 class Bucket(msgspec.Struct, frozen=True, array_like=True):
-    """What the process `source` saw in the `interval` seconds from `start`, which is a Unix time."""
+    """The finished runs and queue depths that the process `source` saw in `interval` seconds from the Unix time
+    `start`.
+    """
 
     interval: int
     start: int
@@ -39,7 +41,9 @@ class Bucket(msgspec.Struct, frozen=True, array_like=True):
 
 
 class TrendPage(msgspec.Struct, frozen=True):
-    """Changed buckets. `cursor` maps their sender to the number of its last change that they cover."""
+    """A page of changed buckets for another scheduler. `cursor` maps the sender to the number of the last change
+    included.
+    """
 
     buckets: list[Bucket]
     cursor: dict[str, int]
@@ -54,7 +58,7 @@ class Trends:
         self._done = 0
         self._failed = 0
         self._buckets: dict[int, dict[tuple[int, str], tuple[int, Bucket]]] = {each: {} for each in MAX_BUCKETS}
-        """For each interval, its buckets with the numbers of their last changes, in that order."""
+        """For each interval, its buckets with the number of each one's last change, least recently changed first."""
 
     def on_run(self, phase: str) -> None:
         """Count an ended run towards the next sample, unless it was cancelled."""
@@ -75,7 +79,10 @@ class Trends:
         self._done = self._failed = 0
 
     def merge(self, copies: Iterable[Bucket], now: float) -> None:
-        """Take the buckets that are news. Only a surplus is dropped, so a jump of the clock erases nothing."""
+        """Store the copies of buckets that are new, or have a higher revision.
+
+        Buckets are dropped only when there are too many, never by age alone, so a jump of the clock erases nothing.
+        """
         for bucket in copies:
             buckets = self._buckets.get(bucket.interval)
             key = bucket.start, bucket.source
@@ -88,7 +95,9 @@ class Trends:
                 del buckets[max(buckets, key=lambda each: (abs(each[0] - now), each))]
 
     def changes(self, after: int) -> Iterator[tuple[int, Bucket]]:
-        """Yield the buckets that have changed after the change with that number, each with its own number."""
+        """Yield the buckets that have changed since the change numbered `after`, each with the number of its last
+        change.
+        """
         for buckets in self._buckets.values():
             yield from takewhile(lambda each: each[0] > after, reversed(buckets.values()))
 

@@ -31,17 +31,19 @@ from dida.scheduler.server.waiting import WaitingRoom
 from dida.scheduler.server.workers import Workers
 
 PART = 0.9
-"""The part of a request's deadline in which it may wait; the rest is for its reply."""
+"""The fraction of a request's deadline for which it may wait. The rest is left for its reply."""
 IMPORT_POLL = 0.03
-"""Seconds between two questions to workers that are importing their application."""
+"""Seconds between two polls of workers that are importing their application."""
 MAX_QUESTIONS = 10_000
-"""The most requests about runs that wait for the workers' reports."""
+"""The most requests that may wait for the workers to report their runs."""
 LEAST_PATIENCE = 0.8
 """Shortest time for which a request about an unknown run waits for the workers' reports, in seconds."""
 
 
 class Admission:
-    """The admission of one scheduler's runs. `submit` gives a request to the machine."""
+    """Decides whether a `run` request starts a run now, waits or is refused. `submit` passes it to the
+    state machine.
+    """
 
     def __init__(
         self,
@@ -100,7 +102,7 @@ class Admission:
         self._for_reports.call(run)
 
     def on_workers(self) -> None:
-        """Look at the waiting requests: other workers can be reached than before, or all have reported."""
+        """Wake the waiting requests that can go on, after the reachable workers have changed or all have reported."""
         if self._workers.all_reported:
             self._for_reports.call_all()
         if self._has_worker:
@@ -122,13 +124,18 @@ class Admission:
         return not self._runs.catalog.declared.current and self._expects_images()
 
     def _may_await_import(self, request: Run) -> bool:
-        """Return True for a durable run of tasks that workers have had before. An import may outlast any request."""
+        """Return True if a run may be accepted while workers are still importing, which can outlast any request.
+
+        The run must be durable, and workers must have listed its tasks before.
+        """
         catalog = self._runs.catalog
         is_durable = request.durable or catalog.declared.needs_ledger(request.operator, catalog.declared.current)
         return is_durable and catalog.offers.ever.issuperset(self._needed_now(request))
 
     def _needs_no_reports(self, request: Run) -> bool:
-        """Return True if nobody can report any more that the request was received before."""
+        """Return True if a request need not wait for the workers' reports, since none could show that it already
+        started a run.
+        """
         return self._workers.all_reported or request.id is None or not request.retry
 
     @property
@@ -136,7 +143,7 @@ class Admission:
         return bool(self._workers.reachable) and self._workers.ready
 
     def _has_worker_for(self, request: Run) -> bool:
-        """Return the same, but count no reserved worker for a plain run."""
+        """Return True if a worker is ready for the request. Reserved workers do not count for a plain run."""
         catalog = self._runs.catalog
         if not self._has_worker or catalog.with_label(UNRESERVED, self._workers.reachable):
             return self._has_worker
@@ -198,7 +205,9 @@ class Admission:
         return any(self._catalog.able(name, self._workers.reachable) for name in unread)
 
     async def _ask_for_operators(self, request: Run, ends: float) -> None:
-        """Ask all workers for their operators; no-such-operator when all of them lack one."""
+        """Ask all workers for their operators. Raises no-such-operator if all have replied and lack one that the
+        request needs.
+        """
         while True:
             patience = min(self._workers.timing.ask_timeout, max(0.0, ends - self._now()))
             replied = self._workers.ask_for_operators().addTimeout(patience, self._reactor, lambda late, seconds: False)

@@ -1,4 +1,4 @@
-"""Gives a backup the history and the blob store, which the machine that makes it may not see."""
+"""Serves the history and the blob store to a backup, since the machine that makes it may have no access to them."""
 
 from __future__ import annotations
 
@@ -39,7 +39,9 @@ class BlobExport:
     """Answers `backup-blobs` in threads, since the store may hang."""
 
     def __init__(self, reactor: Any, grace: float = 0.0, needed: Callable[[], set[str]] = set) -> None:
-        """`grace` is the sweep's grace period in seconds, and `needed` returns the blobs that it spares for runs."""
+        """Create the exporter. `grace` is the sweep's grace period in seconds, and `needed` returns the blobs that runs
+        need.
+        """
         self._grace = grace
         self._needed = needed
         self._reactor = reactor
@@ -47,7 +49,7 @@ class BlobExport:
         self._listings: dict[str, Iterator[tuple[str, int]]] = {}
 
     def answer(self, request: BackupBlobs, location: str) -> Deferred[Any]:
-        """`location` is that of the blob store."""
+        """Perform a `backup-blobs` request in a thread, on the blob store at `location`."""
         if self._threads >= MAX_THREADS:
             raise Unavailable("the blob store does not answer: check its mount")
         reply: Deferred[Any] = Deferred()

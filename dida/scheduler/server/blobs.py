@@ -1,4 +1,4 @@
-"""Has the blob store swept now and then, in a thread."""
+"""Periodically sweeps unused blobs from the blob store, in a thread."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ MAX_INTERVAL = 600.0
 PATIENCE = 1800.0
 """Seconds after which a sweep that has not ended is reported."""
 ERASE_TIMEOUT = 2.0
-"""Seconds for which `runs delete` waits for the blobs of a page to go."""
+"""Seconds for which `runs delete` waits for the blobs of one page of runs to be deleted."""
 SKEW = 0.01
 """Seconds by which a file's time may be later than the end of the run that has stored it."""
 
@@ -30,7 +30,9 @@ _log = Logger("dida.scheduler.blobs")
 
 
 class Sweeper:
-    """`wall` returns the seconds since 1970."""
+    """Sweeps the blob store periodically, and erases the blobs of deleted runs. `wall` returns the
+    seconds since 1970.
+    """
 
     def __init__(self, reactor: Any, machine: SchedulerMachine, grace: float, wall: Callable[[], float]) -> None:
         self.problem = ""
@@ -44,7 +46,10 @@ class Sweeper:
         self._late = float("inf")
         self._jumps = ClockJumps("blobs", reactor.seconds(), wall(), _log.warn)
         self._swept = False
-        """The first sweep deletes nothing, so that after a long stop all schedulers can renew their leases."""
+        """True if the last sweep found the store usable, so that the next one may delete.
+
+        The first sweep deletes nothing, so that after a long stop all schedulers can renew their leases.
+        """
 
     def tick(self, now: float) -> None:
         """Begin a sweep if one is due."""
@@ -61,7 +66,9 @@ class Sweeper:
                 self._on_swept(str(problem), False)
 
     async def erase(self, uses: Mapping[str, float]) -> None:
-        """Delete the blobs of deleted runs, unless another run has used them since. Else the sweep gets them."""
+        """Delete the blobs of deleted runs, unless another run has used them since. What remains is
+        left to the sweep.
+        """
         from dida.blobs.store import store_at
         from dida.blobs.sweep import clock_lead, erase
 

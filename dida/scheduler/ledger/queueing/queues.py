@@ -22,7 +22,7 @@ from dida.scheduler.ledger.store.rows import Job, Queue
 
 NEVER = float("inf")
 MAX_MOVES = 2000
-"""The most blocked runs of one queue that a tick sets aside. A long backlog would otherwise delay the heartbeat."""
+"""The most blocked runs that one tick sets aside in one queue, so that a long backlog cannot delay the heartbeat."""
 
 
 def _keys(job: Job) -> list[tuple[bool, str]]:
@@ -60,11 +60,13 @@ class Backlog:
         self.exempt: dict[Job, None] = {}
         """The open runs that any worker may take (`dida.protocols.wire.exemptions`), oldest first."""
         self.started: set[Job] = set()
-        """The runs that hold their keys: started ones, and those waiting for a rate or a worker, so none is
-        overtaken."""
+        """The runs that hold their keys: started runs, and runs that wait for a rate limit or a worker and must not be
+        overtaken.
+        """
         self.returning: dict[Job, None] = {}
-        """The started runs that gave up their slot, as during a flow, and need one for their next step. They go
-        first."""
+        """The started runs that gave up their slot, as flows do, and need one for their next step. They go before
+        queued runs.
+        """
         self.resuming: dict[Job, None] = {}
         """The running runs that gave up their slot while no worker had their label, and need it back."""
         self.in_line: set[Job] = set()
@@ -234,7 +236,7 @@ class Backlog:
         self.running.discard(job)
 
     def release(self, job: Job) -> None:
-        """Note that a run neither holds a slot nor waits for one."""
+        """Free a run's slot, and stop it from waiting for one. It still holds its keys."""
         self.on_change()
         if self.queued.pop(job, 0):
             self._cancelled += 1
@@ -300,8 +302,10 @@ class Backlog:
                 del self._blocked[key]
 
     def _pass_keys_on(self, job: Job) -> None:
-        """Wake the next run of each of a job's keys that has room, since this job may have been woken but cannot
-        start."""
+        """Unblock the next run for each of a job's keys that is below its limit.
+
+        The job may itself have been unblocked for such a key, and then turned out to be unable to start.
+        """
         for key in _keys(job):
             if not self._is_full(key):
                 self._unblock(key)
@@ -565,7 +569,9 @@ class Backlog:
         return seconds
 
     def rest(self, room: int, now: float) -> Rest | None:
-        """Return what this queue waits for if ticks can skip it until then, or None if they must visit it."""
+        """Return what this queue waits for, so that ticks can skip it until then. Return None if ticks
+        must visit it.
+        """
         if self.exempt or self.returning or self.resuming or self._bookings.open or self._key_rates.is_in_use:
             return None
         if self.is_idle:

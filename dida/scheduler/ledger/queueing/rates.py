@@ -1,7 +1,7 @@
-"""Spaces the starts of a queue, a key or an operator evenly.
+"""Enforces rate limits by evenly spacing the starts of a queue, a key or an operator.
 
-A new leader waits for one interval, in case its predecessor has just used a rate, but for no more than MAX_PAUSE. The
-starts of slower rates are stored (`dida.scheduler.ledger.life.stored_starts`). So a failover never causes a burst.
+A failover never causes a burst. A new leader waits for one interval, at most `MAX_PAUSE`, in case its predecessor has
+just started a run. For slower rates, the last start is stored (`dida.scheduler.ledger.life.stored_starts`).
 """
 
 from __future__ import annotations
@@ -13,27 +13,32 @@ from math import inf
 from typing import NamedTuple
 
 SPACING = 1.02
-"""Starts are a little further apart than the rate demands, since steps take varying times to reach their target."""
+"""The factor that stretches the interval between starts, since steps take varying times to reach their target."""
 CATCH_UP = 0.02
-"""Seconds of unused rate that may be made up for, so that high rates survive the granularity of batches."""
+"""Seconds of lateness that later starts may make up for, so that batching does not hold a high rate below its limit."""
 MAX_PAUSE = 3.0
-"""The most seconds that a new leader costs a rate. A rate with a longer interval is *slow*."""
+"""The most seconds that a new leader waits before it first uses a rate. A rate with a longer interval is *slow*."""
 
 
 class Starts:
-    """The time of the last start under each name. It lies ahead if a start is reserved."""
+    """The time of the last start under each rate limit, by name. A reserved start has a time in the future."""
 
     def __init__(self, unknown_until: float) -> None:
         self.held: dict[str, float] = {}
-        """Until when each name is kept for one run (`dida.scheduler.ledger.queueing.bookings`)."""
+        """For each name, the time until which its rate is reserved for one run
+        (`dida.scheduler.ledger.queueing.bookings`).
+        """
         self.store: Callable[[str, float, float], None] = lambda name, time, interval: None
-        """Takes a start of a slow rate. Without an interval, it only corrects one that is stored."""
+        """A hook that stores a start of a slow rate, given its name, time and interval.
+
+        With an interval of 0, it only corrects a start that is already stored.
+        """
         self.unknown_until = unknown_until
         self._inherited: dict[str | None, float] = {}
-        """The starts of earlier leaders. That under None stands for any name."""
+        """The starts that earlier leaders made, by name. The entry under None applies to every name."""
         self._last_inherited = -inf
         self._last: OrderedDict[str, float] = OrderedDict()
-        """In the order of their changes, which is nearly that of the times."""
+        """The last start under each name, least recently set first, which is nearly the order of the times."""
 
     def __len__(self) -> int:
         return len(self._last)
@@ -45,7 +50,7 @@ class Starts:
         return max(self._inherited.get(name, -inf), self._inherited.get(None, -inf))
 
     def next(self, name: str, interval: float) -> float:
-        """Return the earliest time that is far enough from the name's last start."""
+        """Return the earliest time for the name's next start, given the `interval` between starts."""
         if name in self._last:
             return self._last[name] + interval
         return max(self.last(name) + interval, self.unknown_until + min(interval, MAX_PAUSE))
@@ -61,7 +66,7 @@ class Starts:
         self._last.move_to_end(name)
 
     def postpone(self, since: float, seconds: float) -> None:
-        """Note that the runs which were started at `since` are dispatched so much later."""
+        """Move recent starts back by `seconds`, because the runs started at `since` are dispatched that much later."""
         recent = takewhile(lambda name: self._last[name] >= since - CATCH_UP, reversed(self._last))
         latest = since + seconds + MAX_PAUSE  # a start that was noted during the delay includes it already
         for name in list(recent):
@@ -80,7 +85,7 @@ class Starts:
 
 
 class Rate(NamedTuple):
-    """One limit that applies to a run."""
+    """One rate limit that applies to a run: that of its queue, its key or its operator."""
 
     starts: Starts
     name: str
@@ -93,12 +98,14 @@ class Rate(NamedTuple):
 
     @property
     def spaced_at(self) -> float:
-        """The earliest time of the next start, for a run that has booked it."""
+        """The earliest time of the next start, ignoring any reservation. It applies to the run that has reserved the
+        rate.
+        """
         return self.starts.next(self.name, self.interval)
 
     @property
     def opens_at(self) -> float:
-        """The earliest time of the next start, for any other run."""
+        """The earliest time of the next start for a run that has not reserved the rate."""
         return max(self.spaced_at, self.starts.held.get(self.name, -inf))
 
     def use(self, time: float) -> None:
@@ -109,7 +116,7 @@ class Rate(NamedTuple):
         self.store_if_slow()
 
     def count_from(self, time: float) -> None:
-        """Note that a run which was started earlier does not execute before that time."""
+        """Move the last start up to `time`, because a run that was already counted does not execute before then."""
         if time > self.starts.last(self.name):
             self.starts.set(self.name, time)
             self.store_if_slow()

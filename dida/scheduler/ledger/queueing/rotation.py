@@ -1,7 +1,7 @@
-"""Queues take turns for what they share: processes, labelled threads, operators' rates, and the limit of all runs.
+"""Shares capacity fairly among queues: processes, labelled threads, operators' rates, and the overall limit on runs.
 
-Each kind of place has its own order, in which the queue that got one longest ago comes first. So a queue that keeps
-getting threads does not lose its turn for a process. Priorities count only within a queue. Nothing here is stored.
+Each kind of capacity has its own order, in which the queue that got it longest ago comes first. So a queue that keeps
+getting threads does not fall behind for a process. Priorities count only within a queue. Nothing here is stored.
 """
 
 from __future__ import annotations
@@ -24,7 +24,9 @@ class Rotation:
         self._turns = count(1)
 
     def take_sendings(self, backlogs: Iterable[Backlog], room: int, now: float) -> Iterator[Job]:
-        """Yield the runs that send periodic tasks now, which even the limit of all runs does not hold up."""
+        """Start and yield the due runs that only send a periodic task. The overall limit on runs does not apply to
+        them.
+        """
         for backlog in [each for each in backlogs if each.exempt]:
             backlog.wake(room, now)
             while (job := backlog.next_to_start(room, now)) and sends_periodic_task(job):
@@ -55,7 +57,10 @@ class Rotation:
     def _take_in_turns(
         self, ready: Iterable[tuple[Backlog, Job]], active: ActiveQueues[Backlog], room: int, now: float
     ) -> Iterator[Job]:
-        """Of the queues that rest in line for a free place, only the first competes. The next follows its turn."""
+        """Start and yield runs from several queues, in rotation.
+
+        Of the resting queues that wait for the same capacity, only the first competes. The next is woken after it.
+        """
         waiting = sorted((self._place(backlog, job), backlog, job) for backlog, job in ready)
         woken: dict[Backlog, Need] = {}
 
@@ -84,6 +89,9 @@ class Rotation:
         backlog.start(now)
 
     def _place(self, backlog: Backlog, job: Job) -> tuple[bool, int, int]:
-        """Runs that need no special place go first, since they may stand before one whose turn has come."""
+        """Return the sort key that decides which queue's next run starts first.
+
+        Runs that need no special capacity go first, since they may stand before a run whose queue is next for some.
+        """
         need = backlog.next_place
         return need is not None, backlog.last_turn.get(need, 0), job.number

@@ -1,4 +1,4 @@
-"""The open runs in the order of listings. Most runs end before anybody lists them, so they are sorted in late."""
+"""Sorts the open runs by start time, for listings. It sorts lazily, since most runs end before anybody lists them."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from dida.scheduler.ledger.store.rows import Job
 from dida.scheduler.runs.archived import Position, position
 
 MAX_UNSORTED = 2000
-"""This bounds the work that one listing has to make up for."""
+"""The most runs that may wait to be sorted. This bounds the work of one listing."""
 
 
 class StartOrder:
-    """A run's `start` must not change while it is here."""
+    """The open runs, ordered by start time. A run's `start` must not change while it is in here."""
 
     def __init__(self) -> None:
         self._sorted = SortedKeyList(key=lambda job: position(job.start, job.id))
@@ -34,7 +34,7 @@ class StartOrder:
             self._sorted.remove(job)
 
     def back_from(self, first: Position) -> Iterator[Job]:
-        """Return the runs from that position back."""
+        """Return the runs at or before the position `first`, newest first."""
         self._sort()
         return iter(self._sorted.irange_key(None, first, reverse=True))
 

@@ -1,8 +1,8 @@
-"""Atomic steps that a worker has run ahead (`dida.worker.core.run_ahead`), until their batch is committed.
+"""Commits the atomic steps that a worker has executed speculatively, or *run ahead* (`dida.worker.core.run_ahead`).
 
-Their writes share that commit with their ended runs, and with one segment of the flow's history, which has their calls
-and results and nothing else. The flow gets no turn meanwhile, and what it has commanded after the last result waits, so
-dropping the steps only takes emptying that segment. The flow is then replayed, and its call runs like any other.
+One batch commits their writes, their ended runs, and a segment of the flow's history that has only their calls and
+results. Until then the flow gets no turn, and the commands that it gave after the last result wait. So dropping the
+steps only takes emptying that segment. The flow is then replayed, and its call runs like any other.
 """
 
 from __future__ import annotations
@@ -29,18 +29,24 @@ from dida.scheduler.ledger.workflows.flows import Session
 from dida.scheduler.ledger.workflows.history import digest
 
 BACKOFF = 1.0
-"""Seconds for which no run of a flow runs ahead once its keys are contended."""
+"""Seconds for which no run of a flow may run ahead, once the flow's records count as contended."""
 CONFLICT_COST, MAX_DEBT = 3, 30
-"""A conflict wastes as much as so many commits save. Keys count as contended when the waste is that far ahead."""
+"""The debt that one conflict adds to a flow, and the debt above which its records count as contended.
+
+Each successful commit repays 1, since a conflict wastes as much as `CONFLICT_COST` commits save.
+"""
 RAN_AHEAD = "it has the flow, and ran ahead"
-"""The reason for a step's worker, as its run shows it."""
+"""The reason that users see for the choice of worker, for a step that has run ahead."""
 ROW_BYTES = 1500
-"""What a step may add to a batch besides its texts."""
+"""The estimated bytes that one step adds to a batch, besides its texts."""
 
 
 @define(eq=False)
 class Proposal:
-    """The steps of one turn. Once they are in a batch, `rows` has their segment and their runs."""
+    """The atomic steps that a worker has run ahead in one turn of a flow, and that await their commit.
+
+    Once they are in a batch, `rows` has the writes of their history segment and their runs.
+    """
 
     job: Job
     session: Session
@@ -51,11 +57,11 @@ class Proposal:
 
     @property
     def keys(self) -> set[str]:
-        """The users' keys that it checks or writes."""
+        """The keys of the users' records that the steps check or write."""
         return self.steps.checks.keys() | self.steps.writes.keys()
 
     def note_versions(self, versions: Mapping[str, Sequence[str]]) -> None:
-        """Add the versions that the commit has made to the steps' runs, in memory and so in the archive."""
+        """Add the record versions that the commit created to the steps' runs, in memory and so later in the archive."""
         # Deleting an absent record makes no version, and it is then unknown which step has made which.
         writes = self.steps.writes
         left = {key: iter(versions[key]) for key in writes if len(versions.get(key, ())) == len(writes[key])}
@@ -65,13 +71,19 @@ class Proposal:
                 child.steps = (evolve(child.steps[0], records=(*step.reads, *updates)),)
 
     def conflicts(self, checks: Mapping[str, Version | None], written: set[str]) -> bool:
-        """Return True if it cannot share a batch with those checks and writes. Only equal reads of a key can."""
+        """Return True if the steps cannot share a batch with the given checks and writes.
+
+        A key may appear on both sides only if both merely read it, at the same version.
+        """
         differs = any(checks.get(key, version) != version for key, version in self.steps.checks.items())
         return differs or not (written.isdisjoint(self.keys) and checks.keys().isdisjoint(self.steps.writes))
 
 
 class Proposals:
-    """`resume` takes what a flow has commanded after its committed steps. `after` is the ledger's timestamp."""
+    """Collects the steps that workers have run ahead, adds them to a batch, and applies the outcome of its commit.
+
+    `resume` is called with the commands that a flow gave after its committed steps. `after` is the ledger's timestamp.
+    """
 
     def __init__(
         self,
@@ -84,7 +96,7 @@ class Proposals:
         self._jobs, self._flows = jobs, jobs.flows
         self._after, self._depend, self._resume = after, depend, resume
         self._contended: dict[str, float] = {}
-        """By the name of a flow, when its runs may run ahead again."""
+        """For the name of each contended flow, the time at which its runs may run ahead again."""
         self._waste: Counter[str] = Counter()
 
     def permit(self, job: Job, session: Session) -> RunAhead | None:
@@ -123,7 +135,10 @@ class Proposals:
         self.open[job] = Proposal(job, session, steps)
 
     def take(self, bytes: int, keys: int) -> list[Proposal]:
-        """Record the steps that still hold and fit in that room, and drop the others. Call it right after a flush."""
+        """Record and return the proposals that are still valid and fit in `bytes` and `keys`. Drop the others.
+
+        Call it right after a flush of the table.
+        """
         taken: list[Proposal] = []
         dropped: dict[Proposal, bool] = {}
         checks: dict[str, Version | None] = {}
@@ -148,11 +163,13 @@ class Proposals:
         return taken
 
     def _would_overtake(self, it: Proposal) -> bool:
-        """Return True if steps wait for their turn on a record that it updates."""
+        """Return True if other steps are already queued for a record that the proposal updates."""
         return bool(it.steps.checks and self._jobs.lines.contended(it.steps.writes))
 
     def _holds(self, it: Proposal) -> bool:
-        """Return True if nothing has happened to the flow since its turn, and it waits for nothing else."""
+        """Return True if a proposal is still valid: its flow is unchanged since the turn, and waits for
+        nothing else.
+        """
         job, session = it.job, it.session
         if self._flows.sessions.get(job) is not session or not self._is_allowed(job):
             return False
@@ -202,7 +219,10 @@ class Proposals:
         return effects
 
     def _restore_order(self, lowest: int) -> None:
-        """Sort the newest runs by number, as lists need them. Steps enter after those that arrived meanwhile."""
+        """Sort the runs numbered `lowest` or higher by number, as listings require.
+
+        A step that ran ahead is inserted only at its commit, behind runs that have arrived meanwhile.
+        """
         jobs = self._jobs.all
         newest = takewhile(lambda job: job.number >= lowest, reversed(jobs.values()))
         for job in sorted(newest, key=lambda job: job.number):

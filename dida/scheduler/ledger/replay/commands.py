@@ -1,4 +1,4 @@
-"""The commands of flows. Each one ends its flow, or is recorded and becomes a child, a timer or a compensation."""
+"""Carries out the commands of flows. A command ends its flow, or becomes a child run, a timer or a compensation."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from dida.scheduler.runs.causes import CAUSED, MAX_NAME
 
 MAX_DEPTH = 100
 MAX_CHILDREN = 1_000_000
-"""By how many runs the children of flows may exceed the backlog's limit."""
+"""How many runs beyond `max_backlog` may be open before the calls of flows are refused too."""
 IDLE_RETRY = "; the retry only replayed its history: fix the code, or start it over with dida retry --fresh"
 
 
@@ -69,7 +69,9 @@ class Commands:
             self._issue(job, command)
 
     def _failure(self, job: Job, end: Command, worker: str) -> Failure:
-        """Return why a flow has raised. The traceback of a failed call that is the cause goes before its own."""
+        """Return the `Failure` of a flow that has raised. If a failed call caused it, that call's traceback comes
+        first.
+        """
         trace, call = end.trace, self._jobs.all.get(end.name)
         if call is not None and call.failure is not None:
             cause = "\n".join(filter(None, (f"run {call.id}: {call.failure.reason}", call.failure.traceback)))
@@ -108,6 +110,7 @@ class Commands:
         until = 0.0 if it.seconds is None else now + it.seconds
         recorded_run = spare.id if spare else run
         history.append(RecordedCommand(it.kind, now, it.name, value, recorded_run, it.target, until, it.request))
+
         if spare and spare.kind == "failure":
             self.call_again(job, number, it)
         elif spare:
@@ -156,7 +159,10 @@ class Commands:
         return ""
 
     def call_again(self, job: Job, number: int, command: Command) -> None:
-        """Retry the run of an open call if that has ended, with the options that the code gives it now."""
+        """Retry the run behind a call that is open in the history, if the run has ended.
+
+        It gets the options that the flow's code passes now.
+        """
         call = self._flows.histories[job.id].open.get(number)
         if call is None or ((child := self._jobs.all.get(call.run)) and child.phase not in ENDED):
             return
@@ -174,7 +180,7 @@ class Commands:
 
 
 def _reason_parts(flow: str, end: Command) -> ReasonParts | None:
-    """Return the parts of a reason that consists of the flow's name, a space and the command's `value`."""
+    """Return the `ReasonParts` for a failure reason made of the flow's name, a space and the command's `value`."""
     if end.error_start <= 0:
         return None
     origin = f"{end.failed_operator[:MAX_NAME]}, in {flow}" if end.failed_operator else flow
@@ -182,13 +188,13 @@ def _reason_parts(flow: str, end: Command) -> ReasonParts | None:
 
 
 def _passes_on(end: Command, call: Job) -> bool:
-    """Return True if a flow ends with the error of that call, and not with one that it has raised in handling it."""
+    """Return True if a flow fails with the error of `call` itself, and not with one raised while handling it."""
     error = call.failure.error if call.failure else None
     return not end.failure_kind and end.error is not None and error is not None and end.error[0] == error[0]
 
 
 def configure(child: Job, parent: Job, number: int, call: Command) -> None:
-    """Give a child what the call with that number says, and what it inherits from its flow."""
+    """Set a child run's options from its call, which is command `number` of the flow `parent`, and from that flow."""
     if call.options or parent.priority or parent.options or child.command >= 0:  # else it is new, and has the defaults
         options = call.options or CallOptions()
         child.set_options(options, parent)

@@ -33,7 +33,10 @@ def send_signal(jobs: Jobs, job: Job, name: str, value: str, key: str, kind: str
 
 
 def request_id(request: AskFlow) -> str:
-    """Return the id of a request as a signal, which no plain signal or other name shares; empty without a key."""
+    """Return the signal id for a request to a flow, or an empty string if the request has no idempotency key.
+
+    The id differs from those of plain signals, and of requests with other names.
+    """
     return request.id and f"?{request.name}\n{request.id}"
 
 

@@ -1,4 +1,4 @@
-"""What a flow has done and is waiting for, as `tree` and `result` show it."""
+"""Describes what a flow has done and is waiting for, for the replies to `tree` and `result`."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ MAX_UNREAD = 10
 """The most names of unread signals in a reply."""
 _End = Event | RecordedCommand | None
 _Item = tuple[RecordedCommand | Marker, _End, str]
-"""A call, wait or compensation, what has ended it, and its phase."""
+"""One item of a tree: a call, wait or compensation, then the entry that ended it, then its phase."""
 
 
 def waiting_for(jobs: Jobs, job: Job) -> str:
@@ -105,7 +105,7 @@ def awaited_signals(history: History) -> list[dict[str, object]]:
 
 
 def tree(jobs: Jobs, job: Job, request: Tree) -> dict[str, Any]:
-    """Return the reply to `tree`: one page of one level."""
+    """Return the reply to `tree`: one page of a flow's own calls, waits and compensations."""
     history = jobs.history_of(job.id)
     items = list(_items(jobs, job, history)) if history else []
     wanted = (n for n in range(request.from_, len(items)) if request.phase in (None, items[n][2]))
@@ -123,7 +123,7 @@ def tree(jobs: Jobs, job: Job, request: Tree) -> dict[str, Any]:
 
 
 def _timed_out(items: list[_Item]) -> dict[str, int]:
-    """Return how many of the failed items are waits, which fail only by their timeout."""
+    """Return the `timed_out` field of a tree, if any: the number of failed waits, which fail only by timing out."""
     count = sum(it.kind == "wait" and phase == FAILED for it, _, phase in items)
     return {"timed_out": count} if count else {}
 
@@ -135,7 +135,10 @@ def _unread(history: History) -> dict[str, Any]:
 
 
 def _step(job: Job, history: History) -> dict[str, Any]:
-    """Return the step of a chain that the history belongs to. A flow that has returned has its history's start."""
+    """Return the `step` field of a tree, which says which operator of a chain the history belongs to.
+
+    A flow that has returned is found among the finished steps by the start time of its history.
+    """
     if len(job.operators) == 1 or history.start is None:
         return {}
     returned = (at for at in reversed(range(len(job.steps))) if job.steps[at].start == history.start.time)

@@ -35,20 +35,20 @@ IN_FLIGHT = 200
 DEADLINE = 40.0
 """Seconds for a turn, including the import of its code."""
 MAX_LOSSES = 5
-"""The workers in a row that may die during a flow's turn before it is parked."""
+"""A flow is parked once this many workers in a row have died during its turn."""
 RESUME = "fix the code and run dida retry, or start the flow over with dida retry --fresh"
 KILLS_WORKERS = f"was running on {MAX_LOSSES} workers in a row when they died"
 
 
 class Turns:
-    """The turns of one term."""
+    """Sends flows to workers for their turns, and handles the replies, during one leader's term."""
 
     def __init__(
         self, jobs: Jobs, commands: Commands, term: int, after: Timestamp, depend: Callable[[Timestamp], None]
     ) -> None:
         self.proposals = Proposals(jobs, after, depend, self._on_turned)
         self.in_flight: dict[str, tuple[str, Turn]] = {}
-        """By run: the worker and the request."""
+        """The turns that await a reply, by run id, each as its worker and its request."""
         self.stalled: dict[Job, None] = {}
         """Runnable flows that no worker can take for now."""
         self.last_unloaded = ""
@@ -61,7 +61,7 @@ class Turns:
         """The flows that get no turn for now, each with the time at which that ends."""
 
     def pause(self, job: Job) -> None:
-        """Give a flow no turn until `resume`, or for DEADLINE, so that its history comes to rest."""
+        """Give a flow no turns until `resume` is called or `DEADLINE` seconds pass, so that its history can settle."""
         self._paused[job] = self._jobs.environment.now() + DEADLINE
 
     def resume(self, job: Job) -> None:
@@ -89,6 +89,7 @@ class Turns:
                 number = next(self._numbers)
                 worker = able[number % len(able)]
                 session = flows.sessions[job] = Session(f"{self._term}.{number}", worker, catalog.build_of(worker))
+
             input, code = "" if session.turns else flows.input_of(job).text, job.code or ""
             events = tuple(page(history.events, session.events, 4 * len(input)))
             is_last = session.events + len(events) == len(history.events) and job.id not in jobs.families.children
@@ -111,7 +112,10 @@ class Turns:
         return session.worker if is_sole and len(history.commands) >= history.careful_until else ""
 
     def following(self, child: Job) -> Turn:
-        """Return the turn for the result of a child that has a `holder`."""
+        """Return the turn to send along with a child, so that its worker can pass the result straight to the flow.
+
+        The child must have a `holder`.
+        """
         job = self._jobs.all[child.parent]
         session = self._flows.sessions[job]
         result = Event("result", self._flows.now(), child.command)
@@ -161,7 +165,10 @@ class Turns:
         return session if is_idle and job not in self._flows.runnable and not self._jobs.halted else None
 
     def on_step(self, child: Job, step: Step, stop: bool, journalled: bool, sent: Turn, reply: Turned | None) -> None:
-        """Record a step with which a turn has travelled, and that turn's `reply` if nothing has happened meanwhile."""
+        """Record a finished step whose request also carried its flow's next turn, `sent`.
+
+        That turn's `reply` is applied too, unless something else has happened to the flow meanwhile.
+        """
         flows = self._flows
         job = self._jobs.all.get(sent.run)
         session = job and self._idle_session(job)
@@ -182,7 +189,10 @@ class Turns:
             self.on_reply(turn, reply)
 
     def tick(self, there: Collection[str]) -> None:
-        """Try the stalled flows again, and give up on the workers that are not `there`; call it now and then."""
+        """Give up the turns at workers that are not in `there`, end expired pauses, and retry the stalled flows.
+
+        Call it periodically.
+        """
         for worker, turn in list(self.in_flight.values()):
             if worker not in there:
                 self.on_lost(turn)
@@ -194,7 +204,7 @@ class Turns:
             self._flows.review(job)
 
     def review_builds(self) -> None:
-        """Wake the parked flows that have an untried build. Call it now and then, once all workers have reported."""
+        """Wake the parked flows that a build has yet to try. Call it periodically, once all workers have reported."""
         builds = self._flows.builds
         builds.all_reported = True
         if builds.have_changed() and not self._jobs.halted:
@@ -229,7 +239,7 @@ class Turns:
                 self._flows.park(job, f"{KILLS_WORKERS}: {RESUME}", FailureKind.LOST_WORKER)
 
     def on_reply(self, turn: Turn, reply: Turned | None) -> None:
-        """Take a worker's reply; None if it no longer has the session."""
+        """Apply a worker's reply to a turn. `reply` is None if the worker no longer has the flow's session."""
         if (found := self._answered(turn)) is None:
             return
         (job, session), flows = found, self._flows
@@ -291,6 +301,7 @@ class Turns:
             if flows.sessions.get(job) is not session:
                 return
             session.commands += 1
+
         if reply.more:
             return
         if session.commands >= len(history.commands):
@@ -326,7 +337,10 @@ class Turns:
 
 
 def _awaits_build(job: Job) -> bool:
-    """Return True if a build may wake a parked flow. One that kills workers would be woken by their restarts."""
+    """Return True if a new build may wake this parked flow.
+
+    A flow that kills its workers is excluded, because their restarts would wake it again.
+    """
     if job.code:
         return False
     if job.failure is None:

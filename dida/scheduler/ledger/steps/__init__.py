@@ -1,4 +1,4 @@
-"""A step between its launch and its end: its attempts, and its waits for a retry or a record.
+"""Tracks a step from its launch to its end: its attempts, and its waits for a retry or a record.
 
 Read `attempts` first.
 """

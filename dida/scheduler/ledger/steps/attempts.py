@@ -1,4 +1,4 @@
-"""What the attempts at a durable step leave while they run: items in a stream, and the records of `once`.
+"""Stores what the attempts at a durable step produce while they run: stream items, and the results of `ctx.once`.
 
 Only the latest attempt may add either. When a later one appears, the items of its predecessor are superseded, except
 those that it emitted inside a recorded `once`, which no later attempt emits again.
@@ -32,17 +32,19 @@ from dida.scheduler.ledger.store.rows import ENDED, RUNNING, Chunk, Job, LatestA
 from dida.scheduler.ledger.store.slices import for_each, in_order
 
 MAX_RECORDS, MAX_BYTES = 10_000, 2**26
-"""The limits of one step's records."""
+"""The most `once` records of one step, and their largest total size."""
 MAX_TOTAL_BYTES = 2**28
-"""The most memory for the records of all runs. It is twice what ended runs can hold, so they never use it up."""
+"""The most memory for the `once` records of all runs. It is twice what ended runs can hold, so they never use it up."""
 ROW_BYTES = 200
-"""What each record counts towards that limit, besides its value."""
+"""The bytes that each `once` record counts towards `MAX_TOTAL_BYTES`, besides its value."""
 SMALL_DECISION = 8192
-"""The most characters of a decision that keeps its details when there is no room."""
+"""The longest decision, in characters, that is stored whole when there is no room. A longer one is cut to its first
+line.
+"""
 
 
 class Attempts:
-    """The steps of one ledger that have emitted or used `once`, by the id of their run."""
+    """Tracks the latest attempt and the `once` records of each step that has emitted items or used `once`."""
 
     def __init__(
         self, jobs: Lifecycle, cancel_if_revoked: Callable[[Job], bool], is_awaited: Callable[[Job], bool]
@@ -131,13 +133,17 @@ class Attempts:
         return True
 
     def once(self, request: Once, has_room: bool) -> tuple[bool, str | None]:
-        """Return whether the request counts, and the first record under its name. Raises DidaError."""
+        """Look up or store a result of `ctx.once`. Raises DidaError.
+
+        Return whether the request is accepted, and the first value that was recorded under its name.
+        """
         run = request.run.partition("~")[0]
         found, records = self._admit(request), self._records.get(run, {})
         if request.name in (DECISION, DELIVERED):
             return (False, None) if found is None else self._decide(found[0], request, has_room)
         if request.name in (IN_DOUBT, COMMITTED, ROLLED_BACK):
             return (False, None) if found is None else self._record_doubt(found[0], request)
+
         if request.name in records:
             record = records[request.name]
             if found is not None and record.arguments and request.arguments not in ("", record.arguments):
@@ -147,6 +153,7 @@ class Attempts:
             return False, request.value
         if request.name == BEGUN and (found[0].cancelling or self._cancel_if_revoked(found[0])):
             return False, None
+
         if request.failed:
             self._supersede(found[0], request.name)
         elif request.value is not None:
@@ -167,7 +174,10 @@ class Attempts:
         return True, settlement.record_doubt(job, request.name, request.value or "")
 
     def _decide(self, job: Job, request: Once, has_room: bool) -> tuple[bool, str | None]:
-        """A decision is never refused for lack of room. It loses to a cancellation that has interrupted its step."""
+        """Look up or record a step's decision on how it ends, or the delivery of that decision. Return as `once` does.
+
+        A decision is never refused for lack of room, but it loses to a cancellation that has interrupted its step.
+        """
         record = self._records.get(job.id, {}).get(request.name)
         if record is not None or request.value is None:
             return True, None if record is None else record.value
@@ -197,7 +207,10 @@ class Attempts:
         return job.id in self._latest and self._latest[job.id].rank > (job.generation, epoch, attempt)
 
     def on_success(self, job: Job, epoch: Epoch, attempt: int) -> None:
-        """Note which attempt's outcome is about to be recorded. It may have emitted nothing."""
+        """Clean up after a step has succeeded in the given attempt, just before its outcome is recorded.
+
+        The items of any other attempt are superseded, even if this one has emitted nothing.
+        """
         if (row := self._latest.get(job.id)) and row.rank != (job.generation, epoch, attempt):
             self._supersede(job)
         decision = self._records.get(job.id, {}).get(DECISION)
@@ -220,11 +233,11 @@ class Attempts:
         return DECISION in self._records.get(job.id, ())
 
     def bytes_of(self, run: str) -> int:
-        """Return about the memory that the records of a run's step take."""
+        """Return the approximate memory that the `once` records of a run's step take."""
         return self._bytes.get(run, 0) + ROW_BYTES * len(self._records.get(run, ()))
 
     def forget(self, job: Job) -> None:
-        """Delete all about a step that has succeeded, or whose run is no longer kept."""
+        """Delete the latest attempt and the `once` records of a step that has succeeded, or whose run is dropped."""
         if row := self._latest.get(job.id):
             self._table.remove(row)
             self._bytes.pop(job.id, None)

@@ -27,7 +27,7 @@ class PostponedSteps:
         self._jobs = jobs
         self._rows = jobs.table[Postponed]
         self.unsettled: dict[Job, str] = {}
-        """The runs whose latest wait was for their database. Each has its error, with sensitive messages hidden."""
+        """The runs whose latest wait was for their SQL database, each with its error. Sensitive messages are hidden."""
         self.unloaded: dict[Job, str] = {}
         """The runs whose latest wait was for code that a worker could not load, each with its error."""
 
@@ -51,7 +51,10 @@ class PostponedSteps:
         return wait.input is None and kind_of(wait) == WaitKind.BACKOFF
 
     def wait_for_code(self, job: Job, wall: float) -> float:
-        """Return the seconds since a worker has failed to load a run's first step. They count as time in its queue."""
+        """Return how many seconds a run has waited since a worker failed to load its first step, or else 0.
+
+        They count as time in its queue.
+        """
         wait = self._rows.get(job.id)
         if wait is None or job.steps or kind_of(wait) != WaitKind.IMPORT:
             return 0.0
@@ -69,7 +72,7 @@ class PostponedSteps:
         self.wait(job)
 
     def reschedule(self, job: Job, kind: WaitKind, seconds: float, error: str) -> None:
-        """Begin a wait that the step has not asked for, in place of any that it has."""
+        """Postpone a step by `seconds` on the scheduler's own initiative, replacing any earlier wait."""
         now = self._jobs.environment.wall()
         row = Postponed(job.id, now + seconds, error, since=now, kind=kind)
         earlier = self.latest(job)

@@ -1,4 +1,6 @@
-"""Atomic steps that have met a conflict. They wait in one line for each record, and run one at a time, oldest first.
+"""Queues the atomic steps that have conflicted on a record, and runs them one at a time, oldest first.
+
+Each record has its own queue, called a line here. A step's *turn* is its chance to run with the records to itself.
 
 A step in line is `waiting`, without an execution or a slot, so neither its timeout nor a default deadline runs. The
 storage still checks every commit: a turn only avoids wasted work, and may be passed on at any time. That is why turns
@@ -30,9 +32,12 @@ from dida.scheduler.ledger.steps.waiters import begin_wait, end_wait, wake
 from dida.scheduler.ledger.store.rows import Job
 
 TURNS_IN_A_ROW = 3
-"""A step that has lost so many turns goes to the back, so that one that can never commit does not block the line."""
+"""How many turns in a row may end in a conflict before a step goes to the back of the line.
+
+Otherwise a step that can never commit would block the others.
+"""
 TURN_MARGIN = 2.0
-"""A turn lasts for twice the step's longest try, plus this many seconds."""
+"""The seconds that a step's turn on a record lasts, on top of twice the step's longest try."""
 
 _GroupId = tuple[frozenset[str], str, str, str | None]
 
@@ -43,7 +48,7 @@ class _Group:
     places: SortedKeyList = Factory(lambda: SortedKeyList(key=lambda place: place.order))
     woken: _Place | None = None
     ticket: Ticket | None = None
-    """Its request for the keys; None while the woken step cannot start."""
+    """The group's request for its record keys, or None while its woken step cannot start."""
 
 
 @define(eq=False)
@@ -57,13 +62,13 @@ class _Place:
 
 
 class RecordLines:
-    """The lines of one ledger."""
+    """The queues of the atomic steps that wait for their turn on contended records."""
 
     def __init__(self, jobs: Lifecycle) -> None:
         self.woken: dict[Job, None] = {}
         """The steps that have been given a turn and have not ended."""
         self.lost_turns: dict[Job, int] = {}
-        """How often a step has met a conflict in its turn. Writers that are in no line can cause that."""
+        """How often each step has conflicted even during its own turn, which writers outside the line can cause."""
         self._jobs = jobs
         self._queues = KeyQueues()
         self._groups: dict[_GroupId, _Group] = {}
@@ -121,7 +126,10 @@ class RecordLines:
         self._advance(place.group)
 
     def on_launch(self, job: Job) -> None:
-        """Note that a step starts. If it has passed its turn on, it asks for the keys again, but does not wait."""
+        """Start the clock on a woken step's turn, now that the step is launched.
+
+        If it had passed its turn on, it requests its keys again, but does not wait for them.
+        """
         if job in self.woken:
             self._unlaunched.pop(job, None)
             place = self._places[job]
@@ -161,7 +169,10 @@ class RecordLines:
         return ""
 
     def pass_unused_turns(self) -> bool:
-        """Do that for the steps that their queues hold back. Return True if others are woken, and need a tick."""
+        """Pass on the turns of the woken steps that have not been launched, because their queues hold them back.
+
+        Return True if that wakes other steps, which then need a tick.
+        """
         held_back, self._unlaunched = self._unlaunched, {}
         for job in held_back:
             self.pass_turn(job)
@@ -172,14 +183,17 @@ class RecordLines:
         return tuple(sorted(self._places[job].group.id[0])) if job in self.woken else ()
 
     def reserved_keys(self) -> tuple[str, ...]:
-        """Return the keys on which a step without the turn must give way, first those on which turns were lost."""
+        """Return the contended keys on which a step must give way unless it has the turn.
+
+        The list is capped, so the keys on which steps have conflicted during their own turn come first.
+        """
         if not self._owners:
             return ()
         lost = (key for job in self.lost_turns for key in self.contended(self.held_keys(job)))
         return fitting_keys(chain(lost, self._queues))
 
     def contended(self, keys: Iterable[str]) -> list[str]:
-        """Return those of the keys that have a line."""
+        """Return the keys among `keys` for which steps are in line."""
         return self._queues.contended(keys)
 
     def _end_turn(self, place: _Place) -> None:
@@ -195,7 +209,10 @@ class RecordLines:
             del self._groups[group.id]
 
     def _request(self, group: _Group, place: _Place | None) -> None:
-        """Replace a group's ticket with one for that place, or with none, and wake the steps whose turn begins."""
+        """Replace a group's request for its keys with one for the step `place`, or withdraw it if `place` is None.
+
+        Then wake the steps whose turn begins.
+        """
         old = group.ticket
         if old is not None:
             del self._owners[old]

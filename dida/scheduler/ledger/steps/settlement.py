@@ -1,9 +1,9 @@
-"""Settles an interrupted step whose ending may already have had effects outside the ledger.
+"""Settles an interrupted step, which may already have had effects outside the ledger, by executing it again.
 
-That is a step which has decided how it ends (`dida.functions.decisions`), or an SQL step that is in doubt
-(`dida.functions.fences`). A cancellation, a deadline or a final loss must not give its run another ending. The step is
-launched again, without a deadline, and that execution completes the decided ending or looks for the receipt. The
-interruption is put off meanwhile, and then applies to whatever is left of the run.
+This applies to a step which has decided how it ends (`dida.functions.decisions`), and to an SQL step that is *in
+doubt*, because it may have committed (`dida.functions.fences`). A cancellation, a deadline or a final loss must not
+give its run another ending. The step is launched again, without a deadline, and that execution completes the decided
+ending or looks for the receipt. The interruption is put off meanwhile, and then applies to whatever is left of the run.
 
 A decided step gets one such execution. A step in doubt gets as many as it takes, and is postponed between them.
 """
@@ -18,12 +18,15 @@ from dida.scheduler.ledger.store.rows import CANCELLED, FAILED, Doubt, Failure, 
 MAX_PAUSE = 5.0
 """The most seconds between two tries at settling a step."""
 MIN_TRIES = 120
-"""How many tries must have failed before another cancellation ends a step in doubt. They take about ten minutes."""
+"""How many tries at settling an SQL step must fail before a repeated cancellation may end it (about ten minutes)."""
 MAX_ERROR = 300
 
 
 def record_doubt(job: Job, name: str, token: str) -> str:
-    """Apply what the latest attempt says about its transaction. Return the token under which the step is in doubt."""
+    """Update `job.doubt` from the transaction state `name` that the latest attempt reports.
+
+    Return the token under which the step is in doubt.
+    """
     if name == IN_DOUBT:
         job.doubt = job.doubt or Doubt(token)
         return job.doubt.token
@@ -33,13 +36,13 @@ def record_doubt(job: Job, name: str, token: str) -> str:
 
 
 def is_in_doubt(job: Job) -> bool:
-    """Return True if a run must not end before an attempt has looked for its step's receipt."""
+    """Return True if a step's SQL may have committed, so that its run must not end before an attempt has checked."""
     doubt = job.doubt
     return doubt is not None and bool(job.began) and not (job.cancelling and doubt.tries >= MIN_TRIES)
 
 
 def is_needed(job: Job, failure: Failure, has_decided: bool) -> bool:
-    """Return True if a step's failure cannot be recorded yet."""
+    """Return True if a step must be settled before its failure can be recorded."""
     is_timeout = failure.error is not None and failure.error[0] == "TimeoutError" and not failure.traceback
     is_interrupted = job.cancelling or failure.error is None or is_timeout
     if job.doubt is not None and is_in_doubt(job):
@@ -48,19 +51,21 @@ def is_needed(job: Job, failure: Failure, has_decided: bool) -> bool:
 
 
 def may_be_abandoned(job: Job) -> bool:
-    """Return True if another cancellation ends a run without waiting for its settlement."""
+    """Return True if a repeated cancellation may end a run without waiting for its step to be settled."""
     return job.settling == (CANCELLED, "") and (job.doubt is None or job.doubt.tries >= MIN_TRIES)
 
 
 def begin(job: Job, failure: Failure | None) -> None:
-    """Put a failure off until the step has been settled. None stands for a cancellation between two attempts."""
+    """Put off a failure or cancellation until the step is settled. `failure` is None for a cancellation between
+    attempts.
+    """
     job.settling = (CANCELLED, "") if job.cancelling or failure is None else (FAILED, failure.reason)
     job.pending_failure = failure
     job.cancelling = False
 
 
 def next_try(job: Job, error: str) -> tuple[float, str]:
-    """Count a try that has left a step in doubt. Return the seconds until the next one, and the error to show."""
+    """Count a failed try at settling an SQL step. Return the seconds until the next try, and the error to show."""
     assert job.doubt is not None
     job.doubt = replace(job.doubt, tries=job.doubt.tries + 1)
     job.cancelling = False
@@ -69,7 +74,7 @@ def next_try(job: Job, error: str) -> tuple[float, str]:
 
 
 def finish(job: Job) -> bool:
-    """Note that the step has ended or waits for a retry. Return True if a cancellation was put off until now."""
+    """Clear the settlement of a step that has ended or awaits a retry. Return True if it had put off a cancellation."""
     interruption = job.settling
     job.settling = job.pending_failure = None
     return interruption is not None and interruption[0] == CANCELLED
@@ -86,7 +91,10 @@ def fail(job: Job, failure: Failure, has_decided: bool) -> str:
 
 
 def close(job: Job, has_decided: bool) -> list[str]:
-    """Note that a run ends without success, and return warnings about its SQL. Any doubt stays for a retry."""
+    """Clear the settlement of a run that ends without success, and return warnings if its SQL may have committed.
+
+    `job.doubt` stays set, so that a retry can find out.
+    """
     finish(job)
     doubt = job.doubt
     if doubt is None:

@@ -1,16 +1,19 @@
-"""How long the recent steps of each operator have taken. Only short steps are kept on the worker of their flow."""
+"""Tracks how long each operator's recent steps took, since only short steps go to the worker that has their flow."""
 
 from __future__ import annotations
 
 SHORT_MS = 50.0
-"""Beyond this, choosing the best worker gains more than saving the request for a turn does."""
+"""The average duration below which an operator's steps count as short.
+
+For longer steps, choosing the best worker gains more than saving the request for the flow's turn does.
+"""
 WEIGHT = 0.25
 """The share of the newest step in an operator's average."""
 MAX_OPERATORS = 10_000
 
 
 class StepTimes:
-    """An operator's steps do not count as short until one of them has ended."""
+    """A moving average of each operator's step duration. An operator is not short until one of its steps has ended."""
 
     def __init__(self) -> None:
         self._averages: dict[str, float] = {}

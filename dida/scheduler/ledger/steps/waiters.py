@@ -15,7 +15,7 @@ from dida.scheduler.ledger.store.rows import QUEUED, RUNNING, Job
 from dida.scheduler.ledger.workflows.flows import DEADLINE_TIMER
 
 TURN_SECONDS = 10.0
-"""A woken step that has been running for so long no longer holds back the others, since it may have stalled."""
+"""How long a woken step may run before it stops holding back the other waiters, since it may have stalled."""
 
 _LineId = tuple[frozenset[str], str, str, str, str | None]
 
@@ -25,19 +25,21 @@ class _Line:
     id: _LineId
     jobs: SortedKeyList = Factory(lambda: SortedKeyList(key=lambda job: job.number))
     woken: Job | None = None
-    """The one that is running again. It holds back the others until it has ended or waits again."""
+    """The step that is running again. It holds back the others until it has ended or waits again."""
 
 
 class Waiters:
-    """The waiting steps of one ledger. `dida.scheduler.core.record_watch` reads the keys in `unread`."""
+    """The atomic steps that wait for a record to change. `dida.scheduler.core.record_watch` reads the
+    keys in `unread`.
+    """
 
     def __init__(self, jobs: Lifecycle) -> None:
         self.keys = SortedDict()
-        """The lines of each awaited key."""
+        """For each awaited record key, the queues of steps that wait for it."""
         self.unread: dict[str, None] = {}
         """The awaited keys that may have changed since their version was last read."""
         self.woken: dict[Job, float] = {}
-        """The steps that hold back a line, each with the last time at which it was not running."""
+        """The woken steps that hold back other waiters, each with the last time at which it was not running."""
         self._jobs = jobs
         self._lines: dict[_LineId, _Line] = {}
         self._line_of: dict[Job, _Line] = {}
@@ -71,7 +73,7 @@ class Waiters:
         self._advance(line)
 
     def expire_turns(self, now: float) -> None:
-        """Let the lines go on without the steps that have been running for too long."""
+        """Stop holding waiters back for the woken steps that have been running for `TURN_SECONDS`."""
         for job, since in list(self.woken.items()):
             if job.phase != RUNNING:
                 self.woken[job] = now
@@ -107,7 +109,7 @@ class Waiters:
 
 
 def begin_wait(jobs: Lifecycle, job: Job) -> None:
-    """Take the slot from a step that waits for records. A deadline that the user has set goes on."""
+    """Free the slot of a step that starts waiting for records. A deadline that the user has set keeps running."""
     jobs.backlogs[job.queue].release(job)
     if job.deadline:
         jobs.timers.add((job.began + job.deadline, job.id, DEADLINE_TIMER))

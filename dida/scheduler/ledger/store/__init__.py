@@ -1,4 +1,4 @@
-"""The stored rows, the table that collects their changes into batches, and the effects that wait for those.
+"""The ledger's rows, the table that collects their changes into batches, and the effects that wait for a commit.
 
 Read `table` first.
 """

@@ -5,13 +5,18 @@ from __future__ import annotations
 from collections.abc import Callable
 
 MAX_JUMP = 3600.0
-"""Seconds by which the time of day may gain on the steady clock between two looks."""
+"""The most seconds that the wall clock may gain on the monotonic clock between two checks without
+counting as a jump.
+"""
 DOUBT = 86_400.0
-"""Seconds after which a larger jump is taken to be right."""
+"""Seconds for which a forward jump of the wall clock is distrusted. After that, the new time is accepted."""
 
 
 class ClockJumps:
-    """`what` names the data that expires. `now` is the steady clock and `wall` the time of day, both in seconds."""
+    """Detects forward jumps of the wall clock, by comparing it with the monotonic clock.
+
+    `what` names the data that expires, for the warning. `now` is monotonic and `wall` is the time of day, in seconds.
+    """
 
     def __init__(self, what: str, now: float, wall: float, warn: Callable[[str], object] = lambda text: None) -> None:
         self._what = what
@@ -21,13 +26,17 @@ class ClockJumps:
         self._doubted_until: float | None = None
 
     def compare_with_stored(self, now: float, newest: float, limit: float) -> None:
-        """Treat it as a jump if this process began more than `limit` seconds after the newest stored time."""
+        """Assume a clock jump if this process began more than `limit` seconds after `newest`, the
+        latest stored time.
+        """
         if self._began - newest > limit:
             self._began = newest
             self._offset = newest - now
 
     def is_plausible(self, now: float, wall: float) -> bool:
-        """Return False after a jump, until the clock is set back or DOUBT has passed."""
+        """Return True if the wall clock can be trusted. After a jump it cannot, until it is set back or `DOUBT` has
+        passed.
+        """
         jump = wall - now - self._offset
         if jump > MAX_JUMP:
             if self._doubted_until is None:

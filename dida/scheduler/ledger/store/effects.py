@@ -1,4 +1,4 @@
-"""What the ledger needs to know of its scheduler, and what it lets the scheduler do once a batch is committed."""
+"""The ledger's interface to its scheduler: the environment that it reads, and the effects that follow a commit."""
 
 from __future__ import annotations
 
@@ -12,17 +12,17 @@ from dida.scheduler.ledger.store.rows import Job
 from dida.scheduler.runs.catalog import Catalog, Places
 
 LOOSE_ROWS = 1000
-"""So many of the newest items of a kind are not packed, since most reads and deletions concern those."""
+"""How many of the newest items of each kind stay out of packs, since most reads and deletions concern recent items."""
 
 
 @define
 class LedgerEnvironment:
-    """The clocks, in seconds, and the workers and limits of a scheduler."""
+    """What the ledger reads from its scheduler: the clocks, the workers and the limits. Times are in seconds."""
 
     now: Callable[[], float]
-    """Monotonic: for elections and rates."""
+    """The monotonic clock, for elections and rate limits."""
     wall: Callable[[], float]
-    """Since 1970: for delays and schedules, which outlive a process."""
+    """The wall clock, in seconds since 1970, for delays and schedules, which outlive a process."""
     room: Callable[[], int]
     """The threads of all workers that can execute durable steps."""
     catalog: Catalog = Factory(Catalog)
@@ -32,11 +32,11 @@ class LedgerEnvironment:
     overflow: Callable[[], int] = lambda: 0
     """Returns `--overflow-size` in bytes, or 0 while no outcome can be moved to the blob store."""
     labelled_threads: Callable[[str], int] = lambda label: 0
-    """The same as `room`, of the workers that have a label."""
+    """Returns the threads of the workers that have a label and can execute durable steps."""
     upgraded: bool = False
     """True while all other schedulers understand the rows that came after release 0.2."""
     may_postpone: bool = False
-    """True while they all understand format 4, in which a step can wait for its next attempt."""
+    """True while all other schedulers understand format 4, in which a step can wait for its next attempt."""
     scheduler_format: int = 0
     """The newest format that all schedulers understand; 0 while that is unknown."""
     shared_commits: bool = False
@@ -44,7 +44,7 @@ class LedgerEnvironment:
     splittable: bool = False
     """True if a partition could split the storage into two working halves. A standby then never takes over."""
     processes: Callable[[str], int] = lambda label: 0
-    """The number of processes in the pools of the workers that have a label, or of all."""
+    """Returns the number of pool processes of the workers with a label, or of all workers if the label is empty."""
     warn: Callable[[str], object] = lambda text: None
     """Writes a warning to the scheduler's log."""
     workers: Callable[[], Places] = dict
@@ -52,46 +52,53 @@ class LedgerEnvironment:
     is_urgent: Callable[[], bool] = lambda: True
     """Tells whether somebody is waiting for the next commit (`dida.scheduler.core.urgency`)."""
     has_worker_token: Callable[[], bool] = lambda: False
-    """Tells whether a token exists with which a `dida worker` can come."""
+    """Tells whether a token exists with which a `dida worker` can join."""
     is_plain_run_open: Callable[[str], bool] = lambda id: False
     is_server_removed: Callable[[str], bool] = lambda url: False
-    """Tells whether the storage has removed its nodes on the machine of that scheduler."""
+    """Tells whether the storage has removed its nodes on the machine of the scheduler with the given URL."""
     stalled_after: float = 120.0
-    """The seconds after which the status notes that due runs are waiting, and that nothing in their queue ends."""
+    """Seconds after which the status reports a queue as stalled, if due runs wait in it and none of its runs ends."""
     pack_rows: int = 100
-    """The items that are compressed into one pack."""
+    """How many items are compressed into one pack."""
     loose_rows: int = LOOSE_ROWS
     keep_packed: int | None = None
     """The most successful runs that are kept once they are packed; None means `keep`."""
     page_rows: int = 10_000
     """The most records that a new leader asks for at once."""
     max_slices: int = 1000
-    """The most slices that it indexes without a pause, however quick they are."""
+    """The most slices of rows that a new leader indexes without a pause, however quick they are."""
     clock_jumps: ClockJumps = field(init=False)
-    """It lasts as long as the scheduler, so that a standby knows of a jump when it takes over."""
+    """Detects jumps of the wall clock. It lives as long as the scheduler, so a standby knows of a jump when it takes
+    over.
+    """
 
     def __attrs_post_init__(self) -> None:
         what = "ended runs or idempotency keys"
         self.clock_jumps = ClockJumps(what, self.now(), self.wall(), self.warn)
 
     def expects_images(self) -> bool:
-        """Return True if a `dida worker` may come at any time, with other queues and operators."""
+        """Return True if a `dida worker` may join at any time, bringing other queues and operators."""
         return bool(self.catalog.declared.declarations) or self.has_worker_token()
 
     is_local: bool = False
     """True for the system of `dida up --local`."""
     id_suffix: str = ""
-    """The host of tests adds this to the ids of keyed and scheduled runs, so that they differ between tests."""
+    """A suffix for the ids of keyed and scheduled runs. Test systems set it, so that ids differ between tests."""
 
     def supports(self, format: int) -> bool:
-        """Return True if every scheduler and every known worker understands a format, from 5 on."""
+        """Return True if every scheduler and every known worker understands a ledger format, which must
+        be 5 or later.
+        """
         return self.scheduler_format >= format and all(
             each >= format for each in self.catalog.offers.older_formats.values()
         )
 
 
 class Launch(Struct, frozen=True):
-    """Execute the job's step `child`. `inherited`: an earlier leader committed the intent, and may have begun it."""
+    """Effect: execute the job's current step under the id `child`.
+
+    `inherited` means that an earlier leader committed the launch, and may have begun the step.
+    """
 
     job: Job
     child: str
@@ -106,50 +113,52 @@ class Interrupt(Struct, frozen=True):
 
 
 class Release(Struct, frozen=True):
-    """The step's outcome is recorded, so the storage may forget its journal."""
+    """Effect: let the storage drop a step's journal, now that its outcome is recorded."""
 
     child: str
 
 
 class Acknowledge(Struct, frozen=True, eq=False):
-    """Everything that was changed before this effect was added is committed: whoever waits for that may go on."""
+    """Effect: tell a waiting request that all changes made before this effect are committed."""
 
 
 class Deployed(Struct, frozen=True):
-    """The version has become the current one at that time of day."""
+    """Effect: announce that the deployment `version` became current at the wall-clock `time`."""
 
     version: str
     time: float
 
 
 class Changed(Struct, frozen=True):
-    """The job has entered that phase: clients may hear of it."""
+    """Effect: let clients hear that `job` has entered `phase`."""
 
     job: Job
     phase: str
 
 
 class CommittedStep(Struct, frozen=True):
-    """An atomic step that has run ahead has been committed with its flow's history, as this ended job."""
+    """Effect: announce that an atomic step which ran ahead is committed with its flow's history. `job` is its ended
+    run.
+    """
 
     job: Job
 
 
 class Streamed(Struct, frozen=True):
-    """The run's stream is stored up to that offset."""
+    """Effect: announce that a run's stream is stored up to `offset`."""
 
     run: str
     offset: int
 
 
 class Answered(Struct, frozen=True):
-    """The flow has published a value or replied to a request."""
+    """Effect: announce that a flow has published a value or replied to a request."""
 
     run: str
 
 
 class ResultStored(Struct, frozen=True):
-    """A framework's result is stored, and so are all results up to that revision."""
+    """Effect: announce that a framework's result is stored under `key`, as are all results up to `revision`."""
 
     key: str
     revision: int

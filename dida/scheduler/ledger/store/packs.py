@@ -1,4 +1,4 @@
-"""Items that no longer change, compressed about a hundred at a time into one row, which is called a pack.
+"""Compresses items that no longer change into *packs*, which are ledger rows of about a hundred items each.
 
 An item is a row, or several rows that belong together. A pack replaces the rows of its items in one batch, so a
 failover, a backup and a recovery see either those rows or the pack.
@@ -33,16 +33,16 @@ MAX_LINES = 256
 MAX_BYTES = 192 * 1024
 """The most bytes of a pack before compression, unless it has only one item. This bounds the time to rewrite it."""
 LEVEL = 3
-"""zlib's default level takes three times as long, and saves only 4%."""
+"""The zlib compression level. The default level takes three times as long, and saves only 4%."""
 MAX_REWRITES = 16
 """How often one batch may rewrite packs of one kind."""
 PACK_BYTES = 500
-"""What each pack counts towards a limit, besides its contents."""
+"""The overhead that is counted for each pack's size, besides its data and index."""
 CACHED = 4
-"""The packs of one kind that are kept decompressed."""
+"""How many packs of one kind are cached in decompressed form."""
 BUCKETS = 4096
 SLICE = 10
-"""The packs that are loaded between two pauses."""
+"""How many packs are indexed between two yields while loading."""
 
 _encode = msgspec.json.Encoder(enc_hook=str).encode
 
@@ -80,7 +80,7 @@ class Packs(Generic[T]):
     """The packs of one kind, whose items have the type `shape`. Items are returned as copies.
 
     `names` returns the names by which an item is found. They are part of the stored format, like `kind`. `time` and
-    `number` return what `Pack` keeps the bounds of.
+    `number` return an item's time and number. Each `Pack` stores the range of its times, and its highest number.
     """
 
     def __init__(
@@ -106,10 +106,12 @@ class Packs(Generic[T]):
         self._number = number
         self._decode = decoding.decoder(shape, dec_hook=lambda _, text: Version.parse(text)).decode
         self._packs: dict[int, Pack] = {}
-        """By their numbers, oldest first."""
+        """The packs by number, oldest first."""
         self._newest = 0
         self._buckets: dict[int, bytearray] = {}
-        """Eight bytes for each hash in each pack: the hash, and the number of the pack."""
+        """The in-memory index of names. A bucket has eight bytes for each hash in each pack: the hash, and the pack's
+        number.
+        """
         self._by_time = SortedList()
         self._by_earliest = SortedList()
         self._cache: dict[int, list[bytes]] = {}
@@ -132,7 +134,7 @@ class Packs(Generic[T]):
         return iter(list(self._packs.values()))
 
     def is_due(self, loose: int) -> bool:
-        """Return True if a pack should be made of the oldest of so many loose items."""
+        """Return True if it is time to pack the oldest items, given that `loose` items are unpacked."""
         enough = self._environment.loose_rows + self._environment.pack_rows
         return loose >= enough and stored_format(self._table) >= PACKS_FORMAT
 
@@ -212,18 +214,20 @@ class Packs(Generic[T]):
         return [self._packs[int.from_bytes(bucket[at + 4 : at + 8])] for at in _offsets(bucket, 8, hash)]
 
     def holding(self, name: str) -> list[Pack]:
-        """Return the packs that may have an item with a name, newest first."""
+        """Return the packs that may contain an item named `name`, newest first."""
         return self._candidates(_hash(name))
 
     def may_have(self, name: str) -> bool:
-        """Return True if an item has a name, and very rarely otherwise. This decompresses nothing."""
+        """Return True if some item is named `name`, or on a rare hash collision. This decompresses nothing."""
         if not self._packs:
             return False
         hash = _hash(name)
         return hash in self._buckets.get(_bucket(hash), b"") and bool(self._candidates(hash))
 
     def _lookup(self, name: str) -> Iterator[tuple[Pack, int, T]]:
-        """Yield each item that has a name, with its pack and line, newest first. Every search by name ends here."""
+        """Yield each item named `name`, with its pack and line, newest first. Every search by name goes
+        through here.
+        """
         for pack in self._candidates(hash := _hash(name)):
             for at in _offsets(pack.index, 5, hash):
                 line = pack.index[at + 4]
@@ -231,7 +235,7 @@ class Packs(Generic[T]):
                     yield pack, line, item
 
     def find(self, name: str) -> Iterator[T]:
-        """Yield the items that have a name, newest first. The packs must not change meanwhile."""
+        """Yield the items named `name`, newest first. The packs must not change meanwhile."""
         return (item for _, _, item in self._lookup(name)) if self.may_have(name) else iter(())
 
     def items(self, pack: Pack) -> list[T]:
@@ -248,11 +252,11 @@ class Packs(Generic[T]):
         return next(iter(self._packs.values()), None)
 
     def due(self, time: float) -> Pack | None:
-        """Return a pack in which no item has a later time than that."""
+        """Return a pack whose items all have a time at or before `time`, or None."""
         return self._packs[self._by_time[0][1]] if self._by_time and self._by_time[0][0] <= time else None
 
     def partly_due(self, time: float) -> Pack | None:
-        """Return a pack in which some item has no later time than that."""
+        """Return a pack in which at least one item has a time at or before `time`, or None."""
         first = self._by_earliest[0] if self._by_earliest else None
         return self._packs[first[1]] if first and first[0] <= time else None
 
@@ -262,7 +266,7 @@ class Packs(Generic[T]):
         return len(self._rewritten) >= MAX_REWRITES and self._table.is_dirty(self._rewritten[0])
 
     def remove(self, name: str, is_meant: Callable[[T], bool] = lambda item: True) -> None:
-        """Delete the items with a name that are meant, and rewrite their packs. Callers heed `is_busy`."""
+        """Delete the items named `name` that `is_meant` accepts, and rewrite their packs. Check `is_busy` first."""
         doomed: dict[Pack, set[int]] = {}
         for pack, line, item in self._lookup(name):
             if is_meant(item):
@@ -271,7 +275,7 @@ class Packs(Generic[T]):
             self._rewrite(pack, lines)
 
     def remove_from(self, pack: Pack, is_meant: Callable[[T], bool]) -> None:
-        """Delete any number of one pack's items, with one rewrite. Callers heed `is_busy`."""
+        """Delete the items of one pack that `is_meant` accepts, with a single rewrite. Check `is_busy` first."""
         if doomed := {line for line, item in enumerate(self.items(pack)) if is_meant(item)}:
             self._rewrite(pack, doomed)
 

@@ -1,4 +1,4 @@
-"""The text in which a row's JSON is stored, chosen so that it takes little of the storage's memory.
+"""Encodes a row's JSON for storage, so that it takes little of the storage's memory.
 
 Python widens a whole string for one character outside ASCII, and keeps a copy in UTF-8 once it has been sent. So rows
 are stored as ASCII: with JSON's escapes, which every release reads, or from format 7 on compressed.
@@ -21,13 +21,19 @@ COMPRESSED = "~"
 MIN_TASK = 2500
 """The bytes of JSON below which a task's row is not worth the leader's time to compress."""
 MAX_INPUT = 32 * 1024
-"""The most characters of a task's input that are compressed. Beside a longer one, the shortened copies hardly count."""
+"""The longest input, in characters, for which a task's row is compressed because it repeats its arguments.
+
+Next to a longer input, the shortened copies hardly count.
+"""
 MAX_RATIO = 3
-"""The most by which a row shrinks. The leader holds it uncompressed, and only the storage's limit stops a backlog."""
+"""The largest compression ratio. A row that shrinks further is padded with spaces.
+
+The leader holds rows uncompressed, and only the storage's memory limit stops a backlog from growing.
+"""
 WIDE = 1.5
-"""The bytes for each character above which escapes may take more memory than they save."""
+"""The UTF-8 bytes per character above which a row is not escaped, since escapes may cost more memory than they save."""
 MIN_WIDE = 1000
-"""The bytes of JSON below which that does not matter."""
+"""The size of JSON, in bytes, below which `WIDE` does not apply."""
 
 
 def to_stored(row: Row, json: str, may_compress: bool) -> str:
@@ -49,7 +55,10 @@ def from_stored(text: str) -> str:
 
 
 def _repeats_arguments(row: Row) -> bool:
-    """This must not depend on the phase, or cancelling the backlog of a full storage would need more memory."""
+    """Return True for the row of a framework's task that holds copies of its arguments, and so compresses well.
+
+    The answer must not depend on the phase, or cancelling the backlog of a full storage would need more memory.
+    """
     return isinstance(row, Job) and row.call is not None and bool(row.call.arguments) and len(row.input) <= MAX_INPUT
 
 

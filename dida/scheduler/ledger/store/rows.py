@@ -1,4 +1,4 @@
-"""The rows of the ledger, as they are stored. A new member needs a default, so that older rows still open."""
+"""The rows of the ledger, as they are stored. A new field needs a default, so that older rows still load."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ NO_LIMITS: QueueLimits = (0, 0.0, 0, "", False, 0.0)
 
 
 class Row(Struct, eq=False, omit_defaults=True, gc=False):
-    """A row is stored under the key TAG/ID, where TAG is the entry for its class in `TAGS`."""
+    """The base class of ledger rows. A row is stored under the key TAG/ID, where TAG is its class's entry in `TAGS`."""
 
     id: str
 
@@ -46,20 +46,20 @@ class Failure(Struct, frozen=True, omit_defaults=True, gc=False):
     attempt: int = 0
     """The number of the attempt that failed; 0 if that is unknown."""
     kind: str = ""
-    """What similar failures are grouped by; empty if only the reason can tell."""
+    """The `FailureKind` by which similar failures are grouped, or empty if it must be derived from the reason."""
     expected: bool = False
     """True for an error that its operator has declared as expected."""
     sensitive: bool = False
     """True if it may quote the error of a sensitive call."""
     reason_parts: ReasonParts | None = None
-    """Releases up to 0.6 store none, and ignore it."""
+    """Where the error begins in `reason`, and where it happened. Releases up to 0.6 neither store nor read it."""
 
 
 class Doubt(Struct, frozen=True, omit_defaults=True, gc=False):
     """Says that an attempt at an SQL step may have committed, or still may (`dida.functions.fences`)."""
 
     token: str
-    """The first such attempt has chosen it."""
+    """The token that identifies the doubt, chosen by the first attempt that may have committed."""
     has_committed: bool = False
     """True once a later attempt has found the receipt."""
     tries: int = 0
@@ -67,15 +67,15 @@ class Doubt(Struct, frozen=True, omit_defaults=True, gc=False):
 
 
 class Job(Row, eq=False):
-    """A durable run. Times are seconds since 1970.
+    """The ledger's row for a durable run. Times are seconds since 1970.
 
-    While it is running, the row is the intent to execute the step after `steps`, under the id `child`.
+    While the run is running, the row records the intent to execute the step after `steps`, under the id `child`.
     """
 
     input: str
     operators: tuple[str, ...]
     number: int = 0
-    """Its place in the order of arrival."""
+    """The run's sequence number in the order of arrival."""
     start: float = 0.0
     client_id: str = ""
     keyed: bool = False
@@ -87,16 +87,20 @@ class Job(Row, eq=False):
     priority: int = 0
     not_before: float = 0.0
     deadline: float | None = None
-    """Seconds from `began`."""
+    """The run's time limit, in seconds from `began`."""
     schedule: str = ""
     serial: bool = False
     """True if it waits for earlier runs of its schedule or unique key, or earlier compensations of its `owner`."""
     phase: str = QUEUED
     began: float = 0.0
-    """When it left its queue. A queued run that has begun holds its key, and waits for a slot after a flow."""
+    """When the run left its queue. If it is set on a queued run, that run holds its key and awaits a
+    slot after a flow.
+    """
     ended: float = 0.0
     code: str | None = None
-    """The deployment that it is pinned to; empty: the workers' own folders; None until it starts."""
+    """The deployment that the run is pinned to. It is empty for the workers' own code, and None until
+    the run starts.
+    """
     steps: tuple[Step, ...] = ()
     generation: int = 0
     epoch: int = 0
@@ -109,16 +113,16 @@ class Job(Row, eq=False):
     flow: bool = False
     """True if its current step is a flow that has begun."""
     rewind: tuple[int, int] | None = None
-    """Where a retry cuts the history of a failed flow."""
+    """The numbers of the event and the command at which a retry cuts the history of a failed flow."""
     fresh: bool = False
     """True during a retry that may repeat what was recorded."""
     parent: str = ""
     command: int = -1
     """The number of its call in its parent's history."""
     undo: tuple[str, str] | None = None
-    """The operator and input of the compensation that its success makes owed."""
+    """The operator and input of the compensation to register if this call succeeds."""
     unwanted: bool = False
-    """True if a success is to be undone at once."""
+    """True if its flow has abandoned this call, so that a success is compensated at once."""
     undoing: bool = False
     """True if it is a compensation."""
     owner: str = ""
@@ -129,51 +133,74 @@ class Job(Row, eq=False):
     call: CallInfo | None = None
     undo_call: CallInfo | None = None
     delay: float = 0.0
-    """That of its call, which its `undo` gets too."""
+    """The delay of the call that started this run, in seconds. Its `undo` gets the same delay."""
     defaults: str = ""
-    """Those that were generated for the input of the current step."""
+    """The default values that were generated for the input of the current step."""
     attempts: tuple[int, int] = (0, 0)
     """The number of the current step's next attempt, and how many have failed; zeros before its first retry."""
     cleanup: tuple[tuple[int, int], ...] | None = None
-    """The ranges of the calls with which a failed flow has reacted to the event at `rewind`. None: unknown."""
+    """The ranges of command numbers of the calls that a failed flow made in reaction to the event at `rewind`.
+
+    It is None if they are unknown.
+    """
     planned: tuple[tuple[int, int], ...] = ()
-    """The ranges of the calls after that event which cannot have been reactions to it."""
+    """The ranges of command numbers of the calls that came after the event at `rewind`, but cannot be
+    reactions to it.
+    """
     idle_retry: bool = False
     """True while a retry has only replayed the history."""
     warnings: tuple[str, ...] = ()
     stream_before: int = 0
     """The last offset of its stream when its flow's history began."""
     awaited: dict[str, Version | None] = {}
-    """While its atomic step waits, the versions that it has read. After a conflict, see `dida.base.conflicts`."""
+    """The record versions that a waiting atomic step has read. For their values after a conflict, see
+    `dida.base.conflicts`.
+    """
     options: dict[str, Any] = {}
-    """The run options that are set and have no member of their own, by name."""
+    """The run options that are set and have no field of their own, by name."""
     epilogue: str = ""
-    """The id of its latest epilogue."""
+    """The id of the latest run that was queued to react to this run's failure or cancellation."""
     on_failure: str = ""
-    """The hook of its current step, for a leader that no worker has reported to. One before format 5 ignores it."""
+    """The `on_failure` hook of the current step, stored for a new leader that no worker has reported to yet.
+
+    A leader from before format 5 ignores it.
+    """
     settling: tuple[str, str] | None = None
-    """The interruption that is put off while its step is settled (`dida.scheduler.ledger.steps.settlement`). It needs
-    format 5."""
+    """The phase and reason of the interruption that is put off until the current step is settled.
+
+    See `dida.scheduler.ledger.steps.settlement`. It needs format 5.
+    """
     pending_failure: Failure | None = None
-    """The failure of the execution that this interruption has ended."""
+    """The failure of the execution that was ended by the interruption in `settling`."""
     doubt: Doubt | None = None
-    """It is set while the current step is in doubt, and needs format 5."""
+    """Set while it is uncertain whether the current step's SQL has committed. It needs format 5."""
     id_scheme: int = 0
     """How the ids of its calls are made (`dida.protocols.wire.run_ids`). It is chosen on submission, and calls inherit
     it."""
     build: str | None = None
     """The build that last advanced its flow (`dida.scheduler.ledger.workflows.builds`)."""
     tried_builds: tuple[str, ...] | None = None
-    """The living builds that have failed to replay it since. A leader from before format 5 ignores these two."""
+    """The live builds that have failed to replay the flow since it last advanced.
+
+    A leader from before format 5 ignores this and `build`.
+    """
     ignored: bool = False
     """True if its last successful step has dropped its task, as Celery's `Ignore` does."""
     unset: tuple[str, ...] = ()
-    """The options that are left to its task, until a worker has listed that
-    (`dida.scheduler.ledger.life.task_queues`)."""
+    """The names of the options that the run takes from its task's declaration, once a worker has reported the task.
+
+    See `dida.scheduler.ledger.life.task_queues`.
+    """
     undo_unset: tuple[str, ...] = ()
-    """The options that its call has left to the task of its `undo`. Releases up to 0.7 ignore these two."""
+    """The names of the options that the call's compensation takes from its own task's declaration.
+
+    Releases up to 0.7 ignore this and `unset`.
+    """
     may_be_sensitive: bool = False
-    """True if its spec was incomplete when it arrived or ended. Releases up to 0.8 ignore it."""
+    """True if its task's spec was incomplete when the run arrived or ended, so the run may need hiding.
+
+    Releases up to 0.8 ignore it.
+    """
     moved: float = 0.0
     """When its large values went to the blob store, to make room for other outcomes. Releases up to 0.8 ignore it."""
     shared_blobs: tuple[str, ...] = ()
@@ -201,7 +228,7 @@ class Job(Row, eq=False):
 
     @property
     def operator(self) -> str:
-        """That of the current step, or of the last one."""
+        """The operator of the current step, or of the last step if all have finished."""
         return self.operators[min(len(self.steps), len(self.operators) - 1) if self.steps else 0]
 
     @property
@@ -214,27 +241,30 @@ _JOB_FIELDS = frozenset(Job.__struct_fields__)
 
 
 class InlineCall(Row, eq=False):
-    """An open call as release 0.3 could store it, under the id of its flow. Loading gives the job a row of its own."""
+    """A legacy row from release 0.3: an open call, stored under its flow's id. Loading gives the job its own row."""
 
     job: Job
 
 
 class PendingCompensation(Row, eq=False):
-    """A compensation that is not due. Its id will be that of its run."""
+    """A compensation that is registered, but not due yet. Its run will have the same id."""
 
     operator: str
     input: str
     queue: str
     owner: str = ""
     origin: str = ""
-    """The id of the owner's call that has left it."""
+    """The id of the owner's call that registered it."""
     number: int = 0
     options: CallOptions | None = None
     call: CallInfo | None = None
 
 
 class RecordedCommand(Struct, frozen=True, array_like=True, omit_defaults=True, tag="c", gc=False):
-    """A `Command` in a history. `value` is a digest; `run` the id of a call's child; `until` the end of a wait."""
+    """A flow's `Command`, as its history stores it.
+
+    `value` is a digest, `run` is the id of a call's child run, and `until` is the time at which a wait ends.
+    """
 
     kind: str
     time: float
@@ -247,7 +277,7 @@ class RecordedCommand(Struct, frozen=True, array_like=True, omit_defaults=True, 
 
 
 class Marker(Struct, frozen=True, array_like=True, omit_defaults=True, tag="m", gc=False):
-    """An entry that is not replayed: the id of a read signal, a call from before a retry, or a compensation."""
+    """A history entry that is not replayed: the id of a read signal, a call from before a retry, or a compensation."""
 
     kind: Literal["signal", "result", "failure", "compensation"]
     id: str
@@ -267,9 +297,9 @@ class Segment(Row, eq=False):
     entries: list[Entry]
     seen: int = 0
     defaults: dict[int, str] = {}
-    """By the number of an event, the defaults that were generated for its value."""
+    """The defaults that were generated for the values of events, by event number."""
     reached: tuple[int, int] = (0, 0)
-    """As in `Progress`, if that is beyond `seen`."""
+    """The furthest point that the flow has reached (`Progress.reached`), if that is beyond `seen`."""
     patches: dict[str, int] = {}
 
 
@@ -281,12 +311,14 @@ class Chunk(Row, eq=False):
     once: tuple[str, ...] = ()
     """The calls of `once` inside which its items were emitted."""
     event: int = -1
-    """If a flow has emitted them, the event that it was reacting to."""
+    """For items that a flow has emitted, the number of the event that it was reacting to."""
     callers: tuple[str, ...] = ()
-    """The flows between the outermost run and the one that has emitted them."""
+    """The flows between the outermost run and the run that emitted the items."""
     notices: tuple[tuple[int, int], ...] = ()
-    """In the gap that stands for a stream's dropped chunks: the offset of each notice among them, and the number of
-    items that it stood for, less one."""
+    """The notices among a stream's dropped chunks. Only the gap that replaces those chunks has any.
+
+    Each is a pair: its offset, and the number of items that it stood for, less one.
+    """
 
     @property
     def is_head(self) -> bool:
@@ -306,7 +338,7 @@ class LatestAttempt(Row, eq=False):
     """The job's generation, the execution's epoch, and the attempt's number."""
     after: int
     began: int
-    """The last offsets of the stream before this attempt, and before the first one."""
+    """The stream's last offset before the step's first attempt. `after` is the last offset before this attempt."""
     count: int = 0
     """The number of its items that are stored or dropped."""
 
@@ -324,7 +356,7 @@ class Postponed(Row, eq=False):
     input: str | None = None
     """What the step has chosen as the input of its later attempts (`Continuation`)."""
     kind: str = ""
-    """A `WaitKind`. Releases up to 0.6 store none, and ignore it."""
+    """Why the step waits, as a `WaitKind`. Releases up to 0.6 neither store nor read it."""
 
 
 class Revocation(Row, eq=False):
@@ -334,7 +366,9 @@ class Revocation(Row, eq=False):
     terminated: bool = False
     """True if it has interrupted a run."""
     spare_native: bool = False
-    """See `Revoke`. A leader from before format 5 ignores this."""
+    """True to cancel only runs that a framework has sent, as in `Revoke`. A leader from before format 5
+    ignores this.
+    """
 
 
 class StoredResult(Row, eq=False):
@@ -379,26 +413,30 @@ class HeldSignal(Row, eq=False):
 
 
 class RateStart(Struct, frozen=True, omit_defaults=True, gc=False):
-    """The last start that has counted against a slow rate (`dida.scheduler.ledger.life.stored_starts`)."""
+    """The last start that counted against a slow rate limit, stored to survive a failover.
+
+    See `dida.scheduler.ledger.life.stored_starts`.
+    """
 
     scope: str
     name: str | None
-    """None stands for every name in the scope."""
+    """The name of the rate limit within its scope, or None for all of them."""
     time: float
     ahead: float = 0.0
-    """The seconds by which that time lay in the future when it was stored."""
+    """How many seconds `time` lay in the future when it was stored."""
 
 
 class Key(Row, eq=False):
-    """An idempotency key whose run is no longer kept, or was started under another key.
+    """An idempotency key whose run is no longer stored, or was started under another key.
 
-    With a `start` it has no run. A leader that does not know this member still deletes the row when it expires.
+    A row with a `start` has no run, and stores the last start of a rate limit instead. A leader that does not know that
+    field still deletes the row when it expires.
     """
 
     run: str
     until: float
     request: str = ""
-    """In the second case, the id that its own run would have had."""
+    """If the run was started under another key, the id that this key's own run would have had."""
     start: RateStart | None = None
 
 
@@ -414,15 +452,17 @@ class Queue(Row, eq=False):
     on: str = ""
     """The label that a worker must have to execute its runs. It needs format 4."""
     undeclared: bool = False
-    """True if a run has created it. It then starts no runs until it is declared. It needs format 5."""
+    """True if the queue exists only because a run named it. It starts no runs until it is declared. It
+    needs format 5.
+    """
     declared_limits: tuple[int, float, int, str] = NO_LIMITS[:4]
-    """The part of `declared` that format 5 has."""
+    """The first four values of `declared`, which are the limits that format 5 knows."""
     from_project: bool | None = None
     """True if `dida up` or `dida deploy` has set it. A leader from before format 5 leaves this unknown."""
     fair: bool = False
     per_key_rate: float = 0.0
     declared_key_limits: tuple[bool, float] = NO_LIMITS[4:]
-    """The rest of `declared`. These three need format 6."""
+    """The `fair` and `per_key_rate` values of `declared`. Like those two fields, it needs format 6."""
     had_limits: bool | None = None
     """True once it has had a limit or a label. A leader from before release 0.10 leaves this unknown."""
 
@@ -433,23 +473,31 @@ class Queue(Row, eq=False):
 
     @property
     def declared(self) -> QueueLimits:
-        """The last declaration of the workers that was applied (`dida.scheduler.ledger.declared.declarations`)."""
+        """The limits that workers last declared and that were applied
+        (`dida.scheduler.ledger.declared.declarations`).
+        """
         return *self.declared_limits, *self.declared_key_limits
 
     @property
     def never_had_limits(self) -> bool:
-        """True if nobody can have removed a limit, so that it takes those of new code as a new queue does."""
+        """True if the queue never had limits that somebody could have removed.
+
+        It then takes the limits that new code declares, as a new queue does.
+        """
         may_have_had = self.from_project if self.had_limits is None else self.had_limits
         return not may_have_had and self.limits == self.declared == NO_LIMITS
 
     @property
     def belongs_to_project(self) -> bool:
-        """True if workers must not change it. Limits of unknown origin count as the project's."""
+        """True if `dida up` or `dida deploy` has set the queue, so that workers must not change it.
+
+        Limits of unknown origin count as set that way.
+        """
         return self.limits != NO_LIMITS if self.from_project is None else self.from_project
 
 
 class LastOutcome(Struct, frozen=True, gc=False):
-    """How a run of a schedule has ended. `time` is the nominal time that it stands for."""
+    """How a run of a schedule has ended. `time` is the scheduled time that the run stands for."""
 
     run: str
     phase: str
@@ -459,26 +507,31 @@ class LastOutcome(Struct, frozen=True, gc=False):
 
 
 class Schedule(Row, eq=False):
-    """A schedule and its cursor."""
+    """A schedule's settings, and how far it has got through its scheduled times."""
 
     spec: ChangeSchedule
     next: float | None = None
-    """The earliest nominal time that has been neither run nor skipped; None while it is paused."""
+    """The earliest scheduled time that has been neither run nor skipped, or None while the schedule is paused."""
     last_run: str = ""
     skipped: int = 0
     outcome: LastOutcome | None = None
-    """That of the latest nominal time whose run has ended."""
+    """The outcome for the latest scheduled time whose run has ended."""
     manual: bool = False
     """True if it is known that no `dida.toml` has ever declared it."""
     declared_by: str = ""
-    """The file that has set it last, if one has. A leader of release 0.5 drops this, which only keeps the schedule."""
+    """The file that last declared the schedule, if any.
+
+    A leader of release 0.5 drops this field, and the only consequence is that the schedule is not deleted.
+    """
     change_id: str = ""
     """Identifies the last conditional change and its result, so that it can be repeated."""
     paused_next: float | None = None
-    """While it is paused, what `next` was. A leader of release 0.10 drops this, and the interval then starts anew."""
+    """The value that `next` had before a pause. A leader of release 0.10 drops this, and the interval
+    then starts anew.
+    """
 
     def pause(self) -> None:
-        """Stop it, and remember its times."""
+        """Pause the schedule, and remember its next time in `paused_next`."""
         if self.next is not None:
             self.next, self.paused_next = None, self.next
 
@@ -493,7 +546,7 @@ class DeclaredSchedule(Row, eq=False):
 
 
 class Bundle(Row, eq=False):
-    """A version of the code that has passed its check."""
+    """A deployed version of the code, which has passed its check."""
 
     size: int
     deployed: float
@@ -507,12 +560,12 @@ class BundlePart(Row, eq=False):
 
 
 class Rollout(Row, eq=False):
-    """Which version is current. There is one such row."""
+    """The history of deployments, which says which version is current. There is one such row."""
 
     history: tuple[str, ...] = ()
-    """The current version is the last; an empty one stands for the workers' own folders."""
+    """The deployed versions, with the current one last. An empty string stands for the workers' own code."""
     undone: str = ""
-    """What the last rollback replaced."""
+    """The version that the last rollback replaced."""
     changed: float = 0.0
     requests: tuple[str, ...] = ()
     """The ids of the recent changes."""
@@ -530,10 +583,10 @@ class KnownOutbox(Row, eq=False):
     """An SQL outbox that workers have relayed. Its id is the name of the database, and it needs format 5."""
 
     system: str
-    """The name that this system had then."""
+    """The name that this system had when the outbox was recorded."""
     token: str = ""
     location: str = ""
-    """These two tell databases of one name apart. See `ReportOutbox`."""
+    """A digest of the database's address. With `token`, it tells apart databases of one name. See `ReportOutbox`."""
 
 
 class Pack(Row, eq=False):
@@ -548,7 +601,7 @@ class Pack(Row, eq=False):
     count: int
     earliest: float
     time: float
-    """The earliest and the latest time among its items, such as their ends."""
+    """The latest time among its items, such as their end times. `earliest` is the earliest."""
     last: int = 0
     """The highest number among the items that it was made with, such as a revision."""
 

@@ -1,4 +1,6 @@
-"""Work that grows with the ledger is written as a generator, so that a new leader can send heartbeats in between."""
+"""Helpers that split long work on the ledger into slices, as generators, so a new leader can send heartbeats in
+between.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +14,7 @@ T = TypeVar("T")
 SLICE = 250
 """The number of rows that are indexed between two yields."""
 SORT_SLICE = 20_000
-"""The same for sorting, which costs far less for each row."""
+"""The number of rows that are sorted between two yields. Sorting costs far less per row than indexing."""
 
 
 def slices(items: Iterable[T], size: int = 0) -> Iterator[list[T]]:
@@ -31,7 +33,10 @@ def for_each(items: Iterable[T], action: Callable[[T], object]) -> Iterator[None
 
 
 def in_order(items: Iterable[T], key: Callable[[T], Any]) -> Generator[None, None, Iterator[T]]:
-    """Return an iterator over `sorted(items, key=key)`. It no longer depends on `items`."""
+    """Sort the items in slices, yielding after each, and return an iterator over the result.
+
+    Later changes to `items` do not affect that iterator.
+    """
     runs = []
     for piece in slices(items, SORT_SLICE):
         runs.append(sorted(piece, key=key))
@@ -40,6 +45,6 @@ def in_order(items: Iterable[T], key: Callable[[T], Any]) -> Generator[None, Non
 
 
 def finish(work: Iterable[None]) -> None:
-    """Do all of the work at once."""
+    """Run a generator of sliced work to its end, without pauses."""
     for _ in work:
         pass

@@ -20,7 +20,7 @@ R = TypeVar("R", bound=Row)
 Writes = dict[str, str | None]
 
 PART = 100_000
-"""The most characters of a record. Each takes at most four bytes on a line."""
+"""The most characters in one storage record. Each character takes at most four bytes on the wire."""
 LEADER, STAGED = "leader", "staged/"
 """The key of the leader row and the prefix of staging records. Both belong to
 `dida.scheduler.ledger.leading.leadership`."""
@@ -35,7 +35,7 @@ def parts(text: str) -> list[str]:
 
 
 def record_of(row: Row) -> Writes:
-    """Return the write for a short row that enters its table only if that is committed."""
+    """Return the storage write for a short row, without adding the row to a table. See `Table.add_committed`."""
     return {f"{TAGS[type(row)]}/{row.id}": to_stored(row, _encode(row).decode(), may_compress=False)}
 
 
@@ -44,7 +44,8 @@ def _names(key: str, count: int) -> Iterator[str]:
 
 
 class Table:
-    """All rows by kind and id. Changes are collected until `flush`; what they allow waits in `effects` until then.
+    """All rows of the ledger, by kind and id. It collects their changes, and the `effects` that depend on them, until
+    `flush`.
 
     Loading raises BadRequest for a row of an unknown kind, because skipping it could lose work.
     """
@@ -101,7 +102,7 @@ class Table:
         self._dirty[type(row), row.id] = None
 
     def add_committed(self, row: Row, records: Writes) -> None:
-        """Add a row whose `record_of` is among these records, which are committed."""
+        """Add a row that is already stored. `records` are the committed writes, which include the row's `record_of`."""
         self._rows[type(row)][row.id] = row
         text = records[f"{TAGS[type(row)]}/{row.id}"]
         if text and PREFIX in text:

@@ -30,16 +30,18 @@ class Builds:
 
     def __init__(self, jobs: Lifecycle, histories: Mapping[str, History]) -> None:
         self.all_reported = False
-        """False at the start of a term, when a build that seems to be gone may only be late."""
+        """True once all workers have reported to this leader. Until then, a build that seems gone may only be late."""
         self._jobs = jobs
         self._histories = histories
         self._refused_by: dict[Job, set[str]] = {}
         """The workers that have refused or lost a flow's turn since it last advanced."""
         self._last_scan: dict[_Requirements, tuple[Job, set[str]]] | None = None
-        """One parked flow for each set of requirements, and the builds that could run it. None: a scan is due."""
+        """For each set of requirements, one parked flow and the builds that could run it. It is None if
+        a scan is due.
+        """
 
     def preferred(self, job: Job) -> str | None:
-        """Return the build that last advanced a run, or else the nearest flow that has called it."""
+        """Return the build that last advanced a run, or else the build of its nearest ancestor that has one."""
         if job.code:
             return None
         if job.build is None and (parent := self._jobs.all.get(job.parent)):
@@ -73,7 +75,10 @@ class Builds:
         return [id for id in able if catalog.build_of(id) == preferred] or able
 
     def on_refusal(self, job: Job, worker: str) -> None:
-        """Let the other workers go first, so that a build which takes no turns cannot hold up its flows."""
+        """Note that a worker has refused or lost a flow's turn, so that other workers are tried first.
+
+        Otherwise a build that takes no turns could hold up its flows.
+        """
         if self._apply_to(job):
             self._refused_by.setdefault(job, set()).add(worker)
 
@@ -110,7 +115,7 @@ class Builds:
         )
 
     def scan(self, parked: list[Job]) -> list[Job]:
-        """Return the parked flows for which there is an untried build, and let all forget the builds that are gone."""
+        """Return the parked flows that a live build has yet to try, and remove departed builds from `tried_builds`."""
         found: dict[_Requirements, tuple[Job, set[str]]] = {}
         to_wake = []
         changed = 0
@@ -152,7 +157,9 @@ class Builds:
 
 
 def advice_on_builds(job: Job) -> str:
-    """Return how to continue a flow that no living build could replay, or nothing if it has met no builds."""
+    """Return advice on continuing a flow that no live build could replay, or an empty string if no
+    builds are involved.
+    """
     tried = job.tried_builds or ()
     if job.code or not (job.build or any(tried)):
         return ""

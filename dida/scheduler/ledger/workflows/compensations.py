@@ -23,7 +23,9 @@ class Compensations:
         self._apply_task_queue = apply_task_queue
         self._jobs, self._table, self._families = jobs, jobs.table, jobs.families
         self.pending: dict[str, dict[str, list[PendingCompensation]]] = {}
-        """Maps an owner and an origin to the compensations that are not due yet, oldest first."""
+        """The compensations that are not due yet, oldest first, by their owner's id and then by the call that
+        registered them.
+        """
         self.failed: dict[str, dict[Job, None]] = {}
         """Maps a run's id to the failed compensations among its descendants."""
         self._number = 0
@@ -38,7 +40,7 @@ class Compensations:
         yield from for_each(self._jobs.all.values(), self.note_failure)
 
     def register(self, owner: Job, origin: str, row: PendingCompensation) -> None:
-        """Store a compensation that the call with the id `origin` has left to a run."""
+        """Store a pending compensation for the run `owner`. `origin` is the id of the call that registers it."""
         self._number += 1
         row.owner, row.origin, row.number = owner.id, origin, self._number
         self.pending.setdefault(owner.id, {}).setdefault(origin, []).append(row)
@@ -84,13 +86,16 @@ class Compensations:
         self._start(job, next(reversed(self.pending[job.id])))
 
     def start_all(self, owner: Job, origin: str) -> None:
-        """Queue all compensations that one call has left, newest first."""
+        """Queue all pending compensations that the call `origin` has registered, newest first."""
         due = 0.0
         while origin in self.pending.get(owner.id, ()):
             due = self._start(owner, origin, due)
 
     def _start(self, owner: Job, origin: str, after: float = 0.0) -> float:
-        """Queue the newest compensation of that origin, later than the time `after`. Return when it is due, or 0."""
+        """Queue the newest pending compensation of the call `origin`, to be due later than the time `after`.
+
+        Return when it is due, or 0 if it is due at once.
+        """
         rows = self.pending[owner.id]
         self._table.remove(row := rows[origin].pop())
         if not rows[origin]:
@@ -112,7 +117,9 @@ class Compensations:
         return job.not_before
 
     def _would_deadlock(self, owner: Job, queue: str, key: str) -> bool:
-        """Return True if a key is held by the owner's own lineage, or by a run that waits for that."""
+        """Return True if a queue key is held by `owner` or one of its ancestors, or by a run that waits for one of
+        them.
+        """
         backlogs = self._jobs.backlogs
         if backlogs[queue].settings.per_key_rate and not backlogs[queue].settings.per_key:
             return False  # no holder blocks it, and without its key it would escape the rate
@@ -138,7 +145,9 @@ class Compensations:
                 self.failed.setdefault(each.id, {})[job] = None
 
     def is_own_failure(self, job: Job) -> bool:
-        """Return True for a failed compensation that no failure of its outermost flow stands for."""
+        """Return True for a failed compensation whose outermost flow has not failed, so that it is
+        reported by itself.
+        """
         if not (job.undoing and job.phase == FAILED):
             return False
         root = self._jobs.all.get(self._families.root(job))

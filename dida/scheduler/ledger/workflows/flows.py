@@ -54,9 +54,9 @@ class Session(Struct, gc=False):
     events: int = 0
     commands: int = 0
     unfinished: dict[int, Command] = {}
-    """The open calls that it has replayed, by number. After a retry, their runs have ended."""
+    """The open calls that the worker has replayed, by command number. After a retry, their runs have ended."""
     outputs: list[Output] = []
-    """Those that wait until the replay has matched the history."""
+    """The flow's outputs, such as stream items, that are held back until the replay has matched the history."""
     has_hidden_error: bool = False
     """True once the flow has received an error whose message is hidden."""
 
@@ -73,7 +73,7 @@ class Flows:
         self.refusals: dict[Job, str] = {}
         """Why a worker has refused the last turn of a flow."""
         self.result_times: dict[Job, float] = {}
-        """For a call that is ending, the time that its flow has already seen for the result."""
+        """For each call that is ending, the time on the result that its flow has already been given by the worker."""
 
     def load(self) -> Iterator[None]:
         """Index the stored histories and signals."""
@@ -118,7 +118,10 @@ class Flows:
             job.phase = RUNNING if due or job.id in self._jobs.families.children else WAITING
 
     def _admit(self, job: Job, history: History) -> None:
-        """Give a flow the oldest held signal that it waits for. If there is none, its overdue waits may end."""
+        """Move the oldest signal that a flow waits for from its inbox to its history.
+
+        If there is none, set the timers of its overdue waits again, so that they can time out.
+        """
         if signal := history.inbox.take(each.name for each in history.open.values() if each.kind == "wait"):
             history.append(signal)
             return
@@ -134,7 +137,9 @@ class Flows:
         self.review(job)
 
     def start(self, job: Job, input: Input | None = None, retry: bool = False) -> None:
-        """Give a flow an empty history. A restart passes its `input`. After a `retry`, earlier calls stay visible."""
+        """Start a flow with a new history. A restart passes its new `input`. After a `retry`, earlier calls stay
+        visible.
+        """
         history = self.history(job)
         earlier = history.superseded() if retry or (history.start is None and input is None) else []
         if retry:
@@ -160,9 +165,9 @@ class Flows:
         self._jobs.table.put(job)
 
     def supersede(self, job: Job, after: int, event: int | None = None) -> None:
-        """Tell readers that items after an offset no longer count.
+        """Tell the readers of a flow's stream that items after the offset `after` no longer count.
 
-        Those are the flow's own from that `event` on, or else all that it and its calls have emitted.
+        With an `event`, this covers the flow's own items from that event on. Otherwise it covers its calls' items too.
         """
 
         def is_void(chunk: Chunk) -> bool:
@@ -173,7 +178,7 @@ class Flows:
         self._jobs.streams.supersede(self._jobs.families.root(job), job, after, is_void)
 
     def record_outputs(self, job: Job, session: Session) -> None:
-        """Store what a flow has said in the turns since this was last called."""
+        """Store a session's pending outputs: stream items, published values, tags, replies and patches."""
         if session.events < self.histories[job.id].reached[0]:
             return  # what it has published so far is out of date
         jobs, outputs, session.outputs = self._jobs, session.outputs, []
@@ -217,7 +222,7 @@ class Flows:
         return waits
 
     def on_unloaded(self, job: Job) -> None:
-        """Take back the beginning of a flow whose first turn has found its code broken, so that its deadline waits."""
+        """Mark a flow as not begun if its first turn could not load its code, so that its deadline does not run yet."""
         history = self.histories[job.id]
         has_executed = job.steps or history.commands or (history.start and history.start.name)
         if job.deadline and job.began and not has_executed:
@@ -226,7 +231,9 @@ class Flows:
             self._jobs.table.put(job)
 
     def on_loaded(self, job: Job) -> None:
-        """Let such a flow begin."""
+        """Mark a flow as begun and start its deadline, now that a worker has loaded its code. This reverses
+        `on_unloaded`.
+        """
         job.began = self._jobs.environment.wall()
         self._jobs.table.put(job)
         self._jobs.timers.update(self._timers_of(job))
@@ -274,7 +281,7 @@ class Flows:
         return self.histories[job.id].bytes > MAX_BYTES
 
     def fail(self, job: Job, why: str) -> None:
-        """End a flow without asking its code."""
+        """Fail a flow for the reason `why`, without running its code."""
         job.failure = Failure(f"{job.operator} {why}")
         self._jobs.end(job, FAILED)
 
@@ -301,7 +308,10 @@ class Flows:
         self.review(job)
 
     def force_cancellation(self, job: Job) -> None:
-        """End a flow without its code. If that has not seen the cancellation, a retry must not deliver it."""
+        """End a flow as cancelled, without running its code.
+
+        If the code has not seen the cancellation yet, a retry cuts it from the history.
+        """
         history = self.histories[job.id]
         for number in range(history.seen, len(history.events)):
             if history.events[number].kind == "cancel":

@@ -22,7 +22,7 @@ from dida.scheduler.ledger.workflows.inbox import MAX_CARRIED, Inbox
 MAX_EARLIER = 1000
 """The most calls from before a retry that are kept only to be shown."""
 REMEMBERED_SIGNALS = 100
-"""The ids of read signals that survive a restart."""
+"""How many ids of read signals a flow's history retains across a restart."""
 
 IsHidden = Callable[[str, str], bool]
 """Tells from the name and the run of a call whether its arguments must not be shown."""
@@ -36,7 +36,10 @@ def digest(text: str) -> str:
 
 
 def spellings(call: Command) -> Iterator[str]:
-    """Yield the digests under which a call may be recorded: its function may have gained parameters since."""
+    """Yield each digest under which a call's arguments may be in the history.
+
+    There can be several, because the function may have gained parameters since the call was recorded.
+    """
     yield digest(call.value)
     if call.call and call.call.form == "named" and call.value:
         arguments = [str(each, "utf-8") for each in _read_object(call.value).values()]
@@ -133,10 +136,15 @@ class History:
         self.commands: list[RecordedCommand] = []
         self.start: Event | None = None
         self.seen = 0
-        """The number of events whose commands are all recorded. The flow is runnable exactly if there are more."""
+        """The number of events whose resulting commands are all recorded. The flow is runnable exactly if it has more
+        events.
+        """
         self.reached = (0, 0)
         self.patches: dict[str, int] = {}
-        """These two as in `Progress`. Unlike `seen`, they survive a retry."""
+        """The event number from which each patch applies. With `reached`, it forms the `Progress`.
+
+        Unlike `seen`, both survive a retry.
+        """
         self.carried: tuple[str, ...] = ()
         """The ids of signals that were read before a restart."""
         self.open: dict[int, RecordedCommand] = {}
@@ -144,23 +152,30 @@ class History:
         self.overdue: tuple[int, ...] = ()
         """The waits whose time is over, but for which the inbox had a signal that came in time."""
         self.signals: dict[str, Event | str] = {}
-        """By id: the event until it is read; then why it was rejected, if it was."""
+        """The state of each signal, by id: its event while unread, then the reason if it was rejected, or else an empty
+        string.
+        """
         self.names: dict[str, str] = {}
-        """The name of each of those signals, by id. That of one from release 0.2 is lost at a restart."""
+        """The name of each signal, by id. A signal from release 0.2 loses its name at a restart."""
         self.spare: dict[tuple[str, str], list[Marker]] = {}
-        """The calls that a retry has rewound. If the flow repeats one, it gets its result, or that run is retried."""
+        """The calls that a retry has cut from the history, by name and input.
+
+        If the flow repeats one, it gets the old result, or the old run is retried.
+        """
         self.bytes = 0
         self.proposed: int | None = None
-        """The first command that may still be withdrawn (`dida.scheduler.ledger.replay.atomic`)."""
+        """The number of the first command that ran ahead and may still be withdrawn
+        (`dida.scheduler.ledger.replay.atomic`).
+        """
         self.careful_until = 0
-        """Until it has so many commands, the flow is given no event before that is recorded."""
+        """The number of commands that the flow must reach before it may again see an event that is not recorded yet."""
 
     def __iter__(self) -> Iterator[Entry]:
         return (entry for segment in self._segments for entry in segment.entries)
 
     @property
     def segments(self) -> tuple[Segment, ...]:
-        """Its rows."""
+        """The ledger rows that store the history."""
         return tuple(self._segments)
 
     def append(self, entry: Entry) -> None:
@@ -169,7 +184,9 @@ class History:
         self._note(entry)
 
     def propose(self, entries: list[Entry]) -> Segment:
-        """Record entries in a segment of their own. Call it right after a flush, and flush again."""
+        """Append entries that may still be withdrawn, in a segment of their own. Flush the table right before and
+        after.
+        """
         self.proposed = len(self.commands)
         for entry in entries:
             self.append(entry)
@@ -187,7 +204,7 @@ class History:
         self.overdue = overdue
 
     def on_wrong_guess(self) -> None:
-        """Note that the flow may have seen an event that is not recorded, and so may have to be replayed.
+        """Suspend speculation for a flow that may have seen an unrecorded event, and so may have to be replayed.
 
         The pause grows with the history, so all such replays together cost a bounded amount for each step.
         """
@@ -195,7 +212,7 @@ class History:
         self.careful_until = length + min(length // 2, 50) + length // 20 + 1
 
     def mark_seen(self, events: int) -> None:
-        """Record that the flow has reacted to so many events."""
+        """Record that the flow has reacted to its first `events` events."""
         if events != self.seen:
             if events < self.seen:
                 self._last().reached = self.reached
@@ -208,7 +225,9 @@ class History:
         return Progress(self.reached, dict(self.patches))
 
     def mark_reached(self, reached: tuple[int, int], patches: Mapping[str, int]) -> None:
-        """Record that the flow's outputs are stored up to that point, and from which events some patches apply."""
+        """Record that the flow's outputs are stored up to `reached`, and the event from which each of the `patches`
+        applies.
+        """
         self.reached = self._last().reached = max(self.reached, reached)
         self._last().patches.update(patches)
         self.patches.update(patches)
@@ -286,7 +305,9 @@ class History:
         return [*(Marker("signal", id, self.names.get(id, "")) for id in read), *unread]
 
     def calls(self, first: int = 0) -> Iterator[tuple[int, Marker]]:
-        """Yield the calls from the command `first` on, each after its number, as they are kept for a retry."""
+        """Yield the command number and a `Marker` for each call from the command `first` on, as a retry
+        retains them.
+        """
         results = {event.target: event.value for event in self.events if event.kind == "result"}
         for number, it in enumerate(self.commands[first:], first):
             if it.kind == "call":
@@ -304,14 +325,17 @@ class History:
         return [*undone, *_spent([*self.earlier(), *(marker for _, marker in self.calls())])]
 
     def rewind(self, events: int, commands: int, now: float, is_cleanup: Callable[[int], bool]) -> None:
-        """Go back to that point for a retry. The events before it have had their outputs, and patches keep applying."""
+        """Cut the history back to its first `events` events and `commands` commands, for a retry.
+
+        The outputs of the earlier events still count as stored, and patches keep applying.
+        """
         reached = min(self.reached, (events, 0)) if events < len(self.events) else self.reached
         patches = {name: min(number, events) for name, number in self.patches.items()}
         self.replace(self._rewound(events, commands, now, is_cleanup))
         self.mark_reached(reached, patches)
 
     def _rewound(self, events: int, commands: int, now: float, is_cleanup: Callable[[int], bool]) -> Iterator[Entry]:
-        """Yield the history without the failure at that point and what it caused.
+        """Yield the entries that remain after `rewind`, which leave out the failure and what it caused.
 
         Signals stay, and so do the results of all calls but the cleanup, which would have to happen again.
         """

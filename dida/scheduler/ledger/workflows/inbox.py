@@ -23,11 +23,11 @@ def number_of(row: HeldSignal) -> int:
 
 
 class Inbox:
-    """The held signals of one run. All of them arrived after those in its history."""
+    """The unread signals of one run that are held outside its history. All arrived after the signals in the history."""
 
     def __init__(self, table: Table, run: str) -> None:
         self.signals: dict[str, Event] = {}
-        """By id."""
+        """The held signals, by id."""
         self.bytes = 0
         self._table = table
         self._run = run
@@ -39,7 +39,7 @@ class Inbox:
 
     @property
     def rows(self) -> tuple[HeldSignal, ...]:
-        """Its rows, in the order of arrival."""
+        """The ledger rows of the held signals, in the order of arrival."""
         return tuple(sorted((row for rows in self._by_name.values() for row in rows), key=number_of))
 
     def load(self, row: HeldSignal) -> None:

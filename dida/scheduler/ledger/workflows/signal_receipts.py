@@ -1,4 +1,4 @@
-"""The receipts of signals and requests that a flow has read, and that its history or its replies no longer have."""
+"""Receipts that still identify a duplicate signal or request after the flow's history and replies have dropped it."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from dida.protocols.wire.call_ids import is_generated
 from dida.scheduler.ledger.ended.receipts import receipt_id
 
 WAS_READ = "read"
-"""The text of such a receipt."""
+"""The text of the receipt for a signal or request that a flow has read."""
 
 
 def request_receipt(run: str, id: str) -> str:
