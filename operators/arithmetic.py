@@ -1,4 +1,4 @@
-"""Operators of the baseline: integers in records."""
+"""Example operators that work on integers in records."""
 
 from zope.interface import implementer
 
@@ -8,10 +8,10 @@ from dida.protocols.wire.records import Meta
 
 @implementer(IOperator)
 class AddOperator:
-    """Adds one to the integer at key `input`, after a look at the key that is one further.
+    """Adds one to the integer at key `input`, and also reads the next key.
 
-    Reads `input` and `input + 1`; its output is the value of `input` plus one, or `int_conversion_failed`
-    when that value (or the input) is not an integer. Writes its output at key `input` in both cases.
+    Reads `input` and `input + 1`; its output is the value of `input` plus one, or `int_conversion_failed` when that
+    value (or the input) is not an integer. Writes its output at key `input` in both cases.
     """
 
     def configure_storage(self, storage: IStorage) -> None:
@@ -49,7 +49,7 @@ class UpdateAndChainOperator:
 
 @implementer(IOperator)
 class IncrementOperator:
-    """Increments the integer at key `input` and returns it; `int_conversion_failed` when it is none.
+    """Increments the integer at key `input` and returns it, or `int_conversion_failed` if it is not an integer.
 
     Two runs at once may both write the same number; CounterOperator is for when that matters.
     """
@@ -69,10 +69,10 @@ class IncrementOperator:
 
 @implementer(IOperator)
 class CounterOperator:
-    """Increments the integer at key `input` and returns it; every run gets another one.
+    """Increments the integer at key `input` and returns it. Concurrent runs get different numbers.
 
-    Whoever is beaten to it tries again with the value that is there now: a read after an
-    update_if_value_is that failed gives what made it fail.
+    After a conflict it retries with the current value: a read after a failed `update_if_value_is` returns the record
+    that made it fail.
     """
 
     ATTEMPTS = 1000

@@ -21,7 +21,7 @@ class ReaderOperator:
 
 @implementer(IOperator)
 class WriterOperator:
-    """Writes the previous output (of the first operator: the run's id) at key `input`, and returns it."""
+    """Writes the previous output, or the run's id if there is none, at key `input`, and returns it."""
 
     def configure_storage(self, storage: IStorage) -> None:
         self.storage = storage
@@ -50,7 +50,7 @@ class WaitOperator:
 
 @implementer(IOperator)
 class LoginOperator:
-    """Logs the user `input` in, once: `in` when the record was `out`, else `refused`."""
+    """Logs the user `input` in by changing their record from `out` to `in`. Returns `in`, or else `refused`."""
 
     def configure_storage(self, storage: IStorage) -> None:
         self.storage = storage

@@ -25,7 +25,7 @@ from dida.worker.runner.thread_times import thread_times
 from dida.worker.runner.threads import Threads, TimedOut, within
 
 STUCK_IMPORTS = 50
-"""The most imports that may never end. Beyond that, no further file is loaded."""
+"""The most stuck import threads that are replaced. Beyond that, no further file is loaded."""
 
 
 class Loader:
@@ -36,15 +36,15 @@ class Loader:
         self._now: Callable[[], float] = reactor.seconds
         self._deadlines = Deadlines(reactor)
         self._extended_until = 0.0
-        """Until this time, the latest import that has taken long counts as making progress."""
+        """Until this time, the latest slow import counts as making progress, so queued imports keep waiting."""
         self.threads = Threads(reactor, 1, spare=STUCK_IMPORTS)
 
     def run(self, load: Callable[[], object]) -> Deferred[Any]:
-        """Return the result of a function that may import users' code, or TimedOut."""
+        """Call a function that may import users' code in the import thread. Return its result, or TimedOut."""
         return self.threads.run(partial(imports.run, load), finite(self.timeout), finite(self.timeout))
 
     async def find(self, name: str, left: float, code: Code, deployment: str = "") -> Target:
-        """Return the class or the function of that name, within `left` seconds. Raises StepFailed."""
+        """Load an operator by name, and return its class or function within `left` seconds. Raises StepFailed."""
         try:
             found: Target | TimedOut = await self._while_progressing(partial(find_target, code, name, deployment), left)
         except Lacking as problem:
@@ -55,7 +55,10 @@ class Loader:
         return found
 
     async def _while_progressing(self, load: Callable[[], Target], left: float) -> Target | TimedOut:
-        """An import gets more than the timeout while its thread is busy, and so do those that wait behind it."""
+        """Call `load` in the import thread, and return its result or TimedOut.
+
+        The timeout is extended, up to a limit, while the thread makes progress on this import or on one ahead of it.
+        """
         seconds = finite(self.timeout)
         ends = self._now() + min(left, STRETCH * seconds)
         due = self._now() + seconds
@@ -75,7 +78,10 @@ class Loader:
             return max(progress.due - self._now(), MIN_EXTENSION)
 
         def may_go_on() -> float:
-            """Without this, each step that waits for a stuck file would use up a timeout in turn."""
+            """Return how many more seconds to wait: 0 unless some import is making progress.
+
+            Otherwise the steps that wait for a stuck file would use up one timeout after another.
+            """
             nonlocal due
             if due > self._extended_until:  # not the present time, since a stalled reactor also delays the extension
                 return 0.0

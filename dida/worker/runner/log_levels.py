@@ -19,11 +19,11 @@ from dida.worker.runner.code.roots import is_own_file
 
 
 class _Unset(int):
-    """The level of the root logger until somebody sets one, even the same one."""
+    """Marks the root logger's level as the default, to tell it from a WARNING that the application has set."""
 
 
 class OwnLogs:
-    """There is one for each process, as there is one root logger."""
+    """Enables INFO logging for the application's own modules. Each process has one instance."""
 
     def __init__(self) -> None:
         self.is_active = False
@@ -36,7 +36,7 @@ class OwnLogs:
         self.install()
 
     def install(self) -> None:
-        """Extend `logging`. This changes nothing until `is_active` is set."""
+        """Patch `Logger.isEnabledFor`, once. The patch has no effect until `is_active` is set."""
         if self._is_installed:
             return
         self._is_installed = True

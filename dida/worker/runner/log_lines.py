@@ -1,4 +1,4 @@
-"""Cuts what one step or flow prints into lines with a level, at a limited rate."""
+"""Splits the output of one step or flow into lines with a log level, and limits their rate."""
 
 from __future__ import annotations
 
@@ -18,23 +18,26 @@ BURST, PER_SECOND = 5000, 1000
 
 _EMIT = logging.StreamHandler.emit.__code__
 _MARKER = re.compile(rb"\0\x1e([^\0\x1e]{0,40})\x1e")
-"""Within a stream of bytes, this sets the level of those that follow. An empty level is that of standard output."""
+"""Matches the marker that sets the log level of the bytes after it. An empty level means standard output."""
 _PART_OF_MARKER = re.compile(rb"\0(\x1e[^\0\x1e]{0,40})?\Z")
 
 
 def level_of_write(default: str) -> str:
-    """Return the level of the record if a handler of `logging` has called the caller, a stream's `write`."""
+    """Return the level of the log record that a stream's `write` is writing, or `default` for other output.
+
+    Call this directly from `write`: it checks whether that was called by a `logging.StreamHandler`.
+    """
     frame = sys._getframe(1).f_back
     return str(frame.f_locals["record"].levelname) if frame and frame.f_code is _EMIT else default
 
 
 def with_level(data: bytes, level: str) -> bytes:
-    """Return output for a descriptor that `LevelReader` reads, and that others write plain bytes to."""
+    """Wrap output in markers that give its log level, so that `LevelReader` can tell it from plain bytes."""
     return data if level == STDOUT else b"\0\x1e%b\x1e%b\0\x1e\x1e" % (level.encode(errors="replace")[:40], data)
 
 
 class LevelReader:
-    """Reverses `with_level`. It calls `take` with each piece of output and its level."""
+    """Parses the level markers that `with_level` adds, and calls `take` with each piece of output and its level."""
 
     def __init__(self, take: Callable[[bytes, str], object]) -> None:
         self._take = take
@@ -42,7 +45,7 @@ class LevelReader:
         self._rest = b""
 
     def feed(self, data: bytes) -> None:
-        """Take the next bytes from the descriptor."""
+        """Parse the next bytes of the stream. An incomplete marker at their end is buffered."""
         data = self._rest + data
         unfinished = _PART_OF_MARKER.search(data, max(0, len(data) - 42))
         end = unfinished.start() if unfinished else len(data)
@@ -55,20 +58,20 @@ class LevelReader:
 
 
 class LineCutter:
-    """Calls `take` with the level and the text of each line."""
+    """Splits output into lines, at a limited rate, and calls `take` with the level and the text of each."""
 
     def __init__(self, take: Callable[[str, str], object]) -> None:
         self._take = take
         self._rest = b""
         self._level = ""
         self._redrawn: dict[str, RedrawnLine] = {}
-        """For each level, its progress bar. Output of other levels does not end it."""
+        """The line that is being redrawn, such as a progress bar, by log level. Other levels do not finish it."""
         self._allowance = float(BURST)
         self._counted = 0.0
         self._skipped = 0
 
     def write(self, data: bytes, level: str) -> None:
-        """Take any piece of output."""
+        """Add a piece of output, and pass on the lines that it completes."""
         redrawn = self._redrawn.get(level)
         if redrawn is not None and redrawn.is_open and redrawn.takes_move(data):
             return
@@ -88,7 +91,7 @@ class LineCutter:
         self._rest = self._wrap(rest, level)
 
     def _redraw(self, data: bytes, level: str) -> bytes:
-        """Add to a redrawn line. Return its text if it has turned out to be an ordinary long line."""
+        """Add output to a redrawn line, such as a progress bar. Return its text if it is just an ordinary long line."""
         if level not in self._redrawn:
             self._redrawn[level] = RedrawnLine(MAX_LINE)
         redrawn = self._redrawn[level]
@@ -127,7 +130,7 @@ class LineCutter:
             self._take(GAP, f"{skipped:,} lines came faster than {PER_SECOND:,} a second, and were dropped")
 
     def end(self) -> None:
-        """Pass on the unfinished lines."""
+        """Flush the unfinished lines, and report how many lines were dropped, if any."""
         for level, redrawn in self._redrawn.items():
             if line := redrawn.end(b""):
                 self._whole_line(line, level)

@@ -1,4 +1,4 @@
-"""Runs the attempts at `async def` operators on an asyncio loop, which they all share.
+"""Runs the attempts of `async def` operators on one shared asyncio loop.
 
 A step that fails cancels the tasks that it was awaiting. Other tasks are cancelled only once no step is running,
 because a library may have started one for its first caller, and other steps may depend on it by then.
@@ -37,10 +37,10 @@ from dida.worker.runner.storage import StorageCalls
 BLOCKED_AFTER = 1.0
 """The seconds within which a loop must process the cancellation of a step. Otherwise it counts as blocked."""
 SETTLING = 8
-"""The rounds of a loop in which the tasks of a step that wait for each other do all that a result leads to."""
+"""How many loop iterations a step's tasks get to react to one storage result."""
 
 _in_step: ContextVar[bool] = ContextVar("in_step", default=False)
-"""It is False in the context of a resource, whose tasks are never cancelled."""
+"""True in the context of a step. It is False in that of a resource, whose tasks are never cancelled."""
 
 
 def _call_soon(loop: asyncio.AbstractEventLoop, call: Callable[..., object], *arguments: object) -> None:
@@ -77,7 +77,7 @@ class AsyncioCalls(StorageCalls, AsyncStorage):
                 future.exception()  # asyncio would log it if nobody awaits it
 
     def on_result(self, result: m.Result) -> None:
-        """Deliver on the loop, so that a step which returns without a pause has never had the result."""
+        """Deliver a storage result through the loop, so that a step never sees it before it yields to the loop."""
         _call_soon(self.task.get_loop(), super().on_result, result)
 
     def after_effects(self, then: Callable[[], None], rounds: int = SETTLING) -> None:
@@ -105,25 +105,25 @@ async def run_in_this_task(attempt: Attempt, operator: Operator) -> m.Done:
 
 
 class Loop:
-    """One asyncio loop and its steps. Its owner lets it run, in a thread or between other work."""
+    """An asyncio loop and the steps on it. Its owner runs it with `start_thread` or `run_until`."""
 
     def __init__(self) -> None:
         watch_gather()
         self.asyncio = asyncio.new_event_loop()
         self.asyncio.set_task_factory(self._new_task)
         self.running = 0
-        """The number of steps on it, including those that have been cancelled and have not ended."""
+        """The number of steps on the loop, including cancelled ones that have not finished."""
         self.waiting: dict[Attempt, Operator] = {}
-        """The attempts that it has not begun yet. Whoever removes one has to deal with it."""
+        """The attempts that the loop has not begun yet. Whoever removes one must run or decline it."""
         self.longest_delay = 0.0
-        """The most seconds that it has taken to answer `probe`."""
+        """The longest time that the loop has taken to answer a `probe`, in seconds."""
         self._probed_at: float | None = None
         self._excused = 0.0
         self._leftovers: WeakSet[asyncio.Task[Any]] = WeakSet()
         self._is_stopped = False
 
     def start(self, attempt: Attempt, operator: Operator, on_done: Callable[[m.Done], object]) -> None:
-        """Begin an attempt. Any thread may call this; `on_done` is called in that of the loop."""
+        """Schedule an attempt on the loop. Any thread may call this; `on_done` is called in the loop's thread."""
         self.waiting[attempt] = operator
         _call_soon(self.asyncio, self._begin, attempt, on_done)
 
@@ -168,7 +168,7 @@ class Loop:
         return task
 
     def call_soon(self, call: Callable[[], object]) -> None:
-        """Have the loop make a call, unless it is closed. Any thread may ask for that."""
+        """Schedule a call on the loop, from any thread. Do nothing if the loop is closed."""
         _call_soon(self.asyncio, call)
 
     def probe(self) -> None:
@@ -183,14 +183,14 @@ class Loop:
         self._probed_at = None
 
     def excuse(self, seconds: float) -> None:
-        """Do not count so many seconds, in which the whole process had no core, as a delay of the loop."""
+        """Subtract `seconds` from the loop's measured delays, because the whole process had no CPU for that long."""
         self.longest_delay = max(0.0, self.longest_delay - seconds)
         if (since := self._probed_at) is not None:
             self._excused = min(self._excused + seconds, monotonic() - since)
 
     @property
     def delay(self) -> float:
-        """The seconds for which it has left `probe` unanswered."""
+        """How many seconds the loop has left the current `probe` unanswered, or 0."""
         since = self._probed_at
         return 0.0 if since is None else monotonic() - since - self._excused
 
@@ -207,11 +207,11 @@ class Loop:
                 traceback.print_exc()
 
     def wake(self) -> None:
-        """Have `run_until` look at its condition. Any thread may call this."""
+        """Make `run_until` check its condition again. Any thread may call this."""
         _call_soon(self.asyncio, self.asyncio.stop)
 
     def start_thread(self, executor_threads: int = 0) -> None:
-        """Run the loop in a thread of its own until `stop` is called. With 0, its executor has asyncio's size."""
+        """Run the loop in a new thread until `stop`. If `executor_threads` is 0, asyncio's default size applies."""
         self.asyncio.set_default_executor(SharedExecutor(executor_threads) if executor_threads else SharedExecutor())
         Thread(target=self._work, name="asyncio", daemon=True).start()
 

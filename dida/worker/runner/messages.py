@@ -1,4 +1,4 @@
-"""What a worker and an attempt say to each other, on every host.
+"""The messages between a worker and an attempt, wherever the attempt runs.
 
 The worker sends `Start`. The attempt answers with any number of `Call`, `Print`, `Emitted` and `Progress` messages, and
 always ends with `Done`. Between processes each message is a line of JSON, and both sides have the same release of DIDA.
@@ -28,14 +28,14 @@ TO_WORKER, FROM_WORKER, CRASH_DUMP = 3, 4, 5
 FORK_SOCKET = 6
 """The descriptor on which a parent process receives the pipes for its children."""
 FORKED_PIPES = (1, TO_WORKER, FROM_WORKER, CRASH_DUMP)
-"""The descriptors of those pipes in a child, in the order in which they are sent."""
+"""The descriptor numbers of a forked runner's pipes, in the order in which the worker sends the pipes."""
 MAX_LINE = 64 * 2**20
-"""The most bytes of a message from a process that the worker trusts."""
+"""The largest message from a process that the worker trusts, in bytes."""
 BEAT_INTERVAL = 0.25
 """The seconds between two `Beat` messages."""
 
 Transport = Literal["objects", "lines", "bounded lines"]
-"""How messages travel. A worker bounds the lines and the calls of an isolated process or of an engine."""
+"""How messages travel: as objects or as JSON lines. Isolated processes and engines get bounded lines and calls."""
 Interruption = Literal["timeout", "cancelled", "lost"]
 """Why a worker has stopped waiting for an attempt."""
 ChildRole = Literal["pool", "shared", "relay"]
@@ -46,34 +46,34 @@ class Confinement(Struct, frozen=True):
     """The limits of an isolated process."""
 
     memory: int
-    """The bytes of address space that it may take."""
+    """The limit on the process's address space, in bytes."""
     seconds: float
-    """The time that it may take, from which its limit on CPU time follows."""
+    """How long the process may run. Its limit on CPU time is derived from this."""
     sandbox: str
-    """The value is `landlock`, `bwrap` or empty."""
+    """The kind of sandbox: `landlock`, `bwrap`, or empty for none."""
     temporary: str
-    """The directory that it may write to."""
+    """The temporary directory that the process may write to."""
     variables: dict[str, str]
-    """The environment variables that it gets besides those that it has inherited."""
+    """Environment variables to set in addition to the inherited ones."""
 
 
 class Launch(Struct, frozen=True):
-    """The first line that any process for users' code reads."""
+    """The startup settings of a process for users' code, which the worker sends as its first line."""
 
     source: CodeSource
     timeout: float | None
     """The worker's --operator-timeout, in seconds, if that is set."""
     import_timeout: float
-    """The seconds that the import may take, or 0 if the worker watches that itself."""
+    """The seconds that the import may take, or 0 if the worker enforces the limit itself."""
     parent: int
-    """The id of the process that this one must not outlive, or 0 if the end of its pipe has to tell."""
+    """The pid of the process that this one must not outlive, or 0 to rely on the closing of its pipe."""
     confinement: Confinement | None = None
     index: int = 0
     """The number of a process within its pool."""
     close_timeout: float = CLOSE_TIMEOUT
-    """The seconds after which it gives up its exit handlers, in case its worker is no longer there to kill it."""
+    """The seconds that the process gives its exit handlers. The worker may no longer be there to kill it."""
     is_spare: bool = False
-    """True for a runner that only takes suspected steps or flows, beside the one that all others share."""
+    """True for an extra runner beside the shared one. It takes only steps or flows that may have broken a runner."""
     executor_threads: int = 0
     """The worker's --executor-threads, or 0 for asyncio's own size."""
     max_memory: int = 0
@@ -83,19 +83,19 @@ class Launch(Struct, frozen=True):
 
 
 class Message(Struct, array_like=True, tag=True, gc=False):
-    """The `id` is that of an attempt or of a question, or 0 for a message about the whole runner."""
+    """Base class of messages. `id` identifies an attempt or a request, or is 0 for the whole runner."""
 
     id: int
 
 
 class Channel(Protocol):
-    """The way from an attempt to its worker. Any thread may use it."""
+    """Carries messages from an attempt to its worker. Any thread may use it."""
 
     def send(self, message: Message) -> None:
         """Pass a message to the worker, after all earlier ones."""
 
     def soon(self, flush: Callable[[], None]) -> None:
-        """Call `flush` once small messages have had some time to gather."""
+        """Call `flush` after a short delay, so that small messages can be batched."""
 
 
 # --- from the worker to an attempt ----------------------------------------------------------------
@@ -109,41 +109,41 @@ class Start(Message):
     input: str
     previous_output: str
     deadline: float
-    """The seconds that one storage call may take. The call of a durable step is then tried again."""
+    """The timeout for one storage call, in seconds. A durable step retries a call that times out."""
     timeout: float
     """The seconds that the attempt may take."""
     link: LinkArguments
     transport: Transport
     module: tuple[str, ...] = ()
-    """Where the operator is within an operators folder, which saves a new process the search."""
+    """The operator's module within an operators folder, so that a new process need not search for it."""
     abort: tuple[Interruption, str] | None = None
-    """How an earlier attempt has ended. If this is given, the abort hooks are called in place of the operator."""
+    """Why an earlier attempt was interrupted. If set, the abort hooks are called instead of the operator."""
     ending: tuple[str, str] | None = None
-    """See `StepLink.ending`."""
+    """An earlier failure or cancellation that the step's code could not observe (`StepLink.ending`)."""
     identity: AttemptId | None = None
-    """See `StepLink.identity`."""
+    """The attempt's id in the scheduler's ledger, if the step may record its outcome (`StepLink.identity`)."""
     is_sensitive: bool = False
     reports_import: bool = False
-    """True if a process of its own is to send `Importing`, so that the worker can stop the timeout."""
+    """True if the attempt's process should send `Importing`, so that the worker can pause the timeout."""
     shape: str = ""
-    """See `StepLink.shape`."""
+    """How the arguments were given, such as by position or by keyword (`StepLink.shape`)."""
     retry_id: str = ""
-    """See `StepLink.retry_id`."""
+    """Identifies the latest `dida retry` of the run. It is empty if there was none."""
 
 
 class Result(Message):
-    """Answers the storage call of that number."""
+    """The reply to the storage `Call` with the same `number`."""
 
     number: int
     value: Any = None
     error: Any = None
-    """The exception, or between processes its code and its words."""
+    """The exception if the call failed. Between processes it is sent as its error code and message words."""
     waited: float = 0.0
     """The seconds for which the attempt has waited for DIDA so far. They do not count towards its timeout."""
 
 
 class Settle(Message):
-    """Asks for `Settled` once an asynchronous step has done all that the results so far lead to."""
+    """Asks an asynchronous step to send `Settled` once it has finished reacting to the storage results so far."""
 
 
 class StopSoon(Message):
@@ -151,7 +151,7 @@ class StopSoon(Message):
 
 
 class AskStack(Message):
-    """Asks where the attempt is now, and is answered by `Stack`."""
+    """Asks for the attempt's current stack trace. It is answered by `Stack`."""
 
 
 class Terminate(Message):
@@ -163,7 +163,7 @@ class End(Message):
 
     why: Interruption
     aborted: bool = False
-    """True if the abort hooks have been told."""
+    """True if the worker is having the abort hooks called for this attempt."""
 
 
 # --- from an attempt to the worker ----------------------------------------------------------------
@@ -174,39 +174,39 @@ class Call(Message):
 
     number: int
     request: Any
-    """The request, or between processes what `dida.client.storage.verbs.encode_call` makes of it."""
+    """The storage request. Between processes it is encoded by `dida.client.storage.verbs.encode_call`."""
 
 
 class Abandon(Message):
-    """Says that the step has cancelled its call of that number."""
+    """Says that the step has cancelled the storage `Call` with this `number`."""
 
     number: int
 
 
 class Begun(Message):
-    """Says that the step's real work begins now. Only adapters send it (`dida.functions.decisions`)."""
+    """Says that the task's own code starts now. Only framework adapters send it (`dida.functions.decisions`)."""
 
     timeout: float | None
-    """The seconds after which its process is killed, if that belongs to a pool. A later message replaces them."""
+    """The seconds after which the step's pool process, if it has one, is killed. A later `Begun` overrides this."""
     is_repeatable: bool
 
 
 class Importing(Message):
-    """Says that the process begins or has ceased to import the operator's file, which is not the step's time."""
+    """Says that the import of the operator's file has started or finished. It is exempt from the step's timeout."""
 
     is_over: bool
     pid: int = 0
 
 
 class Sending(Message):
-    """Says that the step begins or has ceased to wait for the leader to accept a run."""
+    """Says that the step has started or stopped waiting for the leader to accept a run."""
 
     number: int
     is_over: bool
 
 
 class AwaitingRun(Message):
-    """Says that the step begins or has ceased to wait for the outcome of other runs."""
+    """Says that the step has started or stopped waiting for the outcome of other runs."""
 
     is_over: bool
     number: int = 0
@@ -216,46 +216,46 @@ class AwaitingRun(Message):
 
 
 class Settled(Message):
-    """Answers `Settle`."""
+    """Answers `Settle`: the step has finished reacting to the storage results so far."""
 
 
 class Stack(Message):
-    """Has the attempt's frames as in a traceback. The text is empty if the attempt has not begun."""
+    """Answers `AskStack` with the attempt's stack trace. The text is empty if the attempt has not begun."""
 
     text: str
     waited_for_threads: float = 0.0
-    """The seconds for which it has waited for a thread of asyncio's default executor."""
+    """How many seconds the attempt has waited for threads of asyncio's default executor."""
 
 
 class Print(Message):
-    """Has what the step has printed, and how many further bytes were left out."""
+    """Carries output that the step has printed. `skipped` counts further bytes that were left out."""
 
     data: bytes
     skipped: int = 0
 
 
 class PrintLine(Message):
-    """Has a line of what the step has printed, for its run's log."""
+    """Carries one line of the step's output, for its run's log."""
 
     level: str
     text: str
 
 
 class Emitted(Message):
-    """Has items for the run's stream, each with the names of the calls of `once` that it was emitted inside."""
+    """Carries items for the run's stream. Each comes with the names of the `once` calls that enclosed it."""
 
     items: list[tuple[str, tuple[str, ...]]]
 
 
 class Progress(Message):
-    """Has the latest arguments of `ctx.progress`."""
+    """Carries the latest arguments of `ctx.progress`."""
 
     done: int | float
     total: int | float | None
 
 
 class Failed(Struct, array_like=True, gc=False):
-    """How an attempt has failed. The members are those of `dida.worker.core.effects.StepFailed`."""
+    """Describes why an attempt has failed. The fields mirror `dida.worker.core.effects.StepFailed`."""
 
     why: str
     lack: str = ""
@@ -281,14 +281,14 @@ class Done(Message):
     """True if the step ends its chain early."""
     warnings: list[str] = []
     result: PutResult | None = None
-    """See `StepLink.result`."""
+    """A task result for a framework such as Celery, to store with the attempt's success (`StepLink.result`)."""
 
 
 # --- between the worker and a runner as a whole ---------------------------------------------------
 
 
 class Find(Message):
-    """Asks for an operator, and is answered by `Found`. The `file` is where its caller has found it."""
+    """Asks a runner to load an operator, and is answered by `Found`. `file` is where the caller found the operator."""
 
     name: str
     file: str
@@ -300,13 +300,13 @@ class Describe(Message):
 
 
 class TakeTurn(Message):
-    """Asks for a turn of a flow. It is answered by `Answered`, with None if the runner lacks the session."""
+    """Asks a runner to run one turn of a flow. `Answered` replies, with None if the runner lacks the flow's session."""
 
     turn: Turn
 
 
 class StartCall(Message):
-    """Begins an attempt, and asks for the turn that gives its result to the calling flow.
+    """Begins an attempt, and asks the runner to then give its result to the calling flow by running `turn`.
 
     `Answered` follows the attempt's `Done`, with None if the turn was not taken.
     """
@@ -314,7 +314,7 @@ class StartCall(Message):
     start: Start
     turn: Turn
     age: float
-    """The seconds for which the step has been on its worker, with its earlier attempts."""
+    """How many seconds the step has been on its worker, including its earlier attempts."""
 
 
 class Command(Message):
@@ -325,7 +325,7 @@ class Command(Message):
 
 
 class Loaded(Message):
-    """A runner's first message. A plain folder, whose files are imported on demand, has an empty manifest."""
+    """Says that a runner has loaded its code. The manifest is empty for a plain folder, which is imported on demand."""
 
     manifest: Manifest
     policies: dict[str, ExecutionPolicy] = {}
@@ -335,7 +335,7 @@ class Loaded(Message):
 
 
 class Found(Message):
-    """Answers `Find`."""
+    """Answers `Find` with the operator's execution policy."""
 
     policy: ExecutionPolicy
 
@@ -347,7 +347,7 @@ class Answered(Message):
 
 
 class Refused(Message):
-    """Takes the place of `Loaded` or of an answer. Its members are as in `Failed`."""
+    """The error reply, sent instead of `Loaded` or of an answer. Its fields are as in `Failed`."""
 
     why: str
     lack: str = ""
@@ -355,17 +355,17 @@ class Refused(Message):
 
 
 class Declined(Message):
-    """Takes the place of `Done` if the runner's event loop is blocked. The attempt has not begun, and never will."""
+    """Sent instead of `Done` if the runner's event loop is blocked. The attempt has not begun there, and never will."""
 
 
 class Fork(Message):
-    """Asks a parent process for a runner, whose pipes are waiting in its socket. It is answered by `Exited`."""
+    """Asks a parent process to fork a runner, whose pipes were sent over `FORK_SOCKET`. `Exited` reports its exit."""
 
     role: ChildRole
 
 
 class Forked(Message):
-    """A forked runner sends this before `Loaded`."""
+    """Reports the pid of a forked runner, which sends this before `Loaded`."""
 
     pid: int
 
@@ -385,7 +385,7 @@ class Stopping(Message):
 
 
 class Replace(Message):
-    """Tells a forked process of a pool that it is closed to be replaced, so its programs may go on."""
+    """Tells a forked pool process that it is being replaced, so the programs that it has started may outlive it."""
 
 
 class HasMathThreads(Message):
@@ -397,17 +397,20 @@ class HandBack(Message):
 
 
 class Beat(Message):
-    """Shows that no step holds the GIL or blocks the reactor."""
+    """A runner's heartbeat. It shows that no step holds the GIL or blocks the reactor."""
 
     stuck: bool
-    """True if an import or a flow does not end, a step has blocked the asyncio loop, or SIGTERM has hit a step."""
+    """True if the runner should be replaced.
+
+    An import or a flow hangs, a step has blocked the asyncio loop, or SIGTERM has hit a step.
+    """
     holdups: list[str] = []
-    """See `dida.worker.runner.holdups`."""
+    """Descriptions of tasks that have long held something that others need (`dida.worker.runner.holdups`)."""
     is_loop_blocked: bool = False
 
 
 class Stalled(Message):
-    """Names the stores on which a call is stuck, whenever those change. It says nothing about the other threads."""
+    """Lists the blob stores on which a call is stuck, whenever that list changes. It is not a heartbeat."""
 
     stores: list[str]
 

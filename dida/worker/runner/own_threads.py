@@ -1,4 +1,4 @@
-"""Lets the threads that an attempt creates, and its calls in thread pools, follow the rules of that attempt.
+"""Passes an attempt's context on to the threads that it creates, and to the calls that it submits to thread pools.
 
 Python has no hook for either, so their methods are wrapped. `dida.base.step_variables` says what they inherit.
 """
@@ -21,12 +21,15 @@ from dida.functions.origin import DescribeWait, awaiting_run
 from dida.protocols.wire.chains import MAX_AWAITED
 
 _INHERITANCE = "_dida_inheritance"
-"""The attribute of a thread that has not started yet."""
+"""The name of the attribute in which a new `Thread` stores its inherited context until it starts."""
 
 
 @cache
 def watch_threads() -> None:
-    """Wrap the methods of `Thread` and `ThreadPoolExecutor.submit`, and notice the waits of all other threads."""
+    """Patch `Thread` and `ThreadPoolExecutor.submit`, so that their work inherits the calling attempt's context.
+
+    From then on, a wait for a run in any other thread is reported for all running steps.
+    """
     thread: Any = Thread
     executor: Any = ThreadPoolExecutor
     thread.__init__ = _around_init(thread.__init__)
@@ -37,7 +40,10 @@ def watch_threads() -> None:
 
 @contextmanager
 def _awaiting_for_any_step() -> Iterator[DescribeWait | None]:
-    """A thread that belongs to no step may be working for any of those in its process, as through a queue."""
+    """Count a block as a wait for other runs by every step in this process.
+
+    It is for a thread that belongs to no step, and so may be working for any of them, such as through a queue.
+    """
     with ExitStack() as stack:
         describers = [stack.enter_context(link.awaiting_run(True)) for link in running_steps()]
 

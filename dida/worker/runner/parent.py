@@ -53,15 +53,15 @@ from dida.worker.runner.process.launch import (
 )
 
 PRELOADED = ("dida.blobs.store", "dida.blobs.timed", "encodings.idna")
-"""The modules that a step or its client would import on first use."""
+"""Modules to import before forking, which a step or its client would otherwise import on first use."""
 MAIN_MODULES = {"pool": "dida.worker.runner.single", "shared": "dida.worker.runner.shared", "relay": RELAY_MODULE}
-"""What a child of each role runs if it needs a fresh interpreter."""
+"""The module that a child runs if it needs a fresh interpreter, by role."""
 STOPPING_TIMEOUT = 1.0
-"""The seconds for which a closed process of the pool waits until the parent has announced the shutdown."""
+"""The most seconds that an exiting pool process waits for the parent to announce the shutdown."""
 COMMAND_PATIENCE = 0.25
-"""The seconds after the start of a remote command during which a fork waits for its end."""
+"""How long a fork waits for a running remote command to finish, in seconds from the command's start."""
 UNKNOWN_STATUS = 255 << 8
-"""The status of a child that the application's own code has reaped."""
+"""The wait status to report for a child that the application's own code has reaped."""
 
 
 class Parent:
@@ -73,7 +73,7 @@ class Parent:
         self._environment = environment
         self._socket = socket.socket(fileno=m.FORK_SOCKET)
         self._children: dict[int, int] = {}
-        """The id of each child's `Fork`, by process id."""
+        """The id of the `Fork` message that created each child, by pid."""
         self._signal_reader, self._signal_writer = os.pipe()
         os.set_blocking(self._signal_writer, False)
         self._stopping_reader, self._stopping_writer = os.pipe()
@@ -105,7 +105,7 @@ class Parent:
                     self._pipes.send(m.Answered(message.id, None))
 
     def shut_down(self, seconds: float) -> NoReturn:
-        """Wait for the children, which the worker has closed too, and exit. The worker limits the time for this."""
+        """Wait up to `seconds` for the children, which the worker has closed too, then clean up and exit."""
         deadline = monotonic() + seconds
         self._code.lifecycle.on_stopping()
         os.write(self._stopping_writer, b"x")
@@ -194,7 +194,10 @@ class Parent:
         _readable(monotonic() + STOPPING_TIMEOUT, self._stopping_reader)
 
     def _run_shared(self) -> NoReturn:
-        """Become a runner with threads. Processes cannot share a reactor, so it starts afresh if there is one."""
+        """Run this child as a shared runner. Start a fresh interpreter if it has inherited a reactor.
+
+        Processes cannot share a reactor.
+        """
         if "twisted.internet.reactor" in sys.modules:
             self._start_afresh("shared")
         from dida.worker.runner import shared  # the pool does without most of Twisted
@@ -221,7 +224,10 @@ def _readable(deadline: float | None, *descriptors: int) -> set[int]:
 
 
 def _drop_inherited_state() -> None:
-    """Do what `multiprocessing` does in its children. The parent's exit handlers might delete what others still use."""
+    """Discard the parent's exit handlers, child list and clients after a fork, as `multiprocessing` does.
+
+    The parent's exit handlers might delete what other processes still use.
+    """
     atexit._clear()
     atexit.register(_flush_sentry)
     vars(multiprocessing.process)["_children"].clear()
@@ -240,7 +246,7 @@ def _reset_streams() -> None:
 
 
 def _flush_sentry() -> None:
-    """Sentry's SDK relies on its exit handler, or on a patch of Celery's own pool. A child has neither."""
+    """Flush Sentry's events, if it is in use. A child lacks the exit handler or Celery patch that Sentry relies on."""
     if sentry := sys.modules.get("sentry_sdk"):
         sentry.flush()
 

@@ -15,7 +15,7 @@ from dida.protocols.wire import grammar
 from dida.worker.runner import messages as m
 
 GATHER = 0.02
-"""The seconds for which emitted items and progress gather before they are sent."""
+"""How long emitted items and progress updates are batched before they are sent, in seconds."""
 
 
 class Flusher:
@@ -48,7 +48,7 @@ class Flusher:
 
 
 class Pipes:
-    """Any thread may send, and one thread reads."""
+    """A runner's connection to its worker. Any thread may send, but only one may read."""
 
     def __init__(self, reading: int = m.FROM_WORKER, writing: int = m.TO_WORKER) -> None:
         for descriptor in (reading, writing):
@@ -63,7 +63,7 @@ class Pipes:
         self._flusher = Flusher()
 
     def read_launch(self) -> m.Launch:
-        """Wait for the worker's first line. This uses `json`, because paths need not be UTF-8."""
+        """Read the `Launch` settings from the worker's first line. This uses `json`, since paths need not be UTF-8."""
         while not self._early:
             if not (data := os.read(self.reading, 65536)):
                 os._exit(1)
@@ -79,11 +79,11 @@ class Pipes:
 
     @property
     def has_unread(self) -> bool:
-        """True if messages have arrived together with the first line."""
+        """True if messages arrived together with the `Launch` line, and `read` has not returned them yet."""
         return bool(self._early)
 
     def read(self) -> list[m.ToRunner] | None:
-        """Wait for more from the worker, and return the messages that are complete. Return None once it has closed."""
+        """Block until the worker sends data, and return the complete messages, or None once it has closed the pipe."""
         if self._early:
             lines, self._early = self._early, []
         elif data := os.read(self.reading, 262144):
@@ -93,7 +93,7 @@ class Pipes:
         return [self._decode(line) for line in lines]
 
     def send(self, message: m.Message) -> None:
-        """Write a message."""
+        """Send a message to the worker. Exit the process if the worker is gone."""
         data = grammar.to_json(message) + b"\n"
         with self._lock:
             try:
@@ -103,11 +103,14 @@ class Pipes:
                 os._exit(1)  # the worker is gone
 
     def soon(self, flush: Callable[[], None]) -> None:
-        """See `dida.worker.runner.messages.Channel`."""
+        """Call `flush` after a short delay, so that small messages can be batched."""
         self._flusher.soon(flush)
 
     def keep_from_children(self, *others: int) -> None:
-        """Keep a forked child from answering for this process, and from holding these pipes and the others open."""
+        """Redirect these pipes and the `others` descriptors to /dev/null in every child that is forked later.
+
+        A child then cannot answer for this process, or hold its pipes open.
+        """
         inherited = [self.reading, self._writing, *others]
 
         def let_go() -> None:
@@ -122,5 +125,5 @@ class Pipes:
         os.register_at_fork(after_in_child=let_go)
 
     def after_fork(self) -> None:
-        """Let a forked child write, to nowhere, although another thread held the lock."""
+        """Replace the send lock in a forked child, since another thread may have held it during the fork."""
         self._lock = RLock()

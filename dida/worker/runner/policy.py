@@ -1,4 +1,4 @@
-"""An operator as a runner has found it, and the policy by which its worker has it executed.
+"""A loaded operator and its execution policy: timeout, retries, isolation and similar options.
 
 The policy is all that a worker needs to know about an operator, so a worker never has to import an application.
 """
@@ -29,7 +29,7 @@ MAX_TIMEOUT = 86_400
 NO_TIMEOUT = 100 * 365 * 86_400.0
 """What a timeout of `inf` becomes: a hundred years, which timers can count and JSON can carry."""
 DEFAULT_TIMEOUT = 30.0
-"""The seconds for an attempt, unless its operator has a timeout or its worker has --operator-timeout."""
+"""The default timeout of an attempt, in seconds. An operator's own timeout or --operator-timeout overrides it."""
 FUNCTION_BACKOFF = 0.1
 """A function's default pause before its first retry, in seconds."""
 TASK_BACKOFF = 1.0
@@ -41,7 +41,7 @@ _CLASS_OPTIONS = ("timeout", "retries", "backoff", "isolation", "loop", "engine"
 
 @frozen
 class ExecutionPolicy:
-    """How an operator wants to be executed."""
+    """The options that decide how an operator is executed, such as its timeout, retries and isolation."""
 
     timeout: float
     """The seconds that one attempt may take, or NO_TIMEOUT."""
@@ -54,15 +54,15 @@ class ExecutionPolicy:
     max_backoff: float = MAX_PAUSE
     """The longest pause between two attempts, in seconds."""
     loop: str = ""
-    """The value is `asyncio` for an operator that runs on an asyncio loop, and empty otherwise."""
+    """`asyncio` if the operator runs on an asyncio loop, and empty otherwise."""
     isolation: str = "thread"
-    """The value is `thread` for a shared process, `pool` for one that it has to itself, and `process` for a new one."""
+    """Where an attempt runs: `thread` in a shared process, `pool` alone in a pool process, `process` in a new one."""
     engine: str = ""
     """The engine that executes the operator in place of the worker, if there is one."""
     pass_env: tuple[str, ...] = ()
     """The secret environment variables that an isolated process gets."""
     needs: dict[str, float] | None = None
-    """The amounts that the operator asks of its engine."""
+    """The amount of each resource that the operator requests from its engine."""
     is_function: bool = False
     """True for a decorated function, and False for a class."""
     asynchronous: bool = False
@@ -72,17 +72,20 @@ class ExecutionPolicy:
     module: tuple[str, ...] = ()
     """The operator's module within an operators folder. It is empty for an application."""
     label: str = ""
-    """The label that its worker must have."""
+    """The label that a worker must have to execute the operator, if any."""
     may_run_ahead: bool = False
     """True for an atomic step that can run in the process of its flow."""
     has_abort_hooks: bool = False
-    """True if the application wants to hear of attempts that hang or lose their process."""
+    """True if the application has `on_abort` hooks, for attempts that hang or lose their process."""
     may_never_end: bool = False
     """True if the operator's author has declared an infinite timeout. Merely having no limit is not enough."""
 
     @property
     def declared(self) -> bool:
-        """True if the operator, or a raised --operator-timeout, sets limits that a default deadline must allow for."""
+        """True if the operator has its own timeout or retries, or --operator-timeout is above the default.
+
+        A run's default deadline must then allow for those limits.
+        """
         return self.has_own_timeout or self.retries > 0 or self.timeout > DEFAULT_TIMEOUT
 
     def check_combination(self) -> None:
@@ -104,13 +107,13 @@ class ExecutionPolicy:
 
 @frozen
 class Hooks:
-    """What an application and its framework put around the attempts at one operator."""
+    """The middleware and callbacks that an application and its framework wrap around an operator's attempts."""
 
     middleware: tuple[Middleware, ...] = ()
-    """The first one is outermost."""
+    """The middleware around each attempt, outermost first."""
     on_abort: tuple[Callable[[Context, Exception], Any], ...] = ()
     around_abort: Callable[[], AbstractContextManager[None]] = nullcontext
-    """Gives the abort hooks what the framework's middleware gives a step, such as working connections."""
+    """Returns a context that gives abort hooks what middleware gives a step, such as working connections."""
     run_in_test: Callable[[Coroutine[Any, Any, Any]], Any] | None = None
     """The framework's own way to run a coroutine in a test, which takes the place of `asyncio.run`."""
 
@@ -126,7 +129,7 @@ class Operator:
 
 
 def finite(timeout: float | None) -> float:
-    """Return the limit for a wait that follows a step's timeout but must always end, such as that for an import."""
+    """Return `timeout`, or DEFAULT_TIMEOUT if it is None or infinite. Use it for waits that must end, like imports."""
     return timeout if timeout is not None and timeout < NO_TIMEOUT else DEFAULT_TIMEOUT
 
 
@@ -139,7 +142,7 @@ def operator_of(
 
 
 def policy_of(target: Target, timeout: float | None) -> ExecutionPolicy:
-    """Return what a class or a function defines about its execution. Raises StepFailed for an invalid option."""
+    """Return the execution policy that a class or a function declares. Raises StepFailed for an invalid option."""
     if timeout is None:
         is_unlimited = isinstance(target, Definition) and not target.has_default_timeout
         timeout = NO_TIMEOUT if is_unlimited else DEFAULT_TIMEOUT
@@ -168,7 +171,10 @@ def policy_of(target: Target, timeout: float | None) -> ExecutionPolicy:
 
 
 def _checked(options: Mapping[str, Any], default_timeout: float) -> ExecutionPolicy:
-    """A `loop`, `engine` or `needs` of another type is the class's own business, and is ignored."""
+    """Validate an operator's options, and return them as a policy. Raises StepFailed.
+
+    A `loop`, `engine` or `needs` of an unexpected type is ignored, since a class may use that name for something else.
+    """
     timeout = options.get("timeout")
     if timeout is not None and not (_is_number(timeout) and (0 < timeout <= MAX_TIMEOUT or timeout == inf)):
         is_too_long = _is_number(timeout) and timeout > MAX_TIMEOUT
@@ -218,10 +224,10 @@ def _is_number(value: object) -> bool:
 
 
 def no_engine(engine: object) -> str:
-    """Return what is wrong with an engine of an unknown name."""
+    """Return the error text for an unknown engine name."""
     return f"has engine = {shown(engine)}: give it {' or '.join(map(repr, ENGINES))}, or leave it out"
 
 
 def engine_option(engine: str) -> str:
-    """Return what a worker lacks that has no such engine, and how it gets it."""
+    """Return the text that names a missing engine, and the option that starts a worker with it."""
     return f"the engine {engine}: start a worker with --engine {engine}=ADDRESS"

@@ -1,7 +1,7 @@
-"""What operators print is kept with their steps, within limits.
+"""Captures what operators print, and stores it with their steps, up to a limit.
 
-`Printed` takes what one step writes to standard output or standard error. `Streams` replaces `sys.stdout` and
-`sys.stderr` in a process that runs steps, and tells them apart by the context, which the coroutines of a step share.
+`Printed` collects what one step writes to standard output or standard error. `Streams` replaces `sys.stdout` and
+`sys.stderr` in a process that runs steps, and tells the steps apart by the context, which a step's coroutines share.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from dida.worker.runner.redirection import Switch, forget_redirections, install_
 from dida.worker.runner.replayed_logs import drop_records_while
 
 MAX_PRINTED = 64 * 1024
-"""The most bytes that are kept of what a step prints."""
+"""The most bytes of a step's output that are stored."""
 MAX_LOGGED = 1000
 """The most characters of a line in the log."""
 
@@ -37,7 +37,7 @@ def current_printed() -> Printed | None:
 
 
 class Printed:
-    """What one step has printed."""
+    """Collects the output of one step."""
 
     has_redirected = False
     """True once the step has assigned to `sys.stdout` or `sys.stderr`."""
@@ -47,18 +47,18 @@ class Printed:
         self._lines: LineCutter | None = None
         self._kept = bytearray()
         self._logged = 0
-        """How many bytes of the kept text have been logged."""
+        """How many bytes of the stored output have been logged."""
         self._more = 0
 
     def write(self, data: bytes, level: str = STDOUT) -> None:
-        """Take a piece of output."""
+        """Store a piece of output, and pass the lines that it completes to `on_line`."""
         if self._lines is None:
             self._lines = LineCutter(self.on_line)
         self._lines.write(data, level)
         self.keep(data)
 
     def keep(self, data: bytes) -> None:
-        """Append to the kept text; log whole lines."""
+        """Store output, up to MAX_PRINTED bytes in all, and log its complete lines."""
         room = MAX_PRINTED - len(self._kept)
         self._kept += data[:room]
         self._more += max(0, len(data) - room)
@@ -67,11 +67,11 @@ class Printed:
             self._log_until(end)
 
     def skip(self, count: int) -> None:
-        """Note that so many bytes were left out elsewhere."""
+        """Count bytes of output that the sender has left out."""
         self._more += count
 
     def end(self) -> str:
-        """Return all of it when the step has ended; log the last line, too."""
+        """Log the last, unfinished line, and return the step's stored output. Call this when the step has finished."""
         if not self._kept:
             return ""
         if self._lines:
@@ -87,18 +87,18 @@ class Printed:
         return f"{text}… {self._more:,} bytes more" if self._more else text
 
     def on_line(self, level: str, text: str) -> None:
-        """Take each line of output, beyond MAX_PRINTED too."""
+        """Handle a line of output. It is also called for lines beyond MAX_PRINTED."""
         if self._on_line is not None:
             self._on_line(level, text)
 
     def on_kept_line(self, line: str) -> None:
-        """Take each line within MAX_PRINTED, shortened for a log."""
+        """Hook for subclasses, called with each line within MAX_PRINTED, truncated for a log."""
 
     def on_attempt_start(self, attempt: int) -> None:
-        """Note that the attempt with that number has got its thread or process."""
+        """Hook for subclasses, called when the attempt with that number has got its thread or process."""
 
     def on_attempt_end(self) -> None:
-        """Finish one attempt's part of the output."""
+        """Clean up after an attempt: undo its redirections of `sys.stdout` and `sys.stderr`."""
         if self.has_redirected:
             forget_redirections(self)
 
@@ -108,16 +108,16 @@ class Printed:
             self.on_kept_line(line[:MAX_LOGGED])
 
     def enter(self) -> Token[Printed | None]:
-        """Assign what is printed in this context from now on to the step."""
+        """Start capturing what the current context prints. Return the token for `leave`."""
         return _step.set(self)
 
     def leave(self, token: Token[Printed | None]) -> None:
-        """Stop assigning it."""
+        """Stop the capturing that `enter` has started."""
         _step.reset(token)
 
 
 class FlowPrinted(Printed):
-    """What a flow prints while it is not replaying, until the end of its turn."""
+    """Buffers a flow's output until the end of its turn. Output during a replay is dropped."""
 
     def __init__(self, is_replaying: Callable[[], bool]) -> None:
         drop_records_while(_is_caller_replaying)
@@ -142,7 +142,7 @@ def _is_caller_replaying() -> bool:
 
 
 class ForwardedPrinted(Printed):
-    """Sends what an attempt prints to the worker, which keeps and logs it."""
+    """Sends what an attempt prints to the worker, which stores and logs it."""
 
     def __init__(self, channel: m.Channel, id: int) -> None:
         self._channel = channel
@@ -174,7 +174,7 @@ class DescriptorPrinted(Printed):
     """
 
     def __init__(self) -> None:
-        """Keep nothing: the worker does."""
+        """Set up no buffer, because the worker stores the output."""
 
     def write(self, data: bytes, level: str = STDOUT) -> None:
         rest = with_level(data, level)
@@ -184,10 +184,10 @@ class DescriptorPrinted(Printed):
 
 
 class Streams:
-    """The standard output and error of a process that runs steps, and the level from which its own modules log.
+    """Replaces `sys.stdout` and `sys.stderr` to capture each step's output, and enables the application's INFO logs.
 
-    What is printed outside of any step goes to `fallback`, or without one to where it went before. With `echo`, what
-    steps print goes there as well.
+    Output outside of any step goes to `fallback`, or without one to the original streams. With `echo`, captured output
+    also goes to the original streams.
     """
 
     def __init__(self, fallback: Printed | None = None, echo: bool = False) -> None:
@@ -197,7 +197,7 @@ class Streams:
         self._was_active = False
 
     def start(self) -> None:
-        """Replace the streams."""
+        """Install the capturing streams, and enable the application's INFO logs."""
         stdout = _Stream(sys.stdout, 1, self._fallback, self._echo)
         stderr = _Stream(sys.stderr, 2, self._fallback, self._echo)
         self._before = install_streams(Switch(stdout, _step.get), Switch(stderr, _step.get))
@@ -206,7 +206,7 @@ class Streams:
         own_logs.is_active = True
 
     def stop(self) -> None:
-        """Restore the streams."""
+        """Restore the original streams and logging."""
         if self._before is not None:
             install_streams(*self._before)
             own_logs.is_active = self._was_active
@@ -222,7 +222,7 @@ def unbuffer_streams() -> None:
 
 
 class _Stream(io.TextIOBase):
-    """Takes the place of `sys.stdout` or `sys.stderr`. What is written to its descriptor bypasses it."""
+    """A replacement for `sys.stdout` or `sys.stderr` that captures steps' output. Writes to `fileno()` bypass it."""
 
     encoding = "utf-8"
     errors = "backslashreplace"
@@ -269,7 +269,7 @@ class _Stream(io.TextIOBase):
         return self.buffer
 
     def reconfigure(self, **options: object) -> None:
-        """Ignore the changes, as a text file would accept them."""
+        """Accept the options of `TextIOWrapper.reconfigure`, and ignore them."""
 
 
 class _Bytes(io.BufferedIOBase):

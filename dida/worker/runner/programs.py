@@ -22,9 +22,9 @@ from dida.protocols.clock import monotonic
 from dida.worker.runner.process.table import kill_with_descendants, start_time
 
 PRUNE_AT = 256
-"""The number of noted programs at which those that have ended are forgotten."""
+"""The number of tracked child processes at which those that have exited are forgotten."""
 GRACE = 2.0
-"""The seconds for which a step that was given up can still run programs, for instance to clean up."""
+"""How many seconds an abandoned step can still run new programs, for instance to clean up."""
 POOLS = ("billiard", "concurrent", "joblib", "loky", "multiprocessing")
 """The packages that start processes on demand and keep them for later callers."""
 
@@ -38,15 +38,15 @@ class Programs:
         self.main_task: object = None
         """The asyncio task of an `async def` step."""
         self._started: dict[int, str] = {}
-        """The start time of each process, by which it is told from a later one with the same id."""
+        """The start time of each child process by pid, which distinguishes it from a later one with that pid."""
         self._killed_at: float | None = None
 
     def enter(self) -> None:
-        """Note the programs that are started in the current context from now on."""
+        """Track the programs that the current context starts from now on."""
         current.set(self)
 
     def note(self, pid: int) -> None:
-        """Note a new child of this process, unless another task than the main one has started it."""
+        """Track a new child process, unless an asyncio task other than the step's main one has started it."""
         if self.main_task is not None and _current_task() not in (None, self.main_task):
             return
         if len(self._started) >= PRUNE_AT:
@@ -59,7 +59,10 @@ class Programs:
                 timer.start()
 
     def kill(self) -> None:
-        """Kill those that still run, together with their descendants. Later ones follow after GRACE."""
+        """Kill the attempt's running programs and their descendants.
+
+        Programs that it starts later may run until GRACE seconds after the first call.
+        """
         self._killed_at = self._killed_at or monotonic()
         kill_with_descendants(pid for pid, _ in self._running())
 
@@ -105,7 +108,7 @@ def _noting(start: Callable[..., Any], pid_of: Callable[[tuple[Any, ...], Any], 
 
 
 def _noting_system(system: Callable[[Any], int]) -> Any:
-    """The C library does not say which process it has started, so a step's shell is started here instead."""
+    """Wrap `os.system` so that a step's shell is started with `subprocess`, since the C library hides its pid."""
 
     @wraps(system)
     def noting(command: Any) -> int:

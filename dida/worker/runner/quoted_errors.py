@@ -1,6 +1,6 @@
-"""Keeps the message of a sensitive run's error out of the failure of a task that has waited for that run.
+"""Hides a sensitive run's error message in the failure of a task that has waited for that run.
 
-The scheduler cannot do it, as it does for a flow, because it does not know what a task has been told.
+The scheduler does this for flows. It cannot for tasks, because it does not know which errors a task has seen.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from dida.protocols.wire.sensitive import has_hidden_errors
 
 
 def without_quoted_errors(described: Raised, problem: BaseException) -> Raised:
-    """Return the description of an exception without the hidden messages of the runs that have led to it."""
+    """Return an exception's description without the error messages of the sensitive runs that caused it."""
     for each in hidden_failures(problem):
         # The message may have been escaped or cut, so the text ends where it would begin.
         visible, has_message, _ = hide_reason(each.reason).partition(HIDDEN)
@@ -27,7 +27,7 @@ def without_quoted_errors(described: Raised, problem: BaseException) -> Raised:
 
 
 def hidden_failures(problem: BaseException) -> list[RunFailed]:
-    """Return the failures with hidden messages that have led to an exception."""
+    """Return the `RunFailed` errors, among an exception and its causes, whose messages must be hidden."""
     failures = (each for each in _related(problem) if isinstance(each, RunFailed))
     return [each for each in failures if has_hidden_errors(each.outcome.members)]
 

@@ -1,4 +1,4 @@
-"""Keeps a step's assignment to `sys.stdout` or `sys.stderr`, such as `redirect_stdout` makes, to that step.
+"""Makes a step's assignment to `sys.stdout` or `sys.stderr`, as by `redirect_stdout`, affect only that step.
 
 Those two names belong to the whole process. If two steps redirected them at once, each would get the other's output,
 and the one that ended last would put back a stream that nobody reads any more. So a `Switch` stands in the dictionary
@@ -19,7 +19,10 @@ from dida.worker.runner.imports import is_importing
 
 
 class Switch:
-    """Stands for whichever stream the caller has chosen. `current_step` returns what identifies its step, or None."""
+    """A proxy for `sys.stdout` or `sys.stderr` that forwards to the stream which the calling step or thread has set.
+
+    `current_step` returns an object that identifies the caller's step, or None.
+    """
 
     def __init__(self, stream: Any, current_step: Callable[[], object]) -> None:
         self._shared = stream
@@ -28,7 +31,11 @@ class Switch:
         """The streams that steps, and threads outside of any step, have put in place of the shared one."""
 
     def chosen(self) -> Any:
-        """Return the caller's stream. A thread outside of any step may well be working for one that has redirected."""
+        """Return the stream that the caller should write to.
+
+        A background thread with no step or stream of its own follows a step's redirection, since it may work for that
+        step.
+        """
         if not self._chosen:
             return self._shared
         owner = self._owner()
@@ -37,7 +44,7 @@ class Switch:
         return self._chosen.get(owner, (self._shared, *self._of_steps())[-1])
 
     def choose(self, stream: Any) -> None:
-        """Make a stream the caller's. What an import chooses holds for everybody."""
+        """Redirect the calling step or thread to `stream`. During an import, redirect the whole process."""
         owner = self._owner()
         if owner is None:
             self._shared = self._shared if stream is self else stream
@@ -49,7 +56,7 @@ class Switch:
                 owner.has_redirected = True
 
     def forget(self, step: object) -> None:
-        """Undo the choice of a step that has ended."""
+        """Undo the redirection of a step that has finished."""
         if self._chosen:
             self._chosen.pop(step, None)
 
@@ -84,7 +91,7 @@ def _switched(name: str) -> property:
 
 
 class _LikeModuleType(type):
-    """Keeps `type(sys)` working as a spelling of `ModuleType`. importlib creates every module with it."""
+    """A metaclass that keeps `type(sys)` working like `ModuleType`. importlib creates every module with it."""
 
     def __call__(cls, *arguments: Any, **keywords: Any) -> Any:
         create = ModuleType if cls is _SwitchedSys else super().__call__
@@ -113,7 +120,7 @@ def install_streams(stdout: Any, stderr: Any) -> tuple[Any, Any]:
 
 
 def forget_redirections(step: object) -> None:
-    """Undo what a step that has ended has assigned to the two streams."""
+    """Undo a finished step's assignments to `sys.stdout` and `sys.stderr`."""
     for name in ("stdout", "stderr"):
         if type(switch := vars(sys)[name]) is Switch:
             switch.forget(step)

@@ -5,9 +5,9 @@ from __future__ import annotations
 import codecs
 
 MIN_INTERVAL_SECONDS = 2.0
-"""The time until the first state is shown."""
+"""The initial interval between the logged states of a progress bar."""
 INTERVAL_GROWTH = 1.1
-"""The factor by which each shown state lengthens that time, so that the bars of a whole day take about 90 lines."""
+"""The factor by which the interval grows after each logged state, so that a day of progress takes about 90 lines."""
 CURSOR_UP = b"\x1b[A"
 
 
@@ -27,7 +27,7 @@ class RedrawnLine:
         self._rows_up = 0
         """By how many rows the cursor has gone up since the line was last redrawn below."""
         self._ends_in_text = False
-        """True if the last write was ordinary text, and neither a redraw nor a move."""
+        """True if the last write was ordinary text, and neither a redraw nor a cursor movement."""
 
     @property
     def is_open(self) -> bool:
@@ -36,11 +36,11 @@ class RedrawnLine:
 
     @property
     def is_overlong(self) -> bool:
-        """True if the text after the last carriage return exceeds a line, and so is not a state of a bar."""
+        """True if the text after the last carriage return is too long for a line, and so is not a progress bar."""
         return len(self._text) - self._text.rfind(b"\r") > self._max_bytes
 
     def takes_move(self, data: bytes) -> bool:
-        """Return True if a write only moves the cursor between bars that stand below each other.
+        """Consume a write that only moves the cursor between stacked progress bars. Return False for any other write.
 
         Such bars count as one line. A line break is a move only if it undoes an earlier move up, and ends no text.
         """
@@ -55,7 +55,7 @@ class RedrawnLine:
         return False
 
     def add(self, data: bytes, now: float) -> bytes:
-        """Take output without a line break. Return the state to show, or nothing if none is due."""
+        """Add output that has no line break. Return the line's current state if one is due to be shown, or else b""."""
         if not self._text:
             self._due = now + self._interval
         is_due = now >= self._due and b"\r" in data
@@ -76,7 +76,7 @@ class RedrawnLine:
         return state
 
     def end(self, data: bytes) -> bytes:
-        """Take the last bytes of the line, and return it."""
+        """Finish the line with its last bytes, and return the text to show."""
         line = self._text + data
         if self._is_reduced:
             line, _ = _split_latest(line)
@@ -87,7 +87,10 @@ class RedrawnLine:
 
 
 def _split_latest(text: bytes) -> tuple[bytes, bytes]:
-    """Return the last state that is not blank, and the unfinished blank one after it, with its carriage return."""
+    """Split a redrawn line at its carriage returns, and return its last non-blank state and any blank tail.
+
+    The tail includes its carriage return.
+    """
     states = text.split(b"\r")
     if states[-1].strip():
         return states[-1], b""

@@ -1,8 +1,8 @@
-"""Keeps the records of a replaying flow from the application's own log handlers, such as a file's or Sentry's.
+"""Drops the log records of a replaying flow before they reach the application's handlers, such as Sentry's.
 
 They are dropped in `Logger.filter`, which every record passes in the context of its author, whenever its logger and
-handlers were created. `isEnabledFor` must answer as it did the first time, since a flow may branch on it.
-A wrapper around `Logger.handle` would mislead the handlers that look for the author on the stack.
+handlers were created. `isEnabledFor` must answer as it did the first time, since a flow may branch on it. A wrapper
+around `Logger.handle` would mislead the handlers that look for the author on the stack.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import Any
 
 @cache
 def drop_records_while(is_replaying: Callable[[], bool]) -> None:
-    """Extend `logging` for the life of the process. A repeated call with the same function does nothing."""
+    """Patch `logging` for good to drop records while `is_replaying()` is true. Each function is installed only once."""
     loggers: Any = logging.Logger
     by_filters = loggers.filter
 

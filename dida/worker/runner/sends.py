@@ -1,6 +1,6 @@
-"""Tells a worker when its step waits for the leader to accept a run, because that is not the step's time.
+"""Tells the worker when a step waits for the leader to accept a run, so that the wait is exempt from its timeout.
 
-It also tells of a wait for the end of a run (`dida.worker.core.awaited`).
+It also reports a wait for other runs to finish (`dida.worker.core.awaited`).
 """
 
 from __future__ import annotations
@@ -23,11 +23,14 @@ PATIENCE = 600.0
 
 
 class Sends:
-    """The sends of one attempt. It does not refer to the attempt, whose context refers to it."""
+    """Reports one attempt's waits for runs to be accepted or to finish.
+
+    It holds no reference to the attempt, which would make a cycle through the attempt's context.
+    """
 
     def __init__(self, id: int, channel: m.Channel, pid: int, is_durable: bool) -> None:
         self.waited = 0.0
-        """The seconds for which the sends that have ended have waited."""
+        """The total seconds that finished sends have waited for the leader, not counting BRIEF_WAIT of each."""
         self.is_closed = False
         self.is_interrupted = False
         self._id = id
@@ -38,7 +41,7 @@ class Sends:
 
     @contextmanager
     def waiting(self) -> Iterator[float]:
-        """Count a block as a wait for the leader. Yield the least seconds for which to keep trying."""
+        """Report the block as a wait for the leader. Yield the minimum seconds for which to retry the send."""
         number, began = next(self._numbers), monotonic()
         self._tell(m.Sending(self._id, number, is_over=False))
         try:
@@ -49,7 +52,7 @@ class Sends:
 
     @contextmanager
     def awaiting_run(self, is_assumed: bool = False) -> Iterator[DescribeWait]:
-        """Count a block as a wait for other runs. Yield a function that names them.
+        """Report the block as a wait for other runs. Yield a function with which the caller names those runs.
 
         A wait `is_assumed` if it may or may not hold this attempt up, as in a thread that the attempt has started.
         """

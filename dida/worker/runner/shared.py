@@ -66,7 +66,7 @@ _log = Logger("dida.runner.shared")
 
 
 class SharedRunner:
-    """Answers the worker. Its public methods run on the reactor's thread."""
+    """Handles the worker's messages in a shared runner. Its public methods run on the reactor's thread."""
 
     def __init__(self, reactor: Any, channel: m.Channel, code: Code, launch: m.Launch) -> None:
         self._channel = channel
@@ -80,16 +80,16 @@ class SharedRunner:
         is_main = not (launch.is_spare or is_forking(launch.source.app))
         self._on_stopping = lifecycle.on_stopping if is_main else lifecycle.on_stopping_in_child
         self._loop: Loop | None = None
-        """There is never a second one, because clients that were made at import belong to the first that uses them."""
+        """The runner's asyncio loop. It is never replaced, since clients made at import bind to their first loop."""
         self._starting_loop = Lock()
         self._executor_threads = launch.executor_threads
         self._holdups = Holdups()
         self._last_look = monotonic(), cpu_time()
         self._beats = 0
-        """They are the clock for holdups, so that no task is blamed for a pause of the whole process."""
+        """The number of heartbeats. Holdups are timed by it, so that no task is blamed if the whole process pauses."""
         self._attempts: dict[int, Attempt] = {}
         self._calls: dict[int, tuple[m.StartCall, float]] = {}
-        """For each attempt that a turn follows, its message and when its step has arrived at the worker."""
+        """By attempt id: the `StartCall` message, if it had one, and the time when its step reached the worker."""
         self._operators: dict[str, Operator] = {}
 
     def on_message(self, message: m.ToRunner) -> None:
@@ -133,7 +133,7 @@ class SharedRunner:
         self._channel.send(m.Beat(0, is_stuck, holdups, self._holdups.is_loop_blocked))
 
     def stop(self) -> None:
-        """Let its idle threads end."""
+        """Let the runner's idle threads exit."""
         self._threads.stop()
         self._loader.threads.stop()
         self._turns.stop()

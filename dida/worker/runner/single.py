@@ -53,7 +53,10 @@ THREAD_LIMITS = ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS", "
 
 
 class SingleRunner:
-    """`printed` takes the output of every attempt. Without it, their output is sent in messages."""
+    """Executes one attempt at a time, in the main thread of a pool process or an isolated process.
+
+    `printed` receives the output of every attempt. Without it, the output is sent in messages.
+    """
 
     def __init__(self, channel: m.Channel, launch: m.Launch, printed: Printed | None = None) -> None:
         self.is_terminated = False
@@ -61,7 +64,7 @@ class SingleRunner:
         self.is_replaced = False
         """True once the worker has sent `Replace`."""
         self.has_got_sigterm = False
-        """True if the worker should replace this process after the current attempt."""
+        """True once a forked pool process has got SIGTERM. The worker should replace it after the current attempt."""
         self.close_timeout = launch.close_timeout
         self.lifecycle = Lifecycle()
         self._channel = channel
@@ -79,7 +82,7 @@ class SingleRunner:
         return self._attempt is not None
 
     def on_message(self, message: m.ToRunner | None) -> None:
-        """Take a message from the worker, or None if there will be no more. The reading thread calls this."""
+        """Handle a message from the worker, or None if there will be no more. The reading thread calls this."""
         if isinstance(message, m.Start):
             printed = self._printed or ForwardedPrinted(self._channel, message.id)
             self._attempt = Attempt(message, self._channel, printed, imports.copy())
@@ -120,7 +123,7 @@ class SingleRunner:
         return self._run_on_loop(attempt, operator) if operator.policy.asynchronous else attempt.run(operator)
 
     def report_math_threads(self) -> None:
-        """Tell the worker once if NumPy takes a thread for each core here."""
+        """Tell the worker once if NumPy is imported without a thread limit, and so takes a thread per core."""
         if not self._has_numpy and "numpy" in sys.modules:
             self._has_numpy = True
             if os.environ.keys().isdisjoint(THREAD_LIMITS):
@@ -134,7 +137,7 @@ class SingleRunner:
         self._channel.send(done)
 
     def _find(self, code: Code, start: m.Start) -> Operator:
-        """The files of a worker's own folder may have changed since the last attempt."""
+        """Return the operator for an attempt. Load it again if its file has changed, as in a worker's own folder."""
         operator = self._operators.get(start.name)
         if operator is None or code.known(start.name) is not operator.target:
             target = self._import(code, start)
@@ -220,7 +223,7 @@ def _leave(runner: SingleRunner) -> NoReturn:
 
 
 def main() -> None:
-    """Be a process of a pool."""
+    """Run as a pool process, until the worker closes the pipe or terminates it."""
     os.setsid()
     ignore_requests_to_stop()
     os.register_at_fork(after_in_child=heed_requests_to_stop)
@@ -232,7 +235,7 @@ def main() -> None:
 
 
 def main_forked(code: AppCode, await_stopping: Callable[[], None]) -> NoReturn:
-    """Be a forked process of a pool. `await_stopping` returns once the parent has announced its shutdown."""
+    """Run as a forked pool process. `await_stopping` waits briefly for the parent to announce its shutdown."""
     os.setsid()
     ignore_requests_to_stop()
     pipes = Pipes()
@@ -263,7 +266,7 @@ def _serve(runner: SingleRunner, code: Code) -> None:
 
 
 def _exit_when_terminated(runner: SingleRunner) -> None:
-    """Raise SystemExit at the SIGTERM that follows `Terminate`. The present handler still gets every SIGTERM."""
+    """Install a SIGTERM handler that raises SystemExit in a step after `Terminate`. It calls the old handler first."""
     previous = signal.getsignal(signal.SIGTERM)
     if not callable(previous):
         return  # the application has chosen the signal's default action, or ignores it
@@ -290,7 +293,7 @@ def _exit_at_sigterm(runner: SingleRunner) -> None:
 
 
 def main_isolated() -> None:
-    """Be an isolated process."""
+    """Run as an isolated process, which executes one attempt and exits."""
     os.setpgid(0, 0)  # it is killed together with all that it has started
     runner, code = _start("single step", DescriptorPrinted())
     if (done := runner.execute_next(code)) is not None:

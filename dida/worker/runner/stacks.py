@@ -1,4 +1,4 @@
-"""Finds where a running attempt is. It reads code and line numbers, never a variable, and only when it is asked."""
+"""Takes the stack trace of a running attempt, on request. It reads code and line numbers, never a variable."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def module_of(frame: FrameType) -> str:
 
 
 def frames_of_task(task: Any, thread: int | None) -> list[FrameType]:
-    """Return the frames of an asyncio task, outermost first. They continue in one of the tasks that it awaits."""
+    """Return the frames of an asyncio task, outermost first, followed by those of one chain of tasks that it awaits."""
     from dida.worker.runner.awaited_tasks import awaited_chain  # an isolated process need not import asyncio
 
     return [frame for each in awaited_chain(task) for frame in _frames_of_coroutine(each.get_coro(), thread)]

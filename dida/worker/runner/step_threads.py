@@ -15,7 +15,7 @@ Inbox = SimpleQueue[Callable[[], None] | None]
 
 
 class StepThreads:
-    """Each call gets a thread at once. The one that was used last goes first, since its connections are warm."""
+    """An unbounded thread pool. It reuses the most recently used thread first, since its connections are warm."""
 
     def __init__(self) -> None:
         self._idle: list[Inbox] = []
@@ -23,7 +23,7 @@ class StepThreads:
         self._is_stopped = False
 
     def start(self, call: Callable[[], None]) -> None:
-        """Begin a call. Any thread may do so. Raises RuntimeError if the machine refuses another thread."""
+        """Run a call in an idle or new thread. Any thread may call this. Raises RuntimeError if none can start."""
         try:
             inbox = self._idle.pop()
         except IndexError:

@@ -26,7 +26,7 @@ from dida.worker.runner import messages as m
 MARGIN = 2.0
 """The seconds beyond the deadline of a storage call after which a thread checks that an answer can still come."""
 MAX_LATE_CALLS = 100
-"""The most calls after its end that a coroutine gets an error for. One that ignores them all stops at the next call."""
+"""The most storage calls that fail with an error after an async step has ended. Later ones never return."""
 ENDED = "the step has ended: its storage is closed"
 
 
@@ -52,12 +52,12 @@ class StorageCalls:
         return len(self._waiting)
 
     def on_result(self, result: m.Result) -> None:
-        """Give a result to whoever waits for it."""
+        """Deliver a storage result to the call that waits for it, if any."""
         if take := self._waiting.pop(result.number, None):
             take(result)
 
     def after_effects(self, then: Callable[[], None]) -> None:
-        """Call `then` when the operator has done all that the results so far lead to."""
+        """Call `then` once the operator has finished reacting to the results delivered so far."""
         then()
 
     def interrupt(self) -> None:
@@ -65,7 +65,7 @@ class StorageCalls:
         self.is_closed = True
 
     def close(self) -> None:
-        """Refuse further calls, and fail those that threads or tasks which outlive the step are waiting for."""
+        """Refuse further calls, and fail the pending ones, which threads or tasks that outlive the step may await."""
         self.is_closed = True
         for number in list(self._waiting):
             self.on_result(m.Result(self._id, number, error=Unavailable(ENDED)))
@@ -123,7 +123,10 @@ class BlockingCalls(StorageCalls, Storage):
             self._abandon(number)  # a signal handler may have raised
 
     def _wait(self, results: SimpleQueue[m.Result]) -> m.Result:
-        """The worker decides how long a call takes. Its answer reaches neither a step that has ended nor a fork."""
+        """Block until the worker answers a storage call. The worker enforces the timeout.
+
+        Time out here only if no answer can come, because the step has ended or this is a forked child.
+        """
         while True:
             try:
                 return results.get(timeout=self.deadline + MARGIN)

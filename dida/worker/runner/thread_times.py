@@ -1,4 +1,4 @@
-"""What the kernel knows about the threads of this process. Only Linux tells, so elsewhere all times are zero."""
+"""Reads how long this process's threads have run and have waited for a CPU. Outside Linux, all times are zero."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from threading import get_native_id, local
 from typing import NamedTuple
 
 REREAD_AFTER = 0.25
-"""The seconds for which a thread's last reading serves as the start of a further measurement."""
+"""How many seconds a thread's last reading is reused as the baseline for new measurements."""
 
 
 class ThreadTimes(NamedTuple):
@@ -27,7 +27,7 @@ def thread_times(native_id: int) -> ThreadTimes:
 
 
 class Starvation(NamedTuple):
-    """Measures for how long a thread has had no core since `began`."""
+    """Measures how long a thread has waited for a CPU since `began`."""
 
     native_id: int
     before: float
@@ -35,12 +35,12 @@ class Starvation(NamedTuple):
 
     @property
     def seconds(self) -> float:
-        """The time so far. Any thread may read it."""
+        """The time that the thread has waited for a CPU so far. Any thread may read it."""
         return max(0.0, thread_times(self.native_id).starved - self.before)
 
 
 class StarvationMeter(local):
-    """Starts measurements. Short calls share one reading, which would cost more than they do."""
+    """Starts `Starvation` measurements. A thread's recent reading is reused, since it costs more than a short call."""
 
     _latest: Starvation | None = None
 

@@ -1,8 +1,8 @@
-"""Threads and the reactor: blocking code next to Deferreds, within limits.
+"""Runs blocking calls in a bounded thread pool, with timeouts, and returns their results as Deferreds.
 
-`Threads` executes calls in a bounded number of threads. A thread can't be stopped: one whose call is given up is
-replaced, up to a limit, and counts as stuck until the call returns. They are daemon threads, so a stuck one
-does not keep the process alive. `dida.client.storage.blocking.blocking` is the other direction.
+A thread cannot be stopped. If its call is given up, it is replaced, up to a limit, and counts as stuck until the call
+returns. They are daemon threads, so a stuck one does not keep the process alive.
+`dida.client.storage.blocking.blocking` is the other direction.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ _rank_of = attrgetter("rank")
 
 @frozen
 class TimedOut:
-    """The result of a call that took too long; `begun`: it had begun."""
+    """The result of a call that took too long. `begun` is False if it was still waiting for a thread."""
 
     begun: bool
 
@@ -45,15 +45,15 @@ class Task:
     limit: float
     """Time-out for the call, in seconds."""
     ends: float
-    """The time at which it must have ended, however long it has waited."""
+    """The time by which the call must have finished, including its wait for a thread."""
     budget: Budget | None = None
-    """Of the step's run. If it is flexible, waiting does not count as long as some thread can become free."""
+    """The time budget of the step's run. If it is flexible, queueing is free while some thread can become idle."""
     remote: bool = False
     """True if the call returns a Deferred for work in a thread of another process."""
     extension: Callable[[], float] | None = None
-    """Asked when the call's time is up. It returns how many more seconds the call gets."""
+    """Called when the call's time is up. It returns how many more seconds the call gets."""
     timeout: Timeout | None = None
-    """Of a step that has started."""
+    """The timeout of the step's attempt. It is set when a call with a `budget` starts."""
     deadline: Deadline | None = None
     result: Deferred[Any] = field(init=False)
     started: bool = False
@@ -62,7 +62,7 @@ class Task:
 
     @property
     def rank(self) -> int:
-        """Waiting calls start by rank: urgent ones, then those that a waiting step has lent its slot, then the rest."""
+        """The call's rank in the queue: urgent calls, then those that borrow a waiting step's slot, then the rest."""
         if self.budget is None:
             return _ORDINARY
         if self.budget.is_urgent:
@@ -71,17 +71,17 @@ class Task:
 
 
 class Threads:
-    """At most `size` calls at a time; the others wait in order. All methods on the reactor's thread.
+    """A thread pool that runs `size` calls at a time and queues the others. Use it only on the reactor's thread.
 
-    A thread that has finished a call looks for the next one itself, and the reactor is woken once for all calls that
-    have finished meanwhile: so short calls share a few switches of threads, which cost more than such a call. A thread
-    that takes a call while there are more of them first wakes another thread, so that none waits for a long one.
+    A thread that has finished a call takes the next one itself, and the reactor is woken once for all calls that have
+    finished meanwhile. Short calls thus share thread switches, which cost more than they do. A thread that takes a call
+    while more are ready first wakes another thread, so that none waits for a long one.
     """
 
     def __init__(
         self, reactor: Any, size: int, start_thread: Callable[[Thread], None] = Thread.start, spare: int | None = None
     ) -> None:
-        """`spare`: the most stuck threads that are replaced (default: `size`)."""
+        """Create an empty pool. At most `spare` stuck threads are replaced, by default `size`."""
         self.size = size
         self.spare = size if spare is None else spare
         self.start_thread = start_thread
@@ -90,9 +90,9 @@ class Threads:
         self._deadlines = Deadlines(reactor)
         self._waiting: deque[Task] = deque()
         self._ready: deque[Task] = deque()
-        """Calls for the threads, one for each thread that is not busy."""
+        """The calls that were dispatched, and that no thread has picked up yet."""
         self._wake: SimpleQueue[bool] = SimpleQueue()
-        """A thread that takes True looks for calls; one that takes False ends."""
+        """Wakes idle threads. A thread that gets True checks for calls, and one that gets False exits."""
         self._done: deque[tuple[Task, Any]] = deque()
         self._told = False
         """True if the reactor is about to collect the results."""
@@ -128,8 +128,11 @@ class Threads:
         remote: bool = False,
         extension: Callable[[], float] | None = None,
     ) -> Deferred[Any]:
-        """Return the result of `call` from a thread, or TimedOut if it takes more than `limit` seconds, or does not
-        end within `left` seconds. To cancel the Deferred gives the call up. The rest: as in `Task`."""
+        """Run `call` in a thread, and return a Deferred for its result.
+
+        The result is TimedOut if the call takes over `limit` seconds, or has not finished `left` seconds from now.
+        Cancelling the Deferred gives the call up. `Task` explains the other arguments, which can extend these limits.
+        """
         task = Task(call, limit, self._reactor.seconds() + left, budget, remote, extension)
         task.result = Deferred(lambda cancelled: self._give_up(task))
         if task.rank == _ORDINARY:
@@ -144,7 +147,7 @@ class Threads:
         return task.result
 
     def admit_borrowers(self) -> None:
-        """Look at the waiting calls again, because a step has become a borrower or has begun to wait for a run."""
+        """Reorder and dispatch the queued calls, after a step has been lent a slot or has begun to wait for a run."""
         self._waiting = deque(sorted(self._waiting, key=_rank_of))
         self._dispatch()
 
@@ -171,7 +174,7 @@ class Threads:
         return 0.0 if task.timeout is None else task.timeout.extension(now)
 
     def _give_up(self, task: Task) -> None:
-        """Give up a task: it is not started, or another thread takes the place of its thread."""
+        """Abandon a call. A queued one is removed, and the thread of a running one counts as stuck."""
         self._met(task)
         task.given_up = True
         if task.ended:
@@ -230,7 +233,10 @@ class Threads:
                 self._wake.put(True)
 
     def _extra_room(self, task: Task) -> int:
-        """Return the threads beyond the limit that a call may use. Steps that wait for other runs leave theirs idle."""
+        """Return how many threads beyond the limit an urgent or borrowing call may use.
+
+        Steps that wait for other runs leave theirs idle.
+        """
         if task.rank == _ORDINARY:
             return 0
         now = self._reactor.seconds()
@@ -257,7 +263,7 @@ class Threads:
         return True
 
     def _work(self) -> None:
-        """The loop of a thread."""
+        """Execute calls until the pool is stopped. This is each thread's main loop."""
         while self._wake.get():
             while self._ready:
                 try:
@@ -309,7 +315,7 @@ def within(
 
 
 class _Race:
-    """Some work against its timer."""
+    """Fires `result` with the outcome of some work, or with TimedOut if its timer expires first."""
 
     def __init__(self, deadlines: Deadlines, seconds: float, extension: Callable[[], float] | None) -> None:
         self.result: Deferred[Any] = Deferred(self._stop_timer)

@@ -1,6 +1,6 @@
-"""Runs the turns of flows, in threads of their own: neither busy operators nor a flow's endless loop hold up others.
+"""Runs the turns of flows in a separate thread pool, so that neither busy operators nor a looping flow delay others.
 
-A turn that has travelled with a call runs in the thread that has executed the step. Nobody waits long for its answer.
+A turn that was sent along with a step runs in the thread that has executed the step. Nobody waits long for its answer.
 If that is late or missing, the leader sends the turn again, and whatever is wrong with it is reported then.
 """
 
@@ -46,15 +46,15 @@ T = TypeVar("T")
 
 THREADS = 8
 STALL = 1.0
-"""Seconds by which a timeout must be late for the worker to blame itself, and not the flow."""
+"""If a turn's timeout is off by more than this many seconds, the worker blames its own load and not the flow."""
 MAX_CONVERTING = 25.0
-"""The most seconds of a turn that count as encoding and decoding. The turn must still meet its deadline."""
+"""The most seconds of encoding and decoding that are exempt from a turn's time limit. Its deadline still applies."""
 MIN_STARVATION = 0.25
-"""The seconds without a core from which a turn gets that time back: a busy machine must not fail a flow."""
+"""If a turn waits longer than these seconds for a CPU, it gets that time back: load must not fail a flow."""
 TRIMMED_AT_ONCE = 200
-"""The most extra flows that one call of `trim` evicts."""
+"""The most cached flows that one call of `trim` evicts."""
 CLOSE_DEADLINE = 40.0
-"""The seconds that those flows may wait for a thread that closes them."""
+"""How many seconds a flow that `trim` has evicted may wait for a thread to close it."""
 _UNTIMED = nullcontext()
 
 
@@ -79,7 +79,10 @@ class _Stopwatch:
 
 
 class Turns:
-    """The flows of one process. `max_memory` is its --max-runner-memory in bytes, or 0."""
+    """Runs the turns of one process's flows, and caches the flows between turns.
+
+    `max_memory` is --max-runner-memory in bytes, or 0.
+    """
 
     def __init__(self, reactor: Any, loader: Loader, limit: float = TURN_SECONDS, max_memory: int = 0) -> None:
         self._now: Callable[[], float] = reactor.seconds
@@ -91,13 +94,13 @@ class Turns:
         self._sessions = Sessions(has_room=memory.has_room, now=self._now, may_grow=memory.may_grow)
         self._meter = StarvationMeter()
         self._running: dict[Replay, tuple[int, float]] = {}
-        """With the thread and the start of each."""
+        """The thread id and the start time of each turn that is running in the turn pool."""
         self._attached: dict[Replay, tuple[int, float]] = {}
-        """The same for the turns in the threads of steps."""
+        """The thread id and the start time of each turn that is running in a step's thread."""
         self._late: dict[Replay, float] = {}
-        """Those of them that were interrupted and have not ended, with the time of the interruption."""
+        """When each turn in a step's thread was interrupted, until it finishes."""
         self._lock = Lock()
-        """Guards those three, and the sessions."""
+        """Guards `_running`, `_attached`, `_late` and `_sessions`."""
         self._printed: WeakKeyDictionary[Replay, FlowPrinted] = WeakKeyDictionary()
 
     @property
@@ -111,7 +114,7 @@ class Turns:
         self._transfers.stop()
 
     async def take(self, turn: Turn, code: Code) -> dict[str, Any] | None:
-        """Run a turn, and return the members of its reply; None if its session is not here.
+        """Run a turn, and return the fields of its reply, or None if the flow's session is not in this process.
 
         Raises Unavailable, or StepFailed if the flow must wait for its code or for another worker.
         """
@@ -141,7 +144,10 @@ class Turns:
         return self._members(replay, turned)
 
     def take_here(self, turn: Turn) -> dict[str, Any] | None:
-        """Run the turn that follows a step in the calling thread. Return None if it is left to the leader."""
+        """Run the turn that follows a step, in the calling thread.
+
+        Return the fields of its reply, or None if the leader has to send the turn itself.
+        """
         with self._lock:
             is_wanted = self._sessions.expects(turn) and not turn.events[0].value.startswith(PREFIX)
             replay = self._sessions.take(turn) if is_wanted else None
@@ -169,7 +175,7 @@ class Turns:
         return None if turned is None else {**self._members(replay, turned), "time": turn.events[0].time}
 
     def interrupt_late(self) -> None:
-        """Stop the turns that have run out of time in the threads of steps. Call it now and then."""
+        """Interrupt the turns that have run out of time in steps' threads. Call this periodically."""
         with self._lock:
             for replay, (thread, began) in list(self._attached.items()):
                 if self._now() > began + self._limit:
@@ -179,7 +185,7 @@ class Turns:
                     _interrupt(thread)
 
     def trim(self) -> None:
-        """Close some extra flows that have expired, or for which there is no memory. Call it now and then."""
+        """Evict some surplus cached flows that have expired or do not fit in memory. Call this periodically."""
         with self._lock:
             self._sessions.trim(TRIMMED_AT_ONCE)
         self._close_evicted(CLOSE_DEADLINE)

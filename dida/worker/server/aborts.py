@@ -1,4 +1,4 @@
-"""Has the `@dida.on_abort` functions called for the attempts whose middleware did not hear of their end."""
+"""Calls the `@dida.on_abort` hooks for attempts that were given up or lost without their middleware seeing an error."""
 
 from __future__ import annotations
 
@@ -20,7 +20,11 @@ _log = Logger()
 
 
 class Aborts:
-    """`call_hooks` has a healthy runner call the hooks for an attempt. `on_idle` is called after each of them."""
+    """Schedules the abort hooks for a worker's interrupted attempts.
+
+    `call_hooks` has a healthy runner call the hooks for an attempt. `on_idle` is called after each attempt is dealt
+    with.
+    """
 
     def __init__(
         self, reactor: Any, call_hooks: Callable[[Connection], Awaitable[None]], on_idle: Callable[[], None]
@@ -38,7 +42,10 @@ class Aborts:
         return len(self._timers) + len(self._calls)
 
     def watch(self, connection: Connection) -> None:
-        """Take an attempt that was given up or lost. One that is still open gets a moment to end by itself."""
+        """Schedule the abort hooks for an attempt that was given up or lost.
+
+        If it is still running, it first gets a moment to fail by itself, which makes the hooks unnecessary.
+        """
         if self._is_stopped:
             return
         if self.pending >= MAX_PENDING:

@@ -1,4 +1,4 @@
-"""Which links a worker examines, and when a broken one delays its work."""
+"""Watches a worker's network links to other nodes, and notes when a broken one delays its work."""
 
 from __future__ import annotations
 
@@ -16,7 +16,10 @@ from dida.protocols.wire.whole import Schedulers
 
 
 class WorkerLinks:
-    """Whether a link to a scheduler delays work is for that scheduler to say, since it may have other workers."""
+    """Feeds the failures of a worker's connections to a `LinkWatch`.
+
+    A broken link to a scheduler is never counted as a delay here, since the scheduler may have other workers.
+    """
 
     def __init__(
         self,
@@ -36,7 +39,7 @@ class WorkerLinks:
         storage.on_delay = self.watch.on_delay
 
     def status(self) -> dict[str, Any]:
-        """Return the members of `status`."""
+        """Return the broken links, as fields for the worker's `status` reply."""
         links = [asdict(link) for link in self.watch.broken()]
         return {"unreachable": links} if links else {}
 

@@ -1,4 +1,4 @@
-"""The storage of a step that runs ahead of its flow's history (`dida.worker.core.run_ahead`)."""
+"""The storage for a step that a worker runs speculatively, within its flow's turn (`dida.worker.core.run_ahead`)."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from dida.worker.server.run_storage import RunStorage
 
 
 class BufferedStorage(RunStorage):
-    """Reads see the `buffer`, and a commit goes into it. No update reaches a storage node."""
+    """A step's storage that commits to `buffer` instead of a storage node. Reads see the buffered writes."""
 
     buffer: WriteBuffer
 

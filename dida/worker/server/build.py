@@ -23,7 +23,7 @@ HASH_LENGTH = 12
 
 
 def build_of(origin: AppOrigin, variables: Mapping[str, str]) -> str:
-    """Return the build of an application. Raises UserError."""
+    """Return an application's build id: `DIDA_BUILD` if it is set, or else a hash of the code. Raises UserError."""
     given = variables.get("DIDA_BUILD", "").strip()
     if len(given) > MAX_LENGTH or not given.isprintable():
         raise UserError(f"DIDA_BUILD must be one line of at most {MAX_LENGTH} characters: use a tag or a commit")

@@ -46,11 +46,11 @@ from dida.worker.runner.threads import Threads, TimedOut, within
 MAX_IDLE = 5
 """The most versions that are kept beside the current one while no step uses them."""
 MAX_LIVE = 8
-"""The most versions beside the current one that have runners. Steps of another one wait for room."""
+"""The most versions besides the current one that have runners. Steps of a further version wait for one to finish."""
 MAX_INSTALLING = 4
 """The most versions whose requirements are installed at a time."""
 ROOM_TIMEOUT = 60.0
-"""Seconds after which a step that waits for room is passed on to another worker."""
+"""How many seconds a step waits because too many versions are live, before it is passed to another worker."""
 DOWNLOAD_TIMEOUT = 20.0
 """Seconds for which a download is retried, which covers a failover."""
 AGAIN = 0.25
@@ -64,26 +64,26 @@ class Version:
     """One deployment on this worker."""
 
     runners: Runners | None = None
-    """None until it is unpacked."""
+    """The version's runner processes, or None until its bundle is unpacked."""
     environment: Environment | None = None
-    """That with its requirements, if it has some."""
+    """The virtual environment with the version's requirements, if it has any."""
     admitted: bool = False
-    """True once it counts as one of the live versions."""
+    """True once the version has been admitted as live, and so counts towards MAX_LIVE."""
     lock: DeferredLock = Factory(DeferredLock)
     users: int = 0
     used: float = 0.0
     check: Deferred[None] | None = None
-    """The inspection of its code, while that goes on. It may outlast the request that has begun it."""
+    """Fires when the running inspection of the code finishes, which may be after its request. None if none runs."""
     checked: Manifest | Failure | None = None
     """The outcome of the inspection, for the requests that are waiting or that will be repeated."""
     is_slow: bool = False
     """True if the inspection has outlasted a request."""
     expiry: IDelayedCall | None = None
-    """It drops `checked`."""
+    """The timer that clears `checked`."""
 
     @property
     def ready(self) -> Runners | None:
-        """Its runners, unless it needs `Bundles.install`."""
+        """The version's runners, or None if it needs `Bundles.install` first."""
         return self.runners if self.environment is None or self.environment.is_ready() else None
 
     @property
@@ -93,9 +93,10 @@ class Version:
 
 
 class Bundles:
-    """`schedulers` are those of the worker's options; `leader` returns the leader's URL, or an empty string.
+    """Downloads, installs, inspects and evicts the deployed versions of the code on one worker.
 
-    `install_timeout` is the time for installing requirements, in seconds. The `env-file` is in `project`.
+    `schedulers` come from the worker's options, and `leader` returns the leader's URL or an empty string.
+    `install_timeout` limits installing requirements, in seconds. `project` is the directory with the `env-file`.
     """
 
     def __init__(
@@ -123,10 +124,10 @@ class Bundles:
         self._deadlines = Deadlines(reactor)
         self._versions: dict[str, Version] = {}
         self._closing: list[Runners] = []
-        """Those of removed versions, until their processes have ended."""
+        """The runners of removed versions, until their processes have exited."""
         self._current = ""
         self._edit = (time_of_day(), "")
-        """The time of the last shadowed edit, and its warning."""
+        """The time of the last local edit that a deployment overrides, and the warning about it."""
 
     def stop(self) -> None:
         """Let idle threads end, and stop installing."""
@@ -137,24 +138,25 @@ class Bundles:
 
     @property
     def all_runners(self) -> list[Runners]:
-        """Those of every version that may have processes."""
+        """The runners of every version that may still have processes."""
         return [*self._closing, *(each.runners for each in self._versions.values() if each.runners)]
 
     def enter(self, code: str) -> Version:
-        """Return a version, which may need `install`. It stays until it is passed to `leave`."""
+        """Return a version, and protect it from removal until `leave`. It may still need `install`."""
         version = self._versions.get(code) or self._versions.setdefault(code, Version())
         version.users += 1
         return version
 
     def leave(self, version: Version) -> None:
-        """Note that a step, a turn or a check has ended."""
+        """Release a version from `enter`, when a step, a turn or a check has finished with it."""
         version.users -= 1
         version.used = self._reactor.seconds()
 
     async def install(self, code: str, version: Version, url: str, budget: Budget | None = None) -> Runners:
-        """Get a version from the leader or the scheduler at `url`, with its requirements. Raises CodeLacking.
+        """Download a version, install its requirements, and return its runners. Raises CodeLacking.
 
-        The wait counts as that for a thread in the `budget` of a step. Nothing else waits for an installer.
+        It comes from the leader or the scheduler at `url`. Only a step waits for the installation, and its `budget`
+        counts that time as queueing.
         """
         if budget is not None:
             budget.set_queued(True, self._reactor.seconds())
@@ -191,7 +193,10 @@ class Bundles:
             self._reactor.callLater(0, version.lock.release)  # or a long line of waiting steps would recurse
 
     def _prepare(self, version: Version) -> str:
-        """Return the progress of installing a version's requirements; empty once that is done. Raises BadRequest."""
+        """Start or poll the installation of a version's requirements. Return its progress, or "" once it is done.
+
+        Raises BadRequest.
+        """
         if (environment := version.environment) is None:
             return ""
         if not (environment.is_installing() or environment.exists()):
@@ -326,9 +331,10 @@ class Bundles:
         return outcome
 
     def on_deployed(self, code: str, since: float, edit: tuple[float, str]) -> tuple[float, str] | None:
-        """Note which version is current, and since when. Return the time and the warning of a later edit.
+        """Record that deployment `code` is current as of `since`, and warn if it overrides a later local edit.
 
-        `edit` is the time and the path of the worker's own file that was saved last.
+        `edit` is the time and the path of the worker's own file that was saved last. Return the time and the warning of
+        the last overridden edit, if any.
         """
         if since:  # a standby does not know
             self._current = code
@@ -347,7 +353,7 @@ class Bundles:
         return (version.runners.manifest or version.runners.pool.manifest) if version and version.runners else None
 
     def tidy(self) -> None:
-        """Remove versions that are idle, and forget those that a cleaner of temporary files has taken."""
+        """Remove old idle versions, and forget those whose files a cleaner of temporary files has deleted."""
         for each in self._versions.values():
             if not each.ready and each.busy:  # this also lets go of an environment that was deleted
                 each.used = self._reactor.seconds()

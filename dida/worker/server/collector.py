@@ -19,7 +19,7 @@ _log = Logger()
 
 
 class DebugReporter:
-    """The debug output of one worker; nothing waits for it."""
+    """Logs each step's output in debug mode, and sends it to the collector without waiting for a reply."""
 
     def __init__(self, worker: str, pool: ConnectionPool, on: bool = False) -> None:
         self.on = on

@@ -1,4 +1,4 @@
-"""The remote commands on one worker. Each goes to the application's main process once, and its reply is kept here."""
+"""Runs remote commands on one worker. Each goes to the application's main process once, and its reply is cached."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from dida.worker.runner.commands import MAX_WAITING, TOO_MANY
 from dida.worker.runner.threads import within
 
 MAX_KEPT = 256
-"""The most commands that are remembered. The oldest finished one makes room."""
+"""The most commands that are remembered. At the limit, the oldest finished one is evicted."""
 MAX_WATCHERS = 100
 """The most requests that wait for one command."""
 
@@ -31,7 +31,7 @@ class _Command:
     work: Deferred[None] | None = None
     reply: str = ""
     problem: str = ""
-    """Why it will have no reply."""
+    """Why the command will have no reply; empty unless it has failed."""
     watchers: list[Deferred[None]] = Factory(list)
 
     @property
@@ -40,7 +40,10 @@ class _Command:
 
 
 class Commands:
-    """`run` returns a command's reply within a deadline, or raises StepFailed or DidaError."""
+    """Starts a worker's remote commands, and caches their replies.
+
+    `run` returns a command's reply within a deadline, or raises StepFailed or DidaError.
+    """
 
     def __init__(self, reactor: Any, run: Callable[[StartCommand], Awaitable[str]]) -> None:
         self._deadlines = Deadlines(reactor)
@@ -48,7 +51,7 @@ class Commands:
         self._known: dict[str, _Command] = {}
 
     def start(self, request: StartCommand) -> Ok:
-        """Accept a command, unless it has come before. Raises Unavailable."""
+        """Start a command, unless its id is already known. Raises Unavailable if too many are unfinished."""
         if request.id in self._known:
             return Ok()
         ended = [id for id, each in self._known.items() if each.has_ended]
@@ -76,7 +79,7 @@ class Commands:
                 command.watchers.pop().callback(None)
 
     async def reply(self, request: AwaitCommand) -> Reply:
-        """Return a command's reply, or `no` if it takes longer. Raises DidaError if there will be none."""
+        """Wait for a command's reply. Return `no` if it is not ready, and raise DidaError if there will be none."""
         command = self._known.get(request.id)
         if command is None:
             raise BadRequest("the worker has restarted, or has forgotten the command")

@@ -1,10 +1,10 @@
-"""Lets the transactions of a worker's steps take turns after a conflict (`dida.base.key_queues`).
+"""Queues the transactions of a worker's steps by key after a conflict (`dida.base.key_queues`).
 
-A transaction waits for its turn in place of its backoff. An atomic step that would overtake the waiting ones has its
-commit refused on the worker, and so joins them.
+A transaction waits until it holds its keys, instead of backing off. An atomic step that would overtake the waiting ones
+has its commit refused on the worker, and so joins them.
 
-A durable atomic step waits in the ledger instead (`dida.scheduler.ledger.steps.record_lines`). When its turn has come
-there, it also takes one here, before its first read, because other kinds of steps know only this worker's queues.
+A durable atomic step waits in the ledger instead (`dida.scheduler.ledger.steps.record_lines`). Once it holds its keys
+there, it also queues for them here, before its first read, because other kinds of steps know only this worker's queues.
 """
 
 from __future__ import annotations
@@ -24,13 +24,13 @@ from dida.functions.transactions import describe_conflicts
 from dida.protocols.wire.messages import Commit
 
 TURN_MARGIN = 1.0
-"""A turn expires after twice the duration of the transaction's last try, plus this many seconds."""
+"""A transaction's hold on its keys expires after twice the duration of its last try, plus this many seconds."""
 MAX_WAIT = 300.0
-"""The seconds after which a transaction that still lacks its turn tries anyway."""
+"""The most seconds that a transaction queues for its keys before it tries anyway."""
 
 
 class Contention:
-    """The queues of one worker, and the attempts that are in them."""
+    """One worker's queues for contended keys, and the attempts that are in them."""
 
     def __init__(self, reactor: Any) -> None:
         self.reactor = reactor
@@ -39,11 +39,11 @@ class Contention:
         self._numbers = count()
 
     def contender(self, start: float, timeout: float) -> Contender:
-        """Return the state for an attempt with that timeout, whose run began at `start`."""
+        """Create the `Contender` for an attempt with that timeout, whose run began at `start`."""
         return Contender(self, start, next(self._numbers), timeout)
 
     def exchange(self, owner: Contender, old: Ticket | None, new: Ticket | None) -> None:
-        """Replace an attempt's ticket, and wake the attempts whose turn begins."""
+        """Replace an attempt's ticket in the queues, and wake the attempts that now hold their keys."""
         if old is not None:
             del self._owners[old]
         if new is not None:
@@ -53,11 +53,11 @@ class Contention:
 
 
 class Contender:
-    """One attempt's conflicts and its place in the queues."""
+    """Tracks one attempt's transaction conflicts, and its position in the queues for contended keys."""
 
     def __init__(self, contention: Contention, start: float, number: int, timeout: float) -> None:
         self.awaited: dict[str, Version | None] = {}
-        """Set once the step has to wait in the ledger (`dida.base.conflicts`)."""
+        """The keys for which the step must queue in the ledger (`dida.base.conflicts`). Usually empty."""
         self._has_lines = False
         self._held: Collection[str] = ()
         self._reserved: Collection[str] = ()
@@ -73,17 +73,18 @@ class Contender:
         self._try_seconds = 0.0
         self._wakeup: IDelayedCall | None = None
         self._expiry: IDelayedCall | None = None
-        """The end of its turn; None unless it has the turn."""
+        """The timer that releases the attempt's keys. It is None unless the attempt holds them."""
 
     @property
     def summary(self) -> str:
-        """The conflicts since its last successful commit, in words; empty if there were none."""
+        """A description of the attempt's conflicts since its last successful commit; empty if there were none."""
         return describe_conflicts(self._conflicts, self._stale) if self._conflicts else ""
 
     def use_lines(self, held: Collection[str], reserved: Collection[str], seconds: float = 0.0) -> None:
-        """Let an atomic step wait in the ledger. It has the turn on `held`, and `reserved` are the keys with a line.
+        """Make an atomic step queue in the scheduler's ledger after a conflict.
 
-        `seconds` is the length of that turn, if the leader limits it.
+        `reserved` are the keys that have a queue there, and `held` those that the step now holds. `seconds` is how long
+        it holds them, if the leader limits that.
         """
         self._held_for = seconds or self._held_for
         self._has_lines = True
@@ -92,21 +93,27 @@ class Contender:
         self._wanted = frozenset(held)
 
     def on_read(self) -> Deferred[None] | None:
-        """Note a read. The first one after a commit begins a try. Return what it has to wait for, if anything."""
+        """Note a read, which starts a new try if none is under way. Return a Deferred if it must wait for its keys."""
         if self._try_began is not None:
             return None
         self._try_began = self._reactor.seconds()
         return self.pause(0.0) if self._held and self._wanted and self._ticket is None else None
 
     def overtaken_keys(self, commit: Commit) -> list[str]:
-        """Return the keys that a commit would write out of turn. One without checks has no conflicts to wait for."""
+        """Return the keys that a commit would write ahead of transactions which are queued for them.
+
+        A commit without checks cannot conflict, so it never has to wait.
+        """
         if not commit.checks:
             return []
         keys = [key for key in self._reserved if key in commit.writes and key not in self._held]
         return keys if self._expiry is not None else keys + self._contention.queues.contended(commit.writes)
 
     def on_commit(self, commit: Commit, stale: Collection[str], is_atomic: bool = False) -> None:
-        """Note the keys for which a commit was refused; none if it has succeeded. `is_atomic`: it ends the step."""
+        """Record a commit's outcome. `stale` has the keys that conflicted, and is empty after a success.
+
+        `is_atomic` means that the commit finishes the step.
+        """
         if self._try_began is not None:
             self._try_seconds = self._reactor.seconds() - self._try_began
             self._try_began = None
@@ -120,7 +127,7 @@ class Contender:
             self.leave()
 
     def pause(self, backoff: float, longest: float = MAX_WAIT) -> Deferred[None]:
-        """Wait for its turn, for at most `longest` seconds, or for `backoff` seconds if it has nothing to queue for."""
+        """Queue for the conflicting keys for up to `longest` seconds, or sleep `backoff` seconds if there are none."""
         if not self._wanted or (self._wakeup is not None and self._wakeup.active()):
             return deferLater(self._reactor, backoff)
         paused: Deferred[None] = Deferred(lambda _: self.leave())
@@ -130,13 +137,13 @@ class Contender:
         return paused
 
     def on_turn(self) -> None:
-        """Begin its turn, which expires so that a stuck step does not block the others."""
+        """Wake the attempt, which now holds its keys. The hold expires, so that a stuck step does not block others."""
         seconds = self._held_for if self._held else 2 * self._try_seconds  # its last try was elsewhere
         self._expiry = self._reactor.callLater(TURN_MARGIN + seconds, self.leave)
         self._wake()
 
     def leave(self) -> None:
-        """Give up its turn or its place."""
+        """Release the attempt's keys, or leave the queues for them."""
         self._wanted = frozenset()
         if self._ticket is not None:
             self._exchange(None)

@@ -28,23 +28,25 @@ from dida.worker.server.patience import Patience
 MAX_SCHEDULERS = 10
 """The most schedulers that are notified."""
 MAX_NAMED = 20
-"""The most steps of each kind that the status names."""
+"""The most steps of each kind that are listed by name in a shutdown's status."""
 LOOK_INTERVAL = 0.5
 REPORT_TIME = 2.0
-"""Seconds for the outcome of the last step that cannot run again to reach its scheduler."""
+"""The seconds that a shutdown allows for the outcome of the last unrepeatable step to reach its scheduler."""
 
 _log = Logger()
 
 
 def step_name(request: Execute) -> str:
-    """Return how messages name a step."""
+    """Return a step's name for log and status messages: its operator and its run."""
     return f"{request.assignment.operator} (run {request.place[0]})"
 
 
 class Draining:
-    """The shutdown of the worker `me`. `in_hand` returns the number of unfinished
-    steps; `on_end` is called when the worker may end. `unrepeatable` names the steps that cannot run again,
-    and `running` returns all steps that have begun."""
+    """The graceful shutdown of the worker `me`.
+
+    `in_hand` returns the number of unfinished steps, `unrepeatable` the names of those that cannot run again, and
+    `running` all that have begun. `on_end` is called when the worker may exit.
+    """
 
     def __init__(
         self,
@@ -65,9 +67,9 @@ class Draining:
         self._patience: Patience | None = None
         self._began = 0.0
         self._has_own_limit = True
-        """False if `_within` is only a default, which tasks may exceed."""
+        """False if the time limit `_within` is only a default, which tasks may exceed."""
         self._has_waited = False
-        """True while the timer only looks whether the awaited steps have ended."""
+        """True while the timer only polls for the end of steps that get extra time."""
         self._deadlocked: list[str] = []
         self._on_end: Callable[[], None] | None = on_end
         self._reactor = reactor
@@ -85,7 +87,7 @@ class Draining:
 
     @property
     def obstacles(self) -> dict[str, Any]:
-        """The members of a reply that say what a shutdown waits for, and for how long."""
+        """The reply fields that say what the shutdown is waiting for, and for how long."""
         members: dict[str, Any] = {}
         if names := self._unrepeatable():
             members["unrepeatable"] = names
@@ -123,7 +125,7 @@ class Draining:
         return [] if self._deadlocked else self._all_unrepeatable()
 
     def _repeatable(self, unrepeatable: set[str]) -> dict[str, list[str]]:
-        """Name the running steps that can run again, under `durable_steps` and `plain_steps`."""
+        """Return the names of the running steps that can run again, as `durable_steps` and `plain_steps`."""
         names: dict[str, list[str]] = {}
         for request in self._running():
             if (name := step_name(request)) not in unrepeatable:
@@ -135,7 +137,7 @@ class Draining:
 
     @property
     def time_left(self) -> float:
-        """The seconds of the time limit that the steps have not used. The runners may take them to end."""
+        """The seconds that remain of the shutdown's time limit. The runners may use them to exit."""
         return max(0.0, min(self._within, float(self._tasks_end - self._reactor.seconds())))
 
     def be_patient(self, patience: Patience, uses_default: bool) -> None:
@@ -145,12 +147,15 @@ class Draining:
         patience.watch(self._on_deadlock)
 
     def on_step_accepted(self) -> None:
-        """During a shutdown, that is an awaited run. It may be too short for any look to see it working."""
+        """Count a step that is accepted during the shutdown as progress, since polling may miss a short one.
+
+        Such a step belongs to a run that another step awaits.
+        """
         if self._patience is not None:
             self._patience.on_progress()
 
     def know(self, scheduler: Address) -> None:
-        """Remember a scheduler that gives operators."""
+        """Remember a scheduler that assigns steps to this worker, so that it is notified of the shutdown."""
         self._schedulers.pop(scheduler, None)
         self._schedulers[scheduler] = None
         if len(self._schedulers) > MAX_SCHEDULERS:
@@ -159,10 +164,9 @@ class Draining:
             self._take_leave(scheduler)
 
     def begin(self, request: Drain, ends: bool = False) -> Deferred[Reply]:
-        """Begin the shutdown. The reply comes when all is finished, or reports at the request's deadline that it is
-        not.
+        """Begin or join the shutdown. Reply `drained` when it is over, or `draining` at the request's deadline.
 
-        `ends`: the process is ending already, so `on_end` is not called, and the reply has no deadline.
+        `ends` means that the process is exiting already, so `on_end` is not called, and the reply has no deadline.
         """
         if ends:
             self._on_end = None
@@ -204,7 +208,7 @@ class Draining:
         return answer.addBoth(waits_no_more).addTimeout(request.deadline, self._reactor, not_yet)
 
     def wait_for(self, announcement: Deferred[Any]) -> None:
-        """Do not end before an announcement of the shutdown has been made, unless the time is up."""
+        """Keep the shutdown from finishing until `announcement` has fired, unless its time is up."""
 
         def made(result: Any) -> Any:
             self._notifying -= 1
@@ -215,12 +219,12 @@ class Draining:
         announcement.addBoth(made)
 
     def on_idle(self) -> None:
-        """End if the worker is shutting down and nothing is left to do."""
+        """Finish the shutdown if it has begun and nothing is left to do."""
         if self.begun and not self._notifying and self._idle():
             self.end()
 
     def stop(self) -> None:
-        """Cancel the time-out: the worker ends anyway."""
+        """Cancel the shutdown's timer and its deadlock detection."""
         if self._late is not None and self._late.active():
             self._late.cancel()
         self._late = None
@@ -249,7 +253,7 @@ class Draining:
         return bool(self._patience.tasks) and self._reactor.seconds() < self._tasks_end
 
     def _is_held_up(self) -> bool:
-        """Return True if a step has more time than the timer, which runs for the least that any step gets."""
+        """Return True if an unfinished step is entitled to more time than the shutdown's basic limit."""
         if self._unrepeatable():
             step = StepKind(is_repeatable=False)
         elif self._in_hand():

@@ -53,7 +53,10 @@ _log = Logger()
 
 @define(eq=False)
 class StepDriver:
-    """What the steps of one worker run on. `accept` takes a request here; `on_end` is called after each step."""
+    """Starts and cancels a worker's steps, and holds the services that they use.
+
+    `accept` submits a request to this same worker. `on_end` is called after each step.
+    """
 
     reactor: Any
     state: WorkerState
@@ -68,21 +71,21 @@ class StepDriver:
     accept: Callable[[Execute], Reply]
     on_end: Callable[[], None]
     tasks: dict[StepTask, str] = Factory(dict)
-    """The steps in progress, with their runs."""
+    """The steps in progress, each with its run's id."""
 
     def start(self, request: Execute) -> None:
-        """Run a step that the state has accepted."""
+        """Start a step that `WorkerState` has accepted."""
         task = StepTask(self, request)
         self.tasks[task] = request.meta.run
         task.resume(None)
 
     def cancel(self, run: str | None = None) -> None:
-        """Cancel the steps of a run, or all."""
+        """Cancel the steps of a run, or all steps if `run` is None."""
         for task in [task for task, its in self.tasks.items() if run in (None, its)]:
             task.cancel()
 
     def report(self, report: Report, is_logged: bool = False) -> None:
-        """Queue a report for its scheduler, and log it if it is bad news that the work log does not have."""
+        """Queue a report for its scheduler. Log a failure or setback too, except a failure that `is_logged` already."""
         match report.message:
             case Completed() | Ended():
                 pass
@@ -99,7 +102,7 @@ class StepDriver:
 
 
 class StepTask:
-    """One step in progress. Callbacks drive it, which costs less on the hand-off than a coroutine would."""
+    """Drives the state machine of one step. It uses callbacks, which make a hand-off cheaper than a coroutine would."""
 
     def __init__(self, driver: StepDriver, request: Execute) -> None:
         self._driver = driver
@@ -112,7 +115,7 @@ class StepTask:
         self._attached = AttachedTurn(turn, driver.state.now()) if turn else None
 
     def resume(self, given: Any) -> None:
-        """Give the machine the result of its last effect, and perform the next ones."""
+        """Give the state machine the result of its last effect, and perform the next ones."""
         driver = self._driver
         if self not in driver.tasks:
             return
@@ -138,7 +141,7 @@ class StepTask:
                 waiting.addBoth(self.resume)
 
     def cancel(self) -> None:
-        """End the step, and what it is waiting for."""
+        """Stop the step, and cancel whatever it is waiting for."""
         if self._driver.tasks.pop(self, None) is not None:
             if self._waiting is not None:
                 self._waiting.cancel()
@@ -148,7 +151,7 @@ class StepTask:
             self._driver.on_end()
 
     def perform(self, effect: Effect) -> Deferred[Any] | None:
-        """Start an effect. Return its result, or None if that goes straight to `resume`."""
+        """Start an effect. Return a Deferred for its result, or None if the effect calls `resume` itself."""
         driver = self._driver
         match effect:
             case Attempt():
@@ -176,7 +179,7 @@ class StepTask:
         return None
 
     def _drive(self, given: Any, work: Coroutine[Deferred[Any], Any, Any]) -> None:
-        """Run a coroutine up to its next wait, and resume with its result. This saves a Deferred for every step."""
+        """Advance a coroutine to its next wait, and call `resume` once it finishes. This saves a Deferred per step."""
         raised = given.value if isinstance(given, Failure) else None  # a result may be an exception too, such as `Stop`
         try:
             self._waiting = work.send(given) if raised is None else work.throw(raised)

@@ -65,7 +65,10 @@ class WrongWorker(StepFailed):
 
 
 class Operators:
-    """The hosts of one worker. `timeout` is in seconds, and `lack` returns what the process is short of."""
+    """Executes a worker's attempts, each on the right host: a thread, a runner, a separate process or an engine.
+
+    `timeout` is in seconds, and `lack` returns the resource that the process is short of.
+    """
 
     def __init__(
         self,
@@ -85,9 +88,10 @@ class Operators:
         drain: float = DRAIN,
         executor_threads: int = 0,
     ) -> None:
-        """`known_values` limits what travels with a run, and `bounds` what isolated processes may take.
+        """Create the hosts.
 
-        `processes` returns the size of the pool, given `PoolDefaults.processes`. A runner gets `drain` seconds to end.
+        `known_values` limits the record values that travel with a run, and `bounds` limits isolated processes.
+        `processes` returns the size of the pool, given `PoolDefaults.processes`. A runner gets `drain` seconds to exit.
         """
         self.engines = engines
         self.labels = tuple(dict.fromkeys(labels))
@@ -103,15 +107,15 @@ class Operators:
         self.local = LocalHost(reactor, self.loader, self.threads, tracer_provider)
         self.local.loops.executor_threads = executor_threads
         self.announce: Callable[[Execute, float], Awaitable[None]] | None = None
-        """Tells a step's scheduler that it may take so many seconds."""
+        """Tells a step's scheduler how many seconds the step may take."""
         self.keep_defaults: Callable[[Execute, Budget, str], str | Awaitable[str]] = lambda request, budget, text: text
-        """Records the defaults that were generated for a step's input, and returns the first that were."""
+        """Records the default arguments generated for a step, and returns those that were recorded first."""
         self.on_abort: Callable[[Connection], None] = lambda connection: None
-        """Takes each attempt that was given up or lost, if its application has abort hooks."""
+        """Called with each attempt that was given up or lost, if its application has abort hooks."""
         self.on_run_wait: Callable[[Budget], None] | None = None
-        """See `Connection.on_run_wait`."""
+        """Called with a step's budget when the step starts or stops waiting for other runs."""
         self.moment: Callable[[], object] = object
-        """Returns the same as before as long as no change of a file can matter to the steps that begin."""
+        """Returns a cache token. While it stays the same, new steps need not check for changed files."""
         self._reactor = reactor
         self._tracer_provider = tracer_provider
         self.isolated = IsolatedHost(reactor, threads, bounds or Bounds())
@@ -133,7 +137,7 @@ class Operators:
             executor_threads,
         )
         self.pool = Pool(self.runner_settings, CodeSource(folder.path, search_path=search_path(None)), folder.path)
-        """The pool for the worker's own folder."""
+        """The process pool for the worker's own operators folder."""
         self._contention = Contention(reactor)
         self._connections: set[Connection] = set()
         self._bundles: WeakKeyDictionary[Runners, EngineBundle] = WeakKeyDictionary()
@@ -190,9 +194,10 @@ class Operators:
         live: LiveCalls | None = None,
         attached: AttachedTurn | None = None,
     ) -> Outcome:
-        """Execute the request's next operator, within its run's budget. Without `runners` it is in the own folder.
+        """Execute one attempt of the request's next operator, within its run's time budget.
 
-        With a `buffer` its commit goes there. Raises StepFailed, StepLost and StepSuperseded.
+        Without `runners`, the operator is in the worker's own folder. With a `buffer`, its commit goes there. Raises
+        StepFailed, StepLost and StepSuperseded.
         """
         name = request.assignment.operator
         file = request.call.files.get(name, "") if request.call else ""
@@ -270,7 +275,7 @@ class Operators:
                 self.on_abort(connection)
 
     async def call_abort_hooks(self, aborted: Connection, runners: Runners) -> None:
-        """Have a shared runner tell the application how an attempt has ended. Raises StepFailed."""
+        """Run the application's `on_abort` hooks for an interrupted attempt, in a shared runner. Raises StepFailed."""
         seconds = finite(self.timeout)
         request = replace(aborted.request, left=seconds, flexible=True)
         budget = Budget(request, self._reactor.seconds())

@@ -1,4 +1,4 @@
-"""Turns the turns of flows into the start and end events of the work log.
+"""Derives the work log's start and end events for flows from their turns.
 
 Only the leader can tell whether a replay has diverged, in which case the flow parks whatever its code has returned or
 raised. So the end of a replayed flow is logged only once the leader has confirmed it.
@@ -28,13 +28,13 @@ AskLeader = Callable[[Result, Callable[[Reply | DidaError], None]], None]
 
 
 class FlowEvents:
-    """The starts and ends of the flows on one worker."""
+    """Emits a work log event when a flow starts or finishes on this worker."""
 
     def __init__(self, emit: Callable[[WorkEvent], None]) -> None:
         self.ask_leader: AskLeader = lambda request, take: None
         self._emit = emit
         self._started: dict[tuple[str, str], float] = {}
-        """The start of each flow that has replayed nothing, by run and session."""
+        """The start time of each flow that began here without a replay, by run and session."""
 
     def log_start(self, turn: Turn) -> None:
         """Log the start of a flow, if this is its very first turn."""
@@ -48,7 +48,7 @@ class FlowEvents:
             self._emit(WorkEvent(time_of_day(), "started", turn.run, turn.flow, root=turn.root))
 
     def log_end(self, turn: Turn, members: Mapping[str, Any]) -> None:
-        """Log the end of a flow, if the reply with these members has it."""
+        """Log the end of a flow, if the turn's reply fields, `members`, show that it has finished."""
         end = _end_in(members)
         if end is None:
             return

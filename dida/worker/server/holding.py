@@ -1,6 +1,6 @@
 """Tells schedulers which steps are waiting or running long, so that they extend those runs' default deadlines.
 
-It also says which steps are waiting for other runs, and learns to which of its steps they have lent their slots.
+It also reports the steps that wait for other runs. The reply says which of this worker's steps may borrow their slots.
 
 Each message is a snapshot, so a lost one or a restarted scheduler needs no special care. Steps that start at once and
 have no limits of their own are never mentioned.
@@ -31,29 +31,32 @@ from dida.worker.server.live import REFUSALS
 INTERVAL = 0.25
 """Seconds between two snapshots."""
 SHORT_DEADLINE = 5.0
-"""The seconds left to a run below which its deadline is extended at once, since a snapshot may come too late."""
+"""A run with fewer seconds left has its deadline extended at once, since the next snapshot may come too late."""
 STALL = 3.0
-"""Seconds by which a snapshot must be late for a hint in the log."""
+"""A gap of more than this many seconds between snapshots is logged as an unresponsive worker."""
 LONG_WAIT = 10.0
 """The seconds after which a wait for the storage or the leader is a problem in the worker's status."""
 WAIT_DELAY = 0.005
-"""The seconds for which new waits for other runs gather before they are reported."""
+"""How long new waits for other runs are batched before they are reported, in seconds."""
 ENTRY_BYTES = 4000
-"""The most that one step adds to a line."""
+"""The most bytes that one step adds to a snapshot message."""
 
 _log = Logger()
 
 
 class HeldSteps:
-    """Reports the budgets of a worker's steps. `cancel` is called with runs that have ended meanwhile."""
+    """Sends schedulers periodic snapshots of the time budgets of a worker's steps.
+
+    `cancel` is called with each run that has finished meanwhile, according to the reply.
+    """
 
     def __init__(
         self, reactor: Any, state: WorkerState, pool: ConnectionPool, max_line: int, cancel: Callable[[str], object]
     ) -> None:
         self.on_loans: Callable[[], None] = lambda: None
-        """Called when a step may be able to take the place of a waiting one."""
+        """Called when a queued step may be able to borrow the slot of a step that waits for a run."""
         self.lends_until = inf
-        """`Budget.lends_until` for the steps that begin during a stop."""
+        """The time until which steps that begin during a shutdown may lend their slots to other runs."""
         self.on_look: Callable[[], None] = lambda: None
         """Called before each snapshot, and once after the last step."""
         self._new_waits: dict[Budget, None] = {}
@@ -70,7 +73,7 @@ class HeldSteps:
         self._looked = 0.0
 
     def watch(self, request: Execute) -> None:
-        """Report until no step is left: one is about to begin."""
+        """Note that a step is about to begin, and send snapshots until no step is left."""
         self._latest = request.assignment.operator
         if self._timer is None:
             self._plan()
@@ -96,15 +99,16 @@ class HeldSteps:
         self.on_loans()
 
     async def announce(self, request: Execute, seconds: float) -> None:
-        """Report a long timeout before the operator starts: if it holds the GIL, no snapshot gets out."""
+        """Tell the scheduler of a step's long timeout before it starts, since holding the GIL would block snapshots."""
         to = self._leader.address_of(request)
         with suppress(DidaError):
             await self._pool.ask(to.host, to.port, Holding(self._me, ((request.meta.run, seconds, False),)), 1.0)
 
     async def keep_defaults(self, request: Execute, budget: Budget, text: str) -> str:
-        """Return the defaults for a step's input: those that its scheduler has got first, or else these.
+        """Record a step's generated default arguments at its scheduler, and return those that were recorded first.
 
-        A plain run goes on without its scheduler, so it then keeps them here alone. A durable one waits for a leader.
+        If the scheduler cannot be reached, a plain run stores them only on this worker. A durable one waits for a
+        leader.
         """
         while not budget.defaults:
             to, message = self._leader.address_of(request), Defaults(request.meta.run, text, request.next)

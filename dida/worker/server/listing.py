@@ -1,4 +1,4 @@
-"""The operators that a worker tells schedulers about."""
+"""Builds the list of operators that a worker reports to schedulers."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ from dida.worker.runner.process.inspection import crash_of
 from dida.worker.runner.threads import TimedOut, within
 
 IMPORT_WAIT = 0.5
-"""The seconds for which a list waits for the imports that complete its specs. A scheduler waits for a second."""
+"""How many seconds a listing waits for the imports that complete its specs. A scheduler waits for one second."""
 TRIAL_TIMEOUT = 20.0
-"""The seconds for which a suspect import may make no progress."""
+"""How many seconds a trial import, of an operator that may have crashed a worker, may go without progress."""
 
 
 @frozen
@@ -33,31 +33,31 @@ class OperatorNames:
     """The names of the operators of a folder or an application."""
 
     operators: dict[str, str] = field(factory=dict)
-    """Those that this worker can execute, with their files."""
+    """The file of each operator that this worker can execute, by name."""
     classes: list[str] = field(factory=list)
-    """Other classes, which may inherit from an operator elsewhere."""
+    """The classes that are not known as operators, but may inherit from one elsewhere."""
     unable: dict[str, str] = field(factory=dict)
     """Operators that this worker can't execute as they are, with the reason."""
     hints: dict[str, str] = field(factory=dict)
-    """Functions that lack the decorator, with what to do."""
+    """Advice for each function that lacks an operator's decorator, by name."""
     details: dict[str, dict[str, Any]] = field(factory=dict)
     """The descriptions of functions, if they were asked for."""
     specs: Specs = field(factory=dict)
-    """Of all operators, whether or not this worker can execute them."""
+    """The specs of all operators, whether or not this worker can execute them."""
     loading: bool = False
-    """True if code is being imported, so that the names or the specs are those from before."""
+    """True if code is being imported, so the names or the specs may be out of date."""
     broken: bool = False
-    """True if no step can run, because the import has failed. These are then the names from before too."""
+    """True if no step can run, because the import has failed. The names then come from an earlier import."""
     aliases: dict[str, str] = field(factory=dict)
     sensitive: Sequence[str] = ()
-    """The patterns of `[app]`."""
+    """The `sensitive` patterns of `[app]`, which match the operators whose values are hidden."""
     queues: Sequence[str] = ()
-    """The queues that the code names."""
+    """The names of the queues that the code refers to."""
     imported_ahead: Collection[str] = ()
     """The operators of a folder that are imported before any run needs them."""
 
     def without_rated(self) -> OperatorNames:
-        """Return the list for a scheduler that would ignore the operators' rates."""
+        """Return a copy that marks rate-limited operators as unavailable, for a scheduler that would ignore rates."""
         rated = {name: f"its {NEEDS_UPGRADE.format('rate')}" for name, spec in self.specs.items() if spec.rate}
         return evolve(
             self,
@@ -78,12 +78,12 @@ class FolderListing:
         self._folder = folder
         self._run = run
         self._meanwhile: OperatorNames | None = None
-        """The list for as long as that thread is busy with those imports."""
+        """The listing to return while the import thread is busy completing specs; None at other times."""
 
     async def names(self, engines: Collection[str], labels: Collection[str], request: ListOperators) -> OperatorNames:
-        """Return the list for a worker with these engines and labels. Raises DidaError.
+        """List the folder's operators for a worker with these engines and labels. Raises DidaError.
 
-        Whoever does not say what is `needed` knows no incomplete specs, and so has to wait for the imports.
+        A request without `needed` waits for the imports, because its sender does not understand incomplete specs.
         """
         needed = request.needed
         listing = partial(names_in_folder, self._folder, engines, request.detail, labels)
@@ -110,7 +110,7 @@ class FolderListing:
         return [name for name in incomplete if name in needed or name in found.imported_ahead]
 
     def _crashes(self, names: Sequence[str]) -> dict[str, str]:
-        """Return how the import of each operator ends a process of its own, if it does. It blocks."""
+        """Import each operator in a separate process, and return the error of each that crashes or hangs. It blocks."""
         source = CodeSource(self._folder.path, search_path=search_path(None))
         return {name: crash for name in names if (crash := crash_of(source, name, TRIAL_TIMEOUT))}
 

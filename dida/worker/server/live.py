@@ -1,4 +1,4 @@
-"""Carries what an attempt emits, and its calls of `once`, to the leader."""
+"""Sends the items that an attempt emits, and its `once` calls, to the leading scheduler."""
 
 from __future__ import annotations
 
@@ -26,15 +26,18 @@ from dida.worker.core.outbox import Outbox
 T = TypeVar("T")
 
 LEADER_TIMEOUT = 10.0
-"""Seconds for which a step's outcome waits for its last items to be stored, before it checks that it may wait on."""
+"""How many seconds a finished step waits for its last items to be stored, before it checks whether to wait longer."""
 LINGER = 0.1
-"""Seconds after a message in which further items gather, unless the step is waiting. Each message costs a commit."""
+"""How many seconds items are batched after each message, unless the step is waiting. Each message costs a commit."""
 RETRY_INTERVAL = 0.1
 REFUSALS = (errors.BAD_REQUEST, errors.LINE_TOO_LONG, errors.FORBIDDEN)
 
 
 class LiveChannel:
-    """Of one attempt. Any thread may `emit`; the rest runs on the reactor."""
+    """Sends one attempt's emitted items and `once` calls to the leader.
+
+    Any thread may call `emit`. The rest runs on the reactor.
+    """
 
     def __init__(
         self, reactor: Any, pool: ConnectionPool, leader: KnownLeader, request: Execute, budget: Budget
@@ -50,13 +53,13 @@ class LiveChannel:
         """True from an item's arrival until the outbox is empty again."""
         self._sender: Deferred[None] | None = None
         self._waiting: dict[Deferred[None], int] = {}
-        """Those that wait until so many items are stored."""
+        """Deferreds that wait for items to be stored, each with the item count at which it fires."""
         self._lingering: Deferred[None] | None = None
         self._closed = False
         self._problem = ""
 
     def emit(self, value: str, once: tuple[str, ...]) -> None:
-        """Keep an item, and have it sent soon."""
+        """Buffer an item, and have it sent soon."""
         with self._lock:
             if self._closed:
                 return
@@ -101,7 +104,10 @@ class LiveChannel:
                 waiting.callback(None)
 
     async def _ask(self, request: Request, ends: float) -> Reply:
-        """Return the leader's `ok` or `no`. Raises its refusal, or Unavailable at the time `ends`."""
+        """Send the leader a request until it replies `ok` or `no`, and return that.
+
+        Raises BadRequest for a refusal, and Unavailable at the time `ends`.
+        """
         while True:
             to = self._leader.address_of(self._request)
             try:
@@ -129,7 +135,10 @@ class LiveChannel:
             raise BadRequest(self._problem)
 
     async def once(self, call: RecordOnce, seconds: float) -> str | None:
-        """Return the first record under a name. One is stored only after the items that were emitted before it."""
+        """Send a `once` call to the leader, and return the value first recorded under its name, if any.
+
+        The items that were emitted before it are stored first.
+        """
         return await self._outlast_outage(partial(self._once, call, seconds))
 
     async def _outlast_outage(self, work: Callable[[], Awaitable[T]]) -> T:

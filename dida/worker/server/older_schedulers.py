@@ -1,4 +1,4 @@
-"""What a worker does about schedulers that would ignore its reservation, its rates or its other settings."""
+"""Detects schedulers of older releases, which would ignore a worker's reserved queues, rates or other settings."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from dida.protocols.wire.runs import ListOperators
 from dida.protocols.wire.sensitive import OLDER_NODES
 
 RECENTLY = 10.0
-"""The seconds for which an older scheduler counts after it has asked. A leader asks just before it deploys code."""
+"""How many seconds an older scheduler counts as present after its request. A leader asks just before it deploys."""
 NOT_HIDDEN = OLDER_NODES.format("an older scheduler")
 
 _log = Logger()
 
 
 class OlderSchedulers:
-    """Tells them by their requests for the operators, and logs each consequence once."""
+    """Recognizes older schedulers by their `ListOperators` requests, and warns once of each ignored setting."""
 
     def __init__(self, now: Callable[[], float], is_reserved: bool, declaration: Declaration | None) -> None:
         self._now = now
@@ -36,7 +36,10 @@ class OlderSchedulers:
             self._warnings.append(f"an older scheduler gets no operators: {NEEDS_UPGRADE.format('a reserved worker')}")
 
     def on_request(self, request: ListOperators) -> bool:
-        """Return True if an older scheduler has sent the request. A client names no `semantics`."""
+        """Return True if an older scheduler has sent the request, and log the pending warnings if so.
+
+        A request without `semantics` comes from a client.
+        """
         if not request.semantics or request.format >= SHARING_FORMAT:
             return False
         self._asked_at = self._now()
@@ -45,18 +48,18 @@ class OlderSchedulers:
         return True
 
     def warn_of_periodic_tasks(self) -> None:
-        """Log that an older scheduler ignores them. They are known only after the application is imported."""
+        """Warn once that an older scheduler ignores periodic tasks, which are known only after the import."""
         if not self._has_named_periodic_tasks:
             self._has_named_periodic_tasks = True
             _log.warn("no periodic task runs, since {why}", why=NEEDS_UPGRADE.format("beat = true"))
 
     def warn_about(self, sensitive: Collection[str]) -> None:
-        """Say once that the scheduler which has just asked would show the values of these operators."""
+        """Warn once that an older scheduler would show the values of `sensitive` operators, if there are any."""
         if sensitive and not self._has_warned_of_secrets:
             self._has_warned_of_secrets = True
             _log.warn("{text}", text=NOT_HIDDEN)
 
     @property
     def are_present(self) -> bool:
-        """True if one has asked recently."""
+        """True if an older scheduler has asked for the operators recently."""
         return self._now() - self._asked_at < RECENTLY

@@ -1,4 +1,7 @@
-"""A worker's own application. Each save starts a new generation of runners, and the old one finishes its steps."""
+"""Runs and reloads a worker's own application, as opposed to deployed code.
+
+Each saved file starts a new generation of runners, while the old one finishes its steps.
+"""
 
 from __future__ import annotations
 
@@ -35,9 +38,9 @@ from dida.worker.server.bundles import MAX_LIVE, ROOM_TIMEOUT
 from dida.worker.server.listing import OperatorNames, names_in_manifest
 
 RESCAN_EVERY = 5.0
-"""Seconds between two looks at every file, for file systems that do not report changes."""
+"""The seconds between two scans of all files, for file systems that do not report changes."""
 RECHECK_WAIT = 0.25
-"""Seconds for which a listing waits for another look at invalid operators. A later outcome is in the next one."""
+"""How many seconds a listing waits for invalid operators to be rechecked. A later result goes in the next listing."""
 TRIAL_MARGIN = 10.0
 """Seconds of a request's deadline that a trial import leaves for starting and ending its process."""
 
@@ -55,13 +58,13 @@ class AppOrigin:
 
     @property
     def reloads(self) -> bool:
-        """True if saved files are picked up."""
+        """True if the application is reloaded when a file is saved."""
         return self.app.reloads(self.reloads_by_default)
 
 
 @define(eq=False)
 class Generation:
-    """The code as it was between two saves."""
+    """One version of the application's code, between two reloads, with its runners."""
 
     runners: Runners
     users: int = 0
@@ -88,7 +91,10 @@ def _import_problem(origin: AppOrigin, labels: tuple[str, ...], own_timeout: flo
 
 
 class OwnApp:
-    """`moment` is as in `Operators`, and `worker` as in `CodeSource`."""
+    """A worker's own application, which gets new runners when its files change.
+
+    Files are checked again when the token from `moment` changes. `worker` is the worker's id and address.
+    """
 
     def __init__(
         self, settings: RunnerSettings, origin: AppOrigin, moment: Callable[[], object], worker: tuple[str, str]
@@ -102,14 +108,14 @@ class OwnApp:
         self._checked_in: object = None
         self._rescanned = 0.0
         self._invalid = ""
-        """What is wrong with `dida.toml` now."""
+        """The current error in `dida.toml`, if any."""
         self._manifest = Manifest()
-        """That of the last import that succeeded."""
+        """The manifest of the last import that succeeded before the current generation."""
         self._ready = False
         self._shadowed = False
         self._old: list[Generation] = []
         self._trials = Threads(self._reactor, 1)
-        """A trial import may take minutes, so it does not use the thread that steps wait for."""
+        """The thread for trial imports. They may take minutes, so they avoid the thread that steps wait for."""
         self._watch = self._new_watch()
         self._current = self._new_generation()
 
@@ -119,12 +125,12 @@ class OwnApp:
 
     @property
     def runners(self) -> Runners:
-        """Those of the newest generation."""
+        """The runners of the newest generation."""
         return self._current.runners
 
     @property
     def all_runners(self) -> list[Runners]:
-        """Those of every generation that may have processes."""
+        """The runners of every generation that may still have processes."""
         return [each.runners for each in (*self._old, self._current)]
 
     def stop(self) -> None:
@@ -140,11 +146,11 @@ class OwnApp:
 
     @property
     def problem(self) -> str:
-        """Why it cannot be imported, unless a deployment has taken its place."""
+        """Why the application cannot be imported. It is empty if it can, or if a deployment overrides it."""
         return "" if self._shadowed else self._invalid or self._current.runners.problem
 
     def status(self) -> dict[str, object]:
-        """Return what the worker's `status` says about it."""
+        """Return the application's problem or warnings, as fields for the worker's `status` reply."""
         if self.problem:
             is_overdue = self.runners.slow_imports and self.runners.manifest is None
             return {"app_problem": self.problem, **({"import_overdue": True} if is_overdue else {})}
@@ -248,7 +254,7 @@ class OwnApp:
         return sum(bool(each.users) for each in self._old) >= MAX_LIVE
 
     async def wait(self) -> Generation:
-        """Wait until an old generation has ended, and `enter`."""
+        """Wait until few enough old generations are in use, then `enter`. Raises StepFailed after ROOM_TIMEOUT."""
         ends = self._reactor.seconds() + ROOM_TIMEOUT
         while (generation := self.enter()) is None:
             if self._reactor.seconds() >= ends:
@@ -257,7 +263,7 @@ class OwnApp:
         return generation
 
     def leave(self, generation: Generation) -> None:
-        """Note that a step or a turn has ended."""
+        """Release a generation from `enter`. An old one is closed when its last user leaves."""
         generation.users -= 1
         generation.used = self._reactor.seconds()
         if generation is not self._current and not generation.users:
@@ -270,11 +276,11 @@ class OwnApp:
 
     @property
     def manifest(self) -> Manifest:
-        """What the latest successful import has found."""
+        """The manifest of the latest successful import."""
         return self._current.runners.manifest or self._manifest
 
     async def names(self, detail: bool, shadowed: bool, from_scheduler: bool) -> OperatorNames:
-        """Return the names of the operators. While a deployment has `shadowed` them, that imports nothing."""
+        """List the application's operators. While a deployment has `shadowed` it, only `detail` imports it."""
         self._shadowed = shadowed if from_scheduler else self._shadowed
         self._rescan()
         self._refresh()

@@ -27,7 +27,10 @@ LONG_WAIT = 5.0
 
 
 class Patience:
-    """`attempts` returns those that are running, and `others_work` whether another worker can get a run any further."""
+    """Detects that the tasks of a stopping worker are deadlocked: all are waiting, and no other worker can help.
+
+    `attempts` returns the running attempts, and `others_work` whether another worker can advance a run.
+    """
 
     def __init__(
         self, reactor: Any, attempts: Callable[[], Iterable[Connection]], others_work: Callable[[], Awaitable[bool]]
@@ -45,7 +48,7 @@ class Patience:
 
     @property
     def is_working(self) -> bool:
-        """True if one of them does not depend on the rest of the system at the moment."""
+        """True if some task is doing its own work, and is not waiting for another run, the storage or the leader."""
         return not all(map(self._is_waiting, self.tasks))
 
     def _is_waiting(self, attempt: Connection) -> bool:
@@ -57,12 +60,12 @@ class Patience:
         return attempt.budget.is_repeatable and self._reactor.seconds() >= wait[0] + LONG_WAIT
 
     def watch(self, on_deadlock: Callable[[], None]) -> None:
-        """Call `on_deadlock` once all tasks have waited in vain for DRAIN seconds."""
+        """Call `on_deadlock` once all tasks have been waiting for DRAIN seconds without progress."""
         self._watching = Deferred.fromCoroutine(self._await_deadlock())
         self._watching.addCallbacks(lambda _: on_deadlock(), lambda failure: failure.trap(CancelledError))
 
     def on_progress(self) -> None:
-        """Note that the tasks have not waited in vain so far."""
+        """Note progress, which restarts the deadlock timeout."""
         self._last_progress_at = self._reactor.seconds()
 
     def stop(self) -> None:

@@ -1,4 +1,7 @@
-"""The `[queues]` beside a worker's own code. It reports them with that code, so a new queue never lacks its limits."""
+"""Reads the `[queues]` table of a worker's own project.
+
+The worker reports those queues together with its code, so that a new queue never lacks its limits.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ from dida.protocols.wire.durable import ChangeQueue
 
 
 class ProjectQueues:
-    """Reads the file of the worker's application, or else that of the `dida up` which has started the worker.
+    """Reads queue limits from the project file of the worker's application, or else of the `dida up` that started it.
 
     Saving the file alone must change no queue, and the leader applies a report to every queue that never had limits. So
     a queue gains limits here only when the code has other tasks or queues than before. Limits that are already reported
@@ -26,10 +29,13 @@ class ProjectQueues:
         self._names: tuple[frozenset[str], frozenset[str]] | None = None
         self._queues: tuple[ChangeQueue, ...] = ()
         self._content: bytes | None = None
-        """The file as `_follow_file` last saw it."""
+        """The project file's content when `_follow_file` last read it."""
 
     def for_code(self, operators: Iterable[str], queues: Iterable[str]) -> tuple[ChangeQueue, ...]:
-        """Return the remaining queues that came with the code that has these names. An invalid file changes nothing."""
+        """Return the project's queue settings to report for code with these operator and queue names.
+
+        Queues are added only when those names change. An invalid file changes nothing.
+        """
         names = frozenset(operators), frozenset(queues)
         with suppress(OSError, DidaError):  # the commands that apply the file say what is wrong with it
             if names != self._names:

@@ -88,7 +88,7 @@ class Registration:
         recorder: Recorder | None = None,
     ) -> None:
         self.on_fatal: Callable[[str], None] = lambda text: None
-        """Called with each refusal after which a `dida worker` must exit."""
+        """Called with a scheduler's refusal if a `dida worker` must exit because of it."""
         self.on_failure: Callable[[ReconnectingClient], None] = lambda link: None
         """Called when a link has no connection, or lets a request time out."""
         self._reactor = reactor
@@ -134,7 +134,7 @@ class Registration:
                     scheduler.link.start()
 
     def leave(self) -> list[Address]:
-        """Stop repeating the registration; return the schedulers that may still send operators."""
+        """Stop repeating the registration. Return the schedulers at which the worker is still registered."""
         if self._repeating.running:
             self._repeating.stop()
         return [each.address for each in self._schedulers if each.state == REGISTERED]

@@ -24,13 +24,13 @@ from dida.worker.server.bundles import Bundles
 from dida.worker.server.own_app import OwnApp
 
 USES_SQL = re.compile(rb"^[^#\n]*(\bdida\.sql\b|\bfrom dida import .*\bsql\b)", re.MULTILINE)
-"""An operators folder is imported on demand, so only its text can show that it has a database."""
+"""Matches source code that uses `dida.sql`. An operators folder is imported on demand, so its text is searched."""
 
 _log = Logger()
 
 
 class Relays:
-    """The relay processes of one worker."""
+    """Starts and replaces the processes that relay SQL outboxes on one worker."""
 
     def __init__(self, settings: RunnerSettings, bundles: Bundles, app: OwnApp | None, folder: OperatorFolder) -> None:
         self._settings = settings
@@ -50,11 +50,11 @@ class Relays:
 
     @property
     def hosts(self) -> list[RelayHost]:
-        """Those of every version that may have a process."""
+        """The relay hosts of every version that may still have a process."""
         return [*self._old, self._current] if self._current else list(self._old)
 
     def status(self) -> dict[str, object]:
-        """Return what the worker's `status` says about them."""
+        """Return the relays' pids and problems, as fields for the worker's `status` reply."""
         members: dict[str, object] = {}
         if pids := [pid for host in self.hosts for pid in host.pids]:
             members["relays"] = pids
@@ -63,7 +63,7 @@ class Relays:
         return members
 
     def follow(self, request: ListOperators) -> None:
-        """Switch to the current code. The schedulers ask for the operators regularly, and name the deployment."""
+        """Switch the relay to the current code, according to a scheduler's periodic `ListOperators` request."""
         if self._is_stopped or not request.semantics:
             return
         if request.since:  # a standby does not know
@@ -74,7 +74,7 @@ class Relays:
             self._follow_deployment(request.has_databases)
 
     def stop(self) -> None:
-        """Start no further process. The caller ends those of the `hosts`."""
+        """Start no further relay processes. The caller must stop the running ones, in `hosts`."""
         self._is_stopped = True
         if self._installing is not None:
             self._installing.cancel()
@@ -107,7 +107,10 @@ class Relays:
             self._installing.addErrback(lambda bug: _log.failure("starting the outbox relay ended in a bug", bug))
 
     async def _install(self, code: str) -> None:
-        """Fetch a deployment now. No step may ever ask for it, since all of them may be waiting in the outbox."""
+        """Download a deployment, and switch the relay to it.
+
+        This cannot be left to its first step, since all of its steps may be waiting in the outbox.
+        """
         version = self._bundles.enter(code)
         try:
             runners = version.ready or await self._bundles.install(code, version, "")

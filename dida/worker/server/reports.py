@@ -33,14 +33,15 @@ MAX_WAITING = 20_000
 REPORT_TIMEOUT = 5.0
 """Time-out for a report, in seconds."""
 MAX_OUTCOMES = 1000
+"""The most acknowledged outcomes that are retained for the next scheduler."""
 MAX_BYTES = 8 * 2**20
-"""The most outcomes that are kept, and about the memory that they may take, in bytes."""
+"""The approximate limit on the memory of the outcomes that are retained for the next scheduler."""
 AT_ONCE = 500
 """The most reports in flight."""
 PAUSES = (0.05, 0.1, 0.2, 0.5, 1.0)
 """Pauses between attempts to reach a scheduler, in seconds; the last one repeats."""
 AT_THE_MOMENT = 0.001
-"""Age up to which an outcome is sent without its age, in seconds."""
+"""A report up to this many seconds old counts as fresh, and is sent without its age."""
 
 _log = Logger()
 
@@ -56,7 +57,7 @@ class Report:
     at: float
     """The time of the event, on this worker's clock."""
     bytes: int = 0
-    """About the memory that it takes, once it is kept as an outcome."""
+    """The report's approximate size in memory. It is set when the report is retained as an outcome."""
 
 
 @define(eq=False)
@@ -68,14 +69,14 @@ class _Scheduler:
     in_flight: int = 0
     failures: int = 0
     sending: IDelayedCall | None = None
-    """The call that sends what is unsent."""
+    """The timer that will send the unsent reports."""
     awaited: set[Report] = field(factory=set)
-    """Deferreds that wait for reports to be acknowledged."""
+    """The reports that must be acknowledged or dropped before the Deferreds in `waiting` fire."""
     waiting: list[Deferred[None]] = field(factory=list)
 
 
 class ReportQueue:
-    """The reports of one worker; `on_idle` is called when none is left."""
+    """Sends a worker's reports to schedulers, and retries them. `on_idle` is called when none is left."""
 
     def __init__(
         self,
@@ -99,7 +100,7 @@ class ReportQueue:
         self._waiting: dict[Report, None] = {}
         self._schedulers: dict[Address, _Scheduler] = {}
         self._outcomes: OrderedDict[str, tuple[Address, Report]] = OrderedDict()
-        """By run."""
+        """The newest acknowledged outcomes, each with its scheduler's address, by run id."""
         self._bytes = 0
 
     @property
@@ -120,9 +121,10 @@ class ReportQueue:
     def tell(
         self, address: Address, message: Request, request: Execute, soon: bool = True, at: float | None = None
     ) -> None:
-        """Report to the scheduler; `request` is the run's, for a scheduler that does not know the run.
+        """Queue a report for the scheduler at `address`. The run's `request` is sent if it does not know the run.
 
-        Without `soon` the report may wait for the end of the turn. `at` is the time of the event, if that is not now.
+        Without `soon`, sending may wait for the next reactor iteration. `at` is the time of the event, if that is not
+        now.
         """
         scheduler = self._schedulers.get(address)
         if scheduler is None:
@@ -156,13 +158,13 @@ class ReportQueue:
         self._forget(report)
 
     def tell_outcomes(self, scheduler: Address, life: str) -> None:
-        """Send a scheduler the outcomes that an earlier one, with another `life`, has acknowledged."""
+        """Resend a restarted scheduler the retained outcomes of runs that began before its incarnation `life`."""
         for to, report in list(self._outcomes.values()) if life else ():
             if to == scheduler and not report.request.began_in(life):
                 self.tell(scheduler, report.message, report.request, at=report.at)
 
     def when_told(self, address: Address) -> Deferred[None]:
-        """Return a Deferred that fires when that scheduler has acknowledged all that waits for it now."""
+        """Return a Deferred that fires once the reports now pending for a scheduler are acknowledged or dropped."""
         scheduler = self._schedulers.get(address)
         if scheduler is None:
             return succeed(None)
@@ -196,7 +198,7 @@ class ReportQueue:
         self._send(scheduler)
 
     def _send(self, scheduler: _Scheduler) -> None:
-        """Send what is unsent, up to the limit in flight."""
+        """Send a scheduler's unsent reports, until `at_once` are in flight."""
         for report in list(islice(scheduler.unsent, self.at_once - scheduler.in_flight)):
             del scheduler.unsent[report]
             scheduler.in_flight += 1
@@ -228,7 +230,7 @@ class ReportQueue:
             self._ask(report, self._dated(report), partial(self._acknowledged, report))
 
     def _acknowledged(self, report: Report, reply: Reply | DidaError) -> None:
-        """Take the scheduler's acknowledgement, even if it is an error; without one send the report again."""
+        """Handle the reply to a report. Even an error reply acknowledges it, but without a reply it is sent again."""
         if isinstance(reply, DidaError) and reply.code != errors.LINE_TOO_LONG:
             self._unacknowledged(report)
             return
@@ -266,7 +268,7 @@ class ReportQueue:
                     each.callback(None)
 
     def _unacknowledged(self, report: Report) -> None:
-        """Send it again after a pause, in the same order."""
+        """Requeue a report that got no reply, to be sent again after a pause and in its original order."""
         scheduler = report.to
         scheduler.in_flight -= 1
         if report not in self._waiting:

@@ -1,4 +1,4 @@
-"""The storage as a step of a run uses it: with the versions and the timestamp of the run, and its journal.
+"""A step's view of the storage: it uses the run's record versions and timestamp, and journals the calls.
 
 The module is a little long because a call, its entry in the journal and its delivery are read as one piece.
 """
@@ -42,9 +42,9 @@ from dida.worker.core.budget import Awaited, Budget
 from dida.worker.server.contention import Contender
 
 AT_ONCE = 100
-"""Results that are delivered in one turn of the reactor: an operator may read what the run knows without end."""
+"""The most results that are delivered in one reactor iteration, since an operator may read cached records endlessly."""
 _LETTERS: dict[type[Request], str] = {Write: "w", UpdateIf: "c", Replace: "v", Create: "a", Delete: "d"}
-"""The journal's name for each update."""
+"""The letter that stands for each kind of update in the journal."""
 _T = TypeVar("_T")
 
 NO_STORAGE = "the run's scheduler knows no storage node: start it with --storage R=ID@URL, or send it: storage R ID URL"
@@ -52,18 +52,21 @@ NO_STORAGE = "the run's scheduler knows no storage node: start it with --storage
 
 
 class LiveCalls(Protocol):
-    """Where the items and the records of `once` of a durable step go."""
+    """The receiver of a durable step's emitted items and `once` calls."""
 
     def emit(self, value: str, once: tuple[str, ...]) -> None: ...
     def once(self, call: RecordOnce, seconds: float) -> Any: ...
 
 
 class _InFlight(CausalContext, eq=False):
-    """What one call in flight uses of what the run has seen. Which version that call got, the run sees when the result
-    is delivered: the order in which replies arrive must not decide what it has seen last."""
+    """The causal context for one pending storage call.
+
+    It does not record the version that the call gets. That happens on delivery, so that the order in which replies
+    arrive cannot decide what the run has seen last.
+    """
 
     refused: Record | None = None
-    """What a failed updateif has found."""
+    """The record that a refused conditional update has found."""
 
     def on_version(self, how: str, key: str, version: Version) -> None:
         pass
@@ -78,7 +81,7 @@ class _Slot:
 
     answer: Deferred[Any]
     note: Callable[[Any], None] | None = None
-    """Notes the result in the journal, at the moment of its delivery."""
+    """Records the result in the journal when it is delivered."""
     result: Any = None
     here: bool = field(default=False, init=False)
 
@@ -103,25 +106,26 @@ class RunStorage(AsyncStorage):
         limits: KnownValues = KNOWN_VALUES,
         keep_defaults: Callable[[str], Any] = lambda text: text,
     ) -> None:
-        """`apart(then)` calls `then` when the operator has done all that the result before leads to; None: at once.
+        """Set up the storage for one attempt.
 
-        `keep_defaults` answers `KeepDefaults`, at once or later.
+        `apart(then)` calls `then` once the operator has finished reacting to the previous result. Without it, the next
+        result is delivered at once. `keep_defaults` answers `KeepDefaults`, at once or later.
         """
         self._keep_defaults = keep_defaults
         self.live: LiveCalls | None = None
-        """Of a step of a durable run."""
+        """The receiver of emitted items and `once` calls. Only a step of a durable run has one."""
         self.contender: Contender | None = None
-        """Set on a worker, where steps that conflict take turns."""
+        """The attempt's state in the queues for contended keys. It is set only on a worker."""
         self.budget: Budget | None = None
-        """Set on a worker, where the step's timeout stands still while a call waits."""
+        """The step's time budget, which is paused while a call waits. It is set only on a worker."""
         self.now: Callable[[], float] = storage_client.reactor.seconds
         self.awaited: dict[str, Version | None] = {}
-        """What the step had read, if it has raised `Wait`."""
+        """The keys that the step must wait for, with the versions that it had read if it has raised `Wait`."""
         self.deadline = deadline
         self.superseded: Epoch | None = None
-        """The epoch of the execution that goes on instead of this one."""
+        """The epoch of the execution that has superseded this one, if any."""
         self.differs = ""
-        """How the operator is not deterministic."""
+        """Why this execution cannot repeat an earlier one, such as a nondeterministic operator. Usually empty."""
         self._storage_client = storage_client
         self._history = history
         self._seen = CausalContext(meta.after, meta.versions, limits=limits)
@@ -132,21 +136,21 @@ class RunStorage(AsyncStorage):
         self._slots: deque[_Slot] = deque()
         self.after_effects = apart
         self._calling = False
-        """True within a call."""
+        """True while a call is being queued, when no result may be delivered."""
         self._begins = False
         self._planned = False
-        """True if the next turn of the reactor delivers."""
+        """True if a delivery is scheduled for the next reactor iteration."""
         self._busy = False
-        """True while the result that was delivered last has not had all its effect."""
+        """True while the operator is still reacting to the last delivered result."""
 
     @property
     def records(self) -> tuple[Access, ...]:
-        """The accesses of the step so far."""
+        """The step's record accesses so far."""
         return tuple(self._seen.records)
 
     @property
     def known(self) -> tuple[KnownValue, ...]:
-        """What the run has read or written, for its next step: the newest of it, within the limits."""
+        """The newest record values that the run has read or written, to pass to its next step, within size limits."""
         known: list[KnownValue] = []
         room = self._seen.limits.run
         for key, record in reversed(self._seen.found.items()):
@@ -164,11 +168,11 @@ class RunStorage(AsyncStorage):
 
     @property
     def lost(self) -> Timestamp:
-        """What the run depended on and was lost with a storage node; the step can't go on then."""
+        """The timestamp of updates that the run has seen and a storage node has lost. If set, the step cannot go on."""
         return self._seen.lost
 
     def call(self, request: Request) -> Deferred[Any]:
-        """Execute a request, or answer it from the journal. What a refused update finds counts as read."""
+        """Execute a request, or answer it from the journal. The record that a refused update finds counts as read."""
         try:
             words = arguments_of(request, texts=_texts)
             if type(request) is Read:
@@ -202,7 +206,7 @@ class RunStorage(AsyncStorage):
         return await in_thread(partial(any_deleted, self._history.blobs, request.references))
 
     def _live(self, request: RecordOnce | AwaitChange, *words: Any) -> Any:
-        """Answer a call that is no part of the journal."""
+        """Handle a `once` call or a wait for records to change. Neither is journaled."""
         if self._closed or self.live is None:
             raise Unavailable(self._closed or "this step has to run on its own")
         if isinstance(request, RecordOnce):
@@ -211,7 +215,7 @@ class RunStorage(AsyncStorage):
         return None
 
     def _read(self, request: Read, key: str, version: Version | None) -> Deferred[Record]:
-        """Return the record: that version, or the one that the run has seen, or the newest."""
+        """Read a record in `version` if given, or else in the version that the run has seen, or else the newest."""
         turn = self.contender.on_read() if self.contender is not None else None
         first = key not in self._versions or version not in (None, self._versions[key])
         call = self._made("r", key, *(() if version is None else (str(version),)))
@@ -235,7 +239,7 @@ class RunStorage(AsyncStorage):
         self._has_read_again(call, record)
 
     def _has_read(self, call: Call, record: Record) -> None:
-        """Note nothing in the journal: the result follows from the versions that the run has seen."""
+        """Record a read without a journal entry, since its result follows from the versions that the run has seen."""
         self._seen.on_known(record)
 
     async def _read_again(self, call: Call, entry: Any) -> Record:
@@ -281,7 +285,10 @@ class RunStorage(AsyncStorage):
         return self._really(call, asked, partial(self._updated, seen))
 
     def _commit(self, commit: Commit, outcome: tuple[Any, ...]) -> Deferred[Committed]:
-        """`outcome`: the output of an atomic step, and whether it stops its chain."""
+        """Commit a transaction, or answer it from the journal.
+
+        For an atomic step, `outcome` has its output and whether it stops its chain.
+        """
         text, key = commit_text(commit), route_of(commit)
         call = self._made("t", "", text)
         if call.answered:
@@ -314,7 +321,10 @@ class RunStorage(AsyncStorage):
         return Committed(versions_in(entry[4])) if entry[0] == "u" else Committed(stale=versions_in(entry[3]))
 
     def _has_committed(self, commit: Commit, call: Call, result: Committed) -> dict[str, Version | None]:
-        """Pin what was written and unpin what is stale, so that it is read afresh. Return the latter's old versions."""
+        """Pin the versions that a commit wrote, and unpin its stale keys so that they are read afresh.
+
+        Return the old versions of the stale keys.
+        """
         for key, version in result.versions.items():
             if version is not None:
                 value = commit.writes[key]
@@ -322,7 +332,7 @@ class RunStorage(AsyncStorage):
         return {key: self._seen.unpin(key) for key in result.stale}
 
     def _update(self, call: Call, key: str) -> RunUpdate:
-        """Return the id and the journal of an update."""
+        """Return the id and the journal entries to send with an update."""
         return RunUpdate(
             self._history.run,
             self._history.next_number,
@@ -331,7 +341,10 @@ class RunStorage(AsyncStorage):
         )
 
     def _fits(self, key: str, *values: str) -> bool:
-        """Return True if the line of an update has room for all entries. Which those are depends on the groups."""
+        """Return True if an update's message has room for the journal entries that its shard lacks.
+
+        Return False while the shards are unknown.
+        """
         if not self._storage_client.replicas.knows_groups:
             return False
         room = self._room(key, *values)
@@ -346,7 +359,7 @@ class RunStorage(AsyncStorage):
         return await work()
 
     def _room(self, *texts: str) -> int:
-        """Return how long the entries may be that fit on the line of an update, in bytes, however they are quoted."""
+        """Return how many bytes of journal entries surely fit in an update's message beside `texts`, once quoted."""
         most = self._storage_client.max_line
         if sum(map(len, texts)) < (most - ENVELOPE) // 12:
             return min(MAX_NOTED, (most - ENVELOPE) // 14)  # at most 6 bytes a character are half a line
@@ -404,7 +417,7 @@ class RunStorage(AsyncStorage):
         return groups.of_key(key) if len(groups) > 1 else 0
 
     async def relieve(self) -> None:
-        """At the end of the step: send as notes what would make the request too long."""
+        """At the end of a step, send the storage the journal entries that would make the run's request too long."""
         try:
             found = self._storage_client.find_groups(self.deadline, self._may_wait)
             await self._as_wait(Deferred.fromCoroutine(found), "the storage")
@@ -418,7 +431,7 @@ class RunStorage(AsyncStorage):
         self._history.prune(len(self._storage_client.replicas.groups))
 
     def begin(self, start: Callable[[], _T]) -> _T:
-        """Call a function that starts an operator here. What is there by its first pause is delivered then."""
+        """Call `start`, which runs an operator until it first waits, and then deliver the results that are ready."""
         self._begins = True
         try:
             return start()
@@ -427,7 +440,7 @@ class RunStorage(AsyncStorage):
             self._deliver()
 
     def close(self, why: str) -> None:
-        """Refuse further calls: the step has ended. Calls that the operator has given up are not unanswered."""
+        """Refuse further calls, because the step has ended. Cancelled calls no longer count as `unanswered`."""
         self._closed = why
         if self.budget is not None:
             self.budget.end_waits(self.now())
@@ -441,7 +454,7 @@ class RunStorage(AsyncStorage):
     # --- one call -------------------------------------------------------------------------------
 
     def _made(self, verb: str, key: str, *rest: str) -> Call:
-        """Note a call; raise if the step has ended, or if it is another call than before."""
+        """Register a call in the history. Raise if the step cannot go on, or an earlier execution made another call."""
         self._check()
         try:
             return self._history.call(verb, key, *rest)
@@ -461,7 +474,7 @@ class RunStorage(AsyncStorage):
         return self.budget is not None and self.budget.may_wait(self.now())
 
     def _as_wait(self, asked: Deferred[_T], what: Awaited) -> Deferred[_T]:
-        """Stop the step's clock until the result is here. Any further delay in its delivery is the step's own."""
+        """Pause the step's timeout until `asked` fires. Any further delay in delivery counts against the step."""
         if self.budget is not None and not asked.called:
             key = object()
             self.budget.begin_wait(key, what, self.now())
@@ -476,7 +489,7 @@ class RunStorage(AsyncStorage):
         return self._in_order(self._as_wait(asked, what), lambda result: None)
 
     def _really(self, call: Call, asked: Deferred[_T], note: Callable[[Call, Any], None]) -> Deferred[_T]:
-        """Return the result of a call that is not in the journal; `note` notes it there, when it is delivered."""
+        """Deliver the result of a new call in call order, and have `note` record it in the journal at that moment."""
         self._as_wait(asked, "the storage")
         if self._slots or self.after_effects is not None or asked.called:
             return self._in_order(asked, lambda result: self._note(call, note, result))
@@ -502,7 +515,7 @@ class RunStorage(AsyncStorage):
         answered: Callable[[Call, Any], Coroutine[Any, Any, _T]],
         note: Callable[[Call, _T], object],
     ) -> Deferred[_T]:
-        """Answer a call from the journal; `note` takes note of what the run has seen, when that is delivered."""
+        """Answer a repeated call from the journal. On delivery, `note` records what the run has seen."""
         assert call.entry is not None
         entry = call.entry.entry
         error = DidaError(entry[4], *entry[5]) if entry[0] == "x" else None
@@ -516,8 +529,7 @@ class RunStorage(AsyncStorage):
         return self._in_order(self._as_wait(asked, "the storage"), delivered)
 
     def _refused(self, problem: DidaError) -> Deferred[Any]:
-        """Answer a call that is not made, in a later turn of the reactor: else an operator that goes on whatever it is
-        given would never let the reactor run."""
+        """Fail a call in a later reactor iteration, so that an operator that ignores errors cannot hog the reactor."""
         asked: Deferred[Any] = Deferred()
         self._storage_client.reactor.callLater(0, asked.errback, problem)
         return self._in_order(asked, lambda result: None)
@@ -584,7 +596,7 @@ class RunStorage(AsyncStorage):
             self._storage_client.reactor.callLater(0, deliver)
 
     def _deliver(self) -> None:
-        """Deliver the results that are here, in the order of the calls, each when the one before has had its effect."""
+        """Deliver the ready results in call order, each once the operator has finished reacting to the one before."""
         for _ in range(AT_ONCE):
             if not self._slots or not self._slots[0].here or self._busy:
                 return
@@ -604,7 +616,7 @@ class RunStorage(AsyncStorage):
 
 
 def _texts(*texts: Any, max_line: int) -> tuple[str, ...]:
-    """Return keys and values as exact strings, or raise bad-request. The client checks that they fit on a line."""
+    """Convert keys and values to exact `str`, or raise BadRequest. The client checks that they fit in a message."""
     for text in texts:
         if type(text) is not str:
             return tuple(each if type(each) is str else plain(each, max_line=max_line)[0] for each in texts)

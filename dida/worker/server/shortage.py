@@ -1,4 +1,4 @@
-"""What a worker lacks (descriptors, threads, memory): for a while it takes no more operators."""
+"""Makes a worker refuse new steps for a while after it has run out of descriptors, threads or memory."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _log = Logger()
 
 
 class Shortage:
-    """The last shortage of one worker, which takes no operators for `lasts` seconds then."""
+    """Remembers a worker's latest resource shortage, after which it refuses new steps for `lasts` seconds."""
 
     def __init__(self, reactor: Any, lasts: float) -> None:
         self.lasts = lasts
@@ -25,7 +25,7 @@ class Shortage:
         self._logged = float("-inf")
 
     def note(self, what: str) -> None:
-        """Take no operators for a while, because `what` is lacking."""
+        """Record that the worker has run out of `what`, so that it refuses new steps for a while."""
         now = self._reactor.seconds()
         self._what = what
         self._until = now + self.lasts
@@ -34,7 +34,7 @@ class Shortage:
             _log.warn("no more {what}: steps are passed on to other workers", what=what)
 
     def now(self) -> str:
-        """Return what is lacking for one more operator; empty if nothing is."""
+        """Return the resource that the worker lacks for another step, or an empty string."""
         if self._reactor.seconds() < self._until:
             return self._what
         return lack_of_descriptors()

@@ -1,4 +1,4 @@
-"""Answers `own-stack`: asks the attempts of one run where they are."""
+"""Answers the `own-stack` request with the stack traces of one run's attempts."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a worker logs once, as it starts, about the Python that its tasks get."""
+"""The warnings that a worker logs at startup about its tasks' Python environment."""
 
 from __future__ import annotations
 

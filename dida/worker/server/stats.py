@@ -1,4 +1,4 @@
-"""What a worker tells remote control about itself."""
+"""The statistics that a worker reports to remote control commands."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ MAX_OPERATORS = 4000
 
 
 class Stats:
-    """Counts from the worker's start."""
+    """Counts the steps that a worker has accepted since its start, and answers `own-stats`."""
 
     def __init__(self, reactor: Any, operators: Operators, versions: Versions) -> None:
         self._now = reactor.seconds
@@ -33,7 +33,7 @@ class Stats:
             self._totals[name] += 1
 
     def report(self, with_totals: bool) -> dict[str, Any]:
-        """Return the members of the reply to `own-stats`. Only a worker whose code uses the pool has `processes`."""
+        """Return the fields of the reply to `own-stats`. Only a worker whose code uses the pool has `processes`."""
         members: dict[str, Any] = {
             "hostname": socket.gethostname(),
             "pid": os.getpid(),

@@ -15,18 +15,18 @@ from dida.worker.core.effects import Outcome, StepFailed, StepLost, StepSupersed
 from dida.worker.runner.printing import Printed
 
 RECENT_LINES = 200
-"""The number of lines at the end of the output in which a traceback is looked for."""
+"""How many of a step's last output lines are searched for a traceback that it has logged itself."""
 
 
 class WorkLog(Protocol):
-    """Where the events and the output go."""
+    """The receiver of steps' events and printed output."""
 
     @property
     def is_wanted(self) -> bool:
         """True while anybody reads the events."""
 
     def emit(self, event: WorkEvent) -> None:
-        """Pass an event on. Any thread may call it."""
+        """Add an event to the work log. Any thread may call it."""
 
     def keep_line(self, request: Execute, level: str, text: str) -> None:
         """Keep a line of a step's output for `dida logs`."""
@@ -36,7 +36,7 @@ class WorkLog(Protocol):
 
 
 class StepOutput(Printed):
-    """What one step prints, and its events, which are made only while they are wanted."""
+    """Collects one step's output, and emits its work log events while somebody reads them."""
 
     def __init__(self, request: Execute, log: WorkLog) -> None:
         super().__init__()
@@ -49,7 +49,10 @@ class StepOutput(Printed):
         self._recent: deque[str] | None = None
 
     async def logging_outcome(self, attempt: Awaitable[Outcome], is_speculative: bool = False) -> Outcome:
-        """Await an attempt, which may never start, and log its end. A speculative one runs again if it fails."""
+        """Await an attempt, which may never start, and log how it ends.
+
+        If it `is_speculative`, a failure is logged as an interruption, because the step will run again.
+        """
         try:
             outcome = await attempt
         except Exception as problem:

@@ -17,13 +17,13 @@ from dida.worker.server.flow_events import FlowEvents
 from dida.worker.server.work_feed import WorkFeed
 
 LINES_A_SECOND = 200
-"""The most lines of users' code that a worker logs in one second."""
+"""The most lines of output from users' code that a worker logs in one second."""
 
 _log = Logger()
 
 
 class LogOfSteps:
-    """The log lines of all steps of a worker: a limited rate, the others are counted."""
+    """Logs the output of a worker's steps, flows and runners. Lines above its log's rate limit are only counted."""
 
     def __init__(self, seconds: Callable[[], float]) -> None:
         self._seconds = seconds
@@ -32,7 +32,7 @@ class LogOfSteps:
         self.keep: Callable[[str, LogLine], object] = lambda root, line: None
         """Keeps a line for `dida logs`. Any thread may call it."""
         self.show: Callable[[WorkEvent], None] | None = None
-        """Writes the work log, which then takes the place of the lines about steps in the worker's log."""
+        """If set, prints each work log event. These then replace the lines about steps in the worker's log."""
         self.feed: WorkFeed | None = None
         self.flows = FlowEvents(self.emit)
 
@@ -49,20 +49,20 @@ class LogOfSteps:
             self.feed.add(event)
 
     def keep_line(self, request: Execute, level: str, text: str) -> None:
-        """Keep a line of a step's output under its outermost run."""
+        """Store a line of a step's output for `dida logs`, under its outermost run."""
         run, position = request.place
         root = request.parent.root if request.parent else ""
         self.keep(root or run, LogLine(time_of_day(), level, text, run, request.assignment.operator, position))
 
     def log_line(self, request: Execute, line: str) -> None:
-        """Write a line of a step's output to the worker's log, unless that shows the work log."""
+        """Write a line of a step's output to the worker's log, unless `show` is set or the rate limit is reached."""
         if self.show is None and self._has_room():
             run, position = request.place
             text = "run {run}: {operator} at position {position} printed: {line}"
             _log.info(text, run=run, operator=request.assignment.operator, position=position, line=line)
 
     def of_turn(self, turn: Turn, lines: Iterable[Sequence[Any]], members: Mapping[str, Any]) -> None:
-        """Log a flow's turn, given the level and text of each line that it has printed, and its reply's members."""
+        """Log a flow's turn. `lines` is its output as (level, text), and `members` has the fields of its reply."""
         if self.is_wanted:
             self.flows.log_start(turn)
         for level, text in lines:

@@ -1,4 +1,4 @@
-"""Answers the turns of flows, and performs the effects of running ahead (`dida.worker.core.run_ahead`)."""
+"""Runs the turns of flows on a worker, and their next atomic steps speculatively (`dida.worker.core.run_ahead`)."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ Members = Mapping[str, Any] | None
 
 @define(eq=False)
 class TurnDriver:
-    """The turns of one worker."""
+    """Runs one worker's flow turns, and the steps that run ahead within them."""
 
     reactor: Any
     state: WorkerState
@@ -56,7 +56,10 @@ class TurnDriver:
         return reply if first is None else Ok((), await self._run_ahead(turn, first))
 
     def take_soon(self, turn: Turn, attached: AttachedTurn | None, then: Callable[[Members], None]) -> None:
-        """Pass on the members of the reply to the turn after a step, or None if they take longer than TURN_WAIT."""
+        """Run the turn that follows a step, and call `then` with its reply's fields.
+
+        It gets None if the turn fails or takes longer than TURN_WAIT. Running ahead may add to that time.
+        """
         is_waiting = True
 
         def finish(members: Members = None) -> None:
@@ -78,7 +81,7 @@ class TurnDriver:
         self._take(turn, attached).addCallback(go_on)
 
     def _take(self, turn: Turn, attached: AttachedTurn | None) -> Deferred[Members]:
-        """Return the members of a turn's reply. If there are none, the leader's own turn will find out why."""
+        """Return the fields of a turn's reply, or None if it fails. The leader then sends the turn, and learns why."""
         if attached is None or attached.answer is None:
             return Deferred.fromCoroutine(self._ask(turn))
         return attached.answer.addCallback(self._members_of, turn)
@@ -95,7 +98,7 @@ class TurnDriver:
         return self.versions.reply_to(turn, answer.members).object
 
     def _before_atomic_call(self, turn: Turn, members: Mapping[str, Any]) -> Turned | None:
-        """Return a flow's answer if it ends with a call that can run ahead."""
+        """Return the parsed reply to a turn if its last command is an atomic call that can run ahead, or else None."""
         if turn.ahead is None or not turn.ahead.time or self.state.leaving:
             return None
         try:
@@ -126,7 +129,10 @@ class TurnDriver:
                 attached.cancel()
 
     def _speculate(self, effect: Speculate, attached: AttachedTurn) -> Deferred[Outcome | Exception]:
-        """A step that is too slow is cancelled, so that it does not go on beside its ordinary run."""
+        """Run a step speculatively, and return its outcome or an exception.
+
+        A step that is too slow is cancelled, so that it does not go on beside its ordinary run.
+        """
         result: Deferred[Outcome | Exception] = Deferred()
         budget = Budget(effect.request, self.reactor.seconds())
 

@@ -35,7 +35,10 @@ def memory_with_descendants() -> int:
 
 
 class Usage:
-    """Measures memory on demand and in a thread, because the kernel takes milliseconds for each process."""
+    """Reports a worker's slots and memory.
+
+    Memory is measured on demand and in a thread, because the kernel takes milliseconds for each process.
+    """
 
     def __init__(self, reactor: Any, operators: Operators) -> None:
         self._now = reactor.seconds
@@ -49,12 +52,12 @@ class Usage:
         self._thread.stop()
 
     async def report(self) -> dict[str, Any]:
-        """Return the members that `detail` adds to the worker's status."""
+        """Return the slots and the memory, as fields for the worker's detailed `status` reply."""
         await self._refresh()
         return {**self._slots(), "memory": self._memory}
 
     def metrics(self) -> Iterator[Metric]:
-        """Yield the same as metrics. Only the first scrape waits for a measurement."""
+        """Yield the slots and the memory as metrics. Only the first scrape waits for a measurement."""
         for state in ("used", "free"):
             samples = [({"kind": kind}, counts[state]) for kind, counts in self._slots().items()]
             yield Metric(f"worker_slots_{state}", f"Threads and pool processes that are {state}.", samples)

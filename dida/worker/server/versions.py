@@ -34,11 +34,11 @@ from dida.worker.server.relays import Relays
 
 T = TypeVar("T")
 MAX_RELOADS = 10
-"""How often a step follows further saves while it waits for an import that then fails."""
+"""How many times a step is retried on newly saved code after the import that it waited for has failed."""
 
 
 class Versions:
-    """The code of one worker."""
+    """Routes a worker's steps, turns and commands to a deployment, its own application or its own folder."""
 
     def __init__(self, reactor: Any, operators: Operators, bundles: Bundles, app: OwnApp | None) -> None:
         self.bundles = bundles
@@ -53,7 +53,7 @@ class Versions:
 
     @property
     def all_runners(self) -> list[RunnerGroup]:
-        """Those of every version."""
+        """The runner groups of every version of the code."""
         return [*self.bundles.all_runners, *(self.app.all_runners if self.app else ()), self._operators.pool]
 
     def start(self) -> None:
@@ -67,7 +67,7 @@ class Versions:
         return DeferredList([answer for each in self.all_runners for answer in each.announce_stop()])
 
     def stop(self, seconds: float = 0.0) -> None:
-        """Let the runners close their resources, and end them. They get so many seconds, or else CLOSE_TIMEOUT."""
+        """Stop all runners. They get `seconds` to close their resources, but at least CLOSE_TIMEOUT."""
         self._turns.stop()
         self.relays.stop()
         self.bundles.stop()
@@ -86,9 +86,10 @@ class Versions:
             each.stop(ends)
 
     async def run(self, code: str, url: str, budget: Budget | None, work: Callable[[Runners], Awaitable[T]]) -> T:
-        """Do some work in the runners of a deployment, which the scheduler at `url` has, or of the application.
+        """Call `work` with the runners of the deployment `code`, or of the worker's application if that is empty.
 
-        A step, which has a `budget`, waits for the next try of an import that was too slow.
+        `url` is the scheduler that has the deployment. A step, which has a `budget`, waits for the next try of an
+        import that was too slow.
         """
         while True:
             try:
@@ -140,7 +141,7 @@ class Versions:
         return self.reply_to(turn, members)
 
     def reply_to(self, turn: Turn, members: dict[str, Any] | None) -> Reply:
-        """Return the reply that has a runner's answer, and log what the flow has printed. Raises Unavailable."""
+        """Convert a runner's answer to a turn into a reply, and log what the flow has printed. Raises Unavailable."""
         if members and members.get("needs_upgrade"):  # an older leader would take the problem for the flow's own
             raise Unavailable(f"it {members['problem']}")
         if members is not None:
@@ -163,7 +164,7 @@ class Versions:
 
     @property
     def manifest(self) -> Manifest | None:
-        """That of the current code, once it is known."""
+        """The manifest of the current code, or None if it is not known."""
         return self.bundles.current_manifest(self.app.manifest if self.app else None)
 
     @property
@@ -173,13 +174,13 @@ class Versions:
 
     @property
     def defaults(self) -> str:
-        """The current code's `defaults`, as far as that is known."""
+        """The `defaults` setting of the current code, or an empty string if it is not known."""
         manifest = self.manifest
         return manifest.defaults if manifest else ""
 
     @property
     def stop_waits_for_tasks(self) -> bool:
-        """True if the current code has chosen that, or older code that may still have steps."""
+        """True if the `defaults` of the current code, or of any that still runs, make a shutdown wait for tasks."""
         manifests = [self.manifest, *(each.manifest for each in self.all_runners if each.pids)]
         return any(release(each.defaults).stop_waits_for_tasks for each in manifests if each is not None)
 

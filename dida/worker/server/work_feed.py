@@ -23,14 +23,14 @@ from dida.protocols.wire.work_events import WorkEvent, WorkPage
 
 LINGER = 10.0
 LAST_READ = 0.2
-"""Seconds for which a worker that has drained stays for its followers."""
+"""How many seconds a drained worker stays alive, so that followers can fetch its last events."""
 MAX_BYTES = 4 * 1024 * 1024
 EVENT_BYTES = 200
-"""What an event counts towards MAX_BYTES, besides its texts."""
+"""The fixed overhead that each event counts towards MAX_BYTES, besides its texts."""
 
 
 class WorkFeed:
-    """The recent events of the worker with that incarnation. Any thread may call `add`."""
+    """Buffers a worker's recent work log events for clients that follow the log. Any thread may call `add`."""
 
     def __init__(self, reactor: Any, incarnation: str) -> None:
         self.is_followed = False
@@ -58,7 +58,7 @@ class WorkFeed:
             self._reactor.callFromThread(self.flush)
 
     def read(self, request: ReadWorkLog) -> Deferred[Reply]:
-        """Reply as soon as there are events, or without any at the deadline. A new follower gets its place at once."""
+        """Answer a long poll when there are new events, or at its deadline. A new follower gets its offset at once."""
         self.is_followed = True
         self._cancel_expiry()
         with self._lock:
@@ -75,17 +75,17 @@ class WorkFeed:
         return reply
 
     def flush(self) -> None:
-        """Answer the open requests."""
+        """Answer all pending `worklog` requests now."""
         for woken in list(self._waiting):
             if not woken.called:
                 woken.callback(None)
 
     def await_last_read(self, result: Reply) -> Deferred[Reply]:
-        """Pass a result on once the followers have had time to fetch the last events."""
+        """Return `result` after a short delay in which followers can fetch the last events, if there are any."""
         return deferLater(self._reactor, LAST_READ, lambda: result) if self._events else succeed(result)
 
     def stop(self) -> None:
-        """End the recording."""
+        """Stop recording, and discard the buffered events."""
         self.flush()
         self._cancel_expiry()
         self.is_followed = False

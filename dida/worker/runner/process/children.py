@@ -1,4 +1,4 @@
-"""What becomes of the processes that users' code starts in a runner."""
+"""Cleans up the child processes that users' code starts in a runner."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def kill_pools() -> None:
 
 
 def end_forked_child(problem: BaseException | None) -> NoReturn:
-    """End a process, such as an operator's fork, whose code has returned or raised, as Python ends a program."""
+    """Exit a forked child as Python exits a program. `problem` is the exception that its code has raised, if any."""
     code = problem.code if isinstance(problem, SystemExit) else problem
     try:
         if isinstance(code, BaseException):

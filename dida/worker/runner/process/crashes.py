@@ -19,16 +19,16 @@ from dida.worker.runner.code.roots import is_own_file
 from dida.worker.runner.code.source import CodeSource
 
 MAX_DUMP = 256 * 1024
-"""The most bytes of a dump that are read."""
+"""The most bytes that are read of a `faulthandler` dump."""
 START_MARGIN = 5.0
 """The seconds that a process gets for its own start, before the import."""
 STALL_SIGNAL = getattr(signal, "SIGVTALRM", signal.SIGTERM)  # commands import this module on Windows too
-"""It makes a process write where its import has stalled, and end. Applications have little use for this signal."""
+"""The signal that makes a process dump the stack of its stalled import, and exit. Applications rarely use it."""
 _FRAME = re.compile(r'^  File "(.*)", line (\d+) in', re.MULTILINE)
 
 
 def import_deadline(look: Callable[[], Activity], app: App | None, seconds: float, now: float) -> ProgressDeadline:
-    """Return the deadline by which a process that starts now must have imported code that usually gets `seconds`.
+    """Return the import deadline for a process that starts now. `seconds` is the usual import timeout.
 
     With `import-timeout` the process ends itself, and counts from the start of the import. The deadline is then only
     for a process that does not get that far.
@@ -39,7 +39,10 @@ def import_deadline(look: Callable[[], Activity], app: App | None, seconds: floa
 
 @contextmanager
 def watched_import(descriptor: int, seconds: float) -> Iterator[None]:
-    """End this process if the block takes too long. From now on, a crash is written to the descriptor, too."""
+    """Dump the stack to `descriptor` and exit if the block takes over `seconds`.
+
+    From now on, a crash is dumped there too.
+    """
     leave, pid, watching = os._exit, os.getpid(), True
 
     def dump_and_exit(status: int) -> Any:
@@ -60,7 +63,7 @@ def watched_import(descriptor: int, seconds: float) -> Iterator[None]:
 
 
 def place_in(dump: bytes, directory: str) -> str:
-    """Return the innermost line of a dump that is in the directory, as "FILE line N"; empty if there is none."""
+    """Return the innermost frame of a stack dump that lies in `directory`, as "FILE line N"; empty if there is none."""
     python = dump.decode(errors="replace").partition("C stack trace (most")[0]  # Python 3.14 adds that
     last_thread = python.rpartition("(most recent call first)")[2]  # the main one comes last
     for escaped, line in _FRAME.findall(last_thread):
@@ -80,12 +83,12 @@ def ending(status: int) -> str:
 
 
 def has_timed_out(dump: bytes) -> bool:
-    """Return True if `watched_import` has ended the process that wrote this."""
+    """Return True if a stack dump was written because `watched_import` timed out."""
     return dump.startswith(b"Timeout")
 
 
 def failed_import(dump: bytes, source: CodeSource, status: int | None, seconds: float) -> str:
-    """Return why a process has ended during `watched_import`. It has no `status` if it was ended for being late."""
+    """Return the error text for a process that died during `watched_import`. `status` is None if it was too slow."""
     place = (place := place_in(dump, source.directory)) and f"{place}: "
     if status is None or has_timed_out(dump):
         return place + slow_import(source.app, seconds)

@@ -1,4 +1,4 @@
-"""The process from which isolated ones are forked. It has imported what they need, which takes far longer than a fork.
+"""The fork server for isolated processes. It imports their modules once, since that takes far longer than a fork.
 
     python -m dida.worker.runner.process.fork_server
 

@@ -1,5 +1,7 @@
-"""The check of operator files, for `dida deploy` and `dida check`. It has its own process, so that broken code cannot
-harm the caller."""
+"""Imports and checks operator files for `dida deploy` and `dida check`.
+
+This runs in a separate process, so that broken code cannot harm the caller.
+"""
 
 from __future__ import annotations
 
@@ -41,18 +43,18 @@ from dida.worker.runner.process.interpreter import python_command
 from dida.worker.runner.programs import watch_programs
 
 SQL_CHECKS_MODULE = "dida.sql.checks"
-"""It belongs to a higher layer, so it is imported by name."""
+"""The module that checks SQL databases. It belongs to a higher layer, so it is imported by name."""
 MAX_DETAILS = 4 * 2**20
 """The most bytes of signatures and schemas in a manifest, which the ledger keeps for each version."""
 
 
 class Check(msgspec.Struct, frozen=True):
-    """What `dida check` asks about a folder."""
+    """The options of one `dida check` of a folder."""
 
     file: str = ""
     """Check only this file of the folder."""
     inputs: tuple[tuple[str, str, str], ...] = ()
-    """Inputs that must fit: where each is declared, its operator, and its text."""
+    """Inputs to validate against their operators' signatures, as (where it is declared, operator, input text)."""
     only_import: bool = False
     """If True, an application passes as soon as it has been imported."""
 
@@ -60,18 +62,18 @@ class Check(msgspec.Struct, frozen=True):
 class _Question(msgspec.Struct, frozen=True):
     source: CodeSource
     dump: int
-    """The descriptor for `dida.worker.runner.process.crashes`."""
+    """The file descriptor to which the process dumps its stack if it crashes or hangs."""
     seconds: float
     engines: list[str] | None = None
-    """Operators that need another engine are not imported; None: all are."""
+    """The worker's engines. Operators that need another one are not imported. With None, all are."""
     check: Check | None = None
     is_late: bool = False
     only: str = ""
-    """The one operator that a late inspection imports."""
+    """If set, the only operator to import. It applies only with `is_late`."""
 
 
 class _Refused(Exception):
-    """The text says what is wrong with the code."""
+    """The code has failed its inspection. The message says why."""
 
 
 def inspect_code(
@@ -82,10 +84,11 @@ def inspect_code(
     within: float = inf,
     is_late: bool = False,
 ) -> Manifest:
-    """Return what a deployment has, for a worker with these engines. Blocks; raises BadRequest and OSError.
+    """Inspect a deployment in a child process, and return its manifest for a worker with these engines.
 
-    `project` is the directory with the `env-file`. The import usually gets `seconds` (see `import_deadline`). The whole
-    process gets `within`, which includes the time that Python takes to start. `Inspect.late` explains `is_late`.
+    Blocks; raises BadRequest and OSError. `project` is the directory with the `env-file`. The import usually gets
+    `seconds` (see `import_deadline`). The whole process gets `within`, which includes the time that Python takes to
+    start. `is_late` means that the bundle is already deployed (`Inspect.late`).
     """
     found = _ask(_Question(source, 0, seconds, engines, is_late=is_late), os.curdir, project, within)
     if isinstance(found, str):
@@ -94,13 +97,16 @@ def inspect_code(
 
 
 def crash_of(source: CodeSource, name: str, seconds: float) -> str:
-    """Import an operator of a folder, and say how that has crashed or hung, if it has. Blocks, and raises OSError."""
+    """Import one operator of a folder in a child process, and describe the crash or hang; empty if there is none.
+
+    Blocks, and raises OSError.
+    """
     found = _ask(_Question(source, 0, seconds, is_late=True, only=name), os.curdir, os.curdir)
     return found if isinstance(found, str) else ""
 
 
 def check_code(source: CodeSource, check: Check, seconds: float, directory: str, within: float = inf) -> Manifest | str:
-    """Return what some code or one of its files has, or what is wrong. The imports run in that working `directory`.
+    """Check code in a child process that runs in `directory`. Return its manifest, or a text that says what is wrong.
 
     Raises TimeoutError if an import without `import-timeout` has neither ended nor stalled `within` so many seconds.
     """
@@ -139,7 +145,7 @@ def _ask(question: _Question, directory: str, project: str, within: float = inf)
 
 
 def _wait_for(process: subprocess.Popen[bytes], question: _Question, within: float) -> int | None:
-    """Return the exit status of the process, or None if it is late. Raises TimeoutError."""
+    """Wait for the inspecting process, and return its exit status, or None if it is too slow. Raises TimeoutError."""
     app, ends = question.source.app, monotonic() + within
     deadline = import_deadline(lambda: activity(process.pid), app, question.seconds, monotonic())
     while not deadline.passed(monotonic()):
@@ -162,7 +168,10 @@ def _encode(message: object) -> bytes:
 def _inspect(
     folder: OperatorFolder, engines: list[str] | None, check: Check | None, labels: Collection[str] | None
 ) -> Manifest:
-    """Only files that may have operators are imported: others may be scripts. Raises _Refused."""
+    """Check an operators folder, and return its manifest. Raises _Refused.
+
+    Only files that may have operators are imported, since the others may be scripts.
+    """
     only = check.file if check else ""
     listed, candidates = folder.operators(only), folder.candidates(only)
     if only and only not in folder.files:
@@ -196,7 +205,11 @@ def _inspect(
 
 
 def _inspect_late(folder: OperatorFolder, question: _Question) -> Manifest:
-    """Complete the specs that the worker has the engines and labels for, or give them their problems."""
+    """Return the manifest of a folder that is already deployed.
+
+    Operators with incomplete specs are imported if the worker has their engine and label. An error is recorded in the
+    operator's spec.
+    """
     operators = folder.operators()
     incomplete = {name: spec for name, spec in folder.specs(operators).items() if not spec.is_complete}
     suitable = [name for name, spec in incomplete.items() if _suits(spec, question.engines, question.source.labels)]
@@ -228,7 +241,7 @@ def _invalid_options(specs: Specs, files: Mapping[str, str], check: Check | None
 
 
 def _inspect_app(code: AppCode, check: Check | None) -> Manifest:
-    """Raises _Refused and LoadingError."""
+    """Check an imported application, and return its manifest. Raises _Refused and LoadingError."""
     if check and check.only_import:
         return code.manifest()
     only = check.file if check else ""
@@ -264,7 +277,7 @@ def _inspect_app(code: AppCode, check: Check | None) -> Manifest:
 
 
 def _check_databases(found: Manifest) -> Manifest:
-    """Add the warnings about the application's SQL databases. Raises _Refused."""
+    """Check the application's SQL databases, and return the manifest with their warnings added. Raises _Refused."""
     try:
         warnings = import_module(SQL_CHECKS_MODULE).check_databases()
     except UserError as problem:
@@ -337,7 +350,7 @@ def _imitate_runner() -> None:
 
 
 def main() -> None:
-    """Answer the question on standard input."""
+    """Run the inspection that standard input describes, and write the result to standard output as JSON."""
     question = decoding.convert(json.load(sys.stdin), _Question)
     end_children_with_this_process()
     with open(os.dup(1), "wb") as result:

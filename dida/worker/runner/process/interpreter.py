@@ -8,7 +8,7 @@ import sys
 import dida
 
 _PARENT = os.path.dirname(os.path.dirname(os.path.abspath(dida.__file__)))
-"""The directory that has this very DIDA."""
+"""The directory that contains the running `dida` package."""
 
 
 def python_command(python: str, module: str, title: str = "", function: str = "main") -> list[str]:

@@ -1,4 +1,4 @@
-"""How every process for users' code begins and ends: a shared runner, a pool's, an isolated one, or an engine's."""
+"""Startup and exit code for all processes that run users' code: shared runners, pool, isolated and engine processes."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ Role = Literal["shared", "pool", "parent", "single step"]
 
 
 def print_in_order() -> None:
-    """Let both streams write to descriptor 1 line by line, so that their order is kept."""
+    """Send stdout and stderr to descriptor 1, line-buffered, so that their lines stay in order."""
     os.dup2(1, 2)
     for number, name in ((1, "stdout"), (2, "stderr")):
         stream = open(number, "w", 1, encoding="utf-8", errors="backslashreplace", closefd=False)  # noqa: SIM115
@@ -43,7 +43,10 @@ def print_in_order() -> None:
 
 
 def ignore_requests_to_stop() -> None:
-    """A terminal and systemd signal all processes at once, but the worker lets its steps finish first."""
+    """Ignore SIGINT, SIGTERM and SIGHUP.
+
+    A terminal and systemd signal all processes at once, but the worker lets its steps finish first.
+    """
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, lambda number, frame: None)  # unlike SIG_IGN, programs that it starts do not inherit it
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGHUP])  # the worker has blocked it for the start
@@ -57,7 +60,10 @@ def heed_requests_to_stop() -> None:
 
 
 def prepare_process(launch: m.Launch) -> None:
-    """Confine this process if it is an isolated one, and tie it to its parent. It must not have a second thread yet."""
+    """Apply an isolated process's limits and sandbox, and make the process exit with its parent, as `launch` says.
+
+    Call this before any second thread starts.
+    """
     if (confinement := launch.confinement) is not None:
         os.environ.update(confinement.variables, TMPDIR=confinement.temporary)
         limit(confinement.memory, confinement.seconds)
@@ -75,9 +81,10 @@ def load_code(
     role: Role = "single step",
     inherited: AppCode | None = None,
 ) -> Code:
-    """Import the code, or else tell `refuse` why that fails and exit. A crash is written to the descriptor `dump`.
+    """Import users' code and return it. On failure, call `refuse` with the reason and exit.
 
-    A forked runner has `inherited` the code, and only prepares it for its role.
+    A crash is written to the descriptor `dump`. A forked runner passes the `inherited` code, which is only prepared for
+    its role.
     """
     watch_programs()
     seconds = import_limit(launch.source.app, launch.import_timeout)
@@ -107,7 +114,10 @@ def _take_role(code: AppCode, role: Role, launch: m.Launch) -> None:
 
 
 def manifest_of(code: Code, launch: m.Launch) -> Manifest:
-    """Return what the code has. A deployment's warnings and problems are left out, since `dida deploy` prints them."""
+    """Return an application's manifest, or an empty one for a plain folder.
+
+    A deployment's warnings and problems are left out, since `dida deploy` prints them.
+    """
     if not isinstance(code, AppCode):
         return Manifest()
     try:
@@ -127,7 +137,10 @@ def clean_up() -> None:
 
 
 def _limit_wait_for_pools() -> None:
-    """The exit handler of `multiprocessing` joins its children. An idle pool must not use up the whole time to end."""
+    """Start a timer that kills the children of `multiprocessing` after CLOSE_TIMEOUT.
+
+    Its exit handler joins them, and an idle pool must not use up the whole time for exiting.
+    """
     if (multiprocessing := sys.modules.get("multiprocessing")) and multiprocessing.active_children():
         timer = Timer(CLOSE_TIMEOUT, kill_pools)
         timer.daemon = True

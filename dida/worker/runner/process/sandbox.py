@@ -1,9 +1,9 @@
-"""What an operator in a separate process can't do to its worker and its machine (`isolation = "process"`).
+"""Resource limits and sandboxes for operators that run in a separate process (`isolation = "process"`).
 
-Limits on memory, CPU time, open files and processes always hold. Where the kernel can (Landlock, Linux 6.12), it sends
-no signal to processes that it has not started. With a sandbox it also reads no file but those of Python and of the
-operators, writes none but in its temporary folder, and makes no connection: its worker has those to the storage. The
-sandbox is either Landlock, which it enters, or bubblewrap, which starts it among nothing else.
+Limits on memory, CPU time, open files and processes always hold. Where the kernel allows it (Landlock, Linux 6.12), the
+process can signal only those that it has started. In a sandbox it also reads only the files of Python and of the
+operators, writes only in its temporary folder, and makes no connections: its worker talks to the storage. The sandbox
+is either Landlock, which the process enters itself, or bubblewrap, which starts it in new namespaces.
 
 Sources: https://docs.kernel.org/userspace-api/landlock.html, https://github.com/containers/bubblewrap
 """
@@ -26,11 +26,11 @@ from dida.worker.runner.process.seccomp import LINUX, can_forbid, forbid
 
 OPEN_FILES = 1024
 MORE_PROCESSES = 500
-"""Processes and threads that the user may have beside those of the whole machine now."""
+"""The process limit (RLIMIT_NPROC) is this much above the machine's current count of processes and threads."""
 MAX_CPU = 2**31 - 1
 """The highest limit on CPU time, in seconds. A much higher one would overflow in the kernel."""
 SPARE_CPU = 2.0
-"""Seconds of CPU time beside the operator's time-out, for each core."""
+"""The seconds of CPU time per core that a process gets on top of the operator's timeout."""
 
 _CREATE, _ADD_RULE, _RESTRICT = 444, 445, 446
 _VERSION = 1
@@ -39,13 +39,13 @@ _NO_NEW_PRIVILEGES = 38
 _PARENT_DEATH_SIGNAL = 1
 _SIGNALS, _ABSTRACT_SOCKETS = 2, 1
 _SCOPED = 6
-"""The first version of Landlock that keeps signals in."""
+"""The first Landlock version that can restrict signals."""
 _CONNECTIONS = 4
-"""The first one that knows TCP."""
+"""The first Landlock version that can restrict TCP connections."""
 _ALL_OF_FILES = {1: 0x1FFF, 2: 0x3FFF, 3: 0x7FFF, 4: 0x7FFF, 5: 0xFFFF}
 _EXECUTE_AND_READ = 0b1101
 _OF_A_FILE = 0b111 | 0x4000 | 0x8000
-"""Rights that a rule on a file, not on a folder, may have: execute, write, read, truncate, ioctl."""
+"""The Landlock rights that apply to a file, as opposed to a folder: execute, write, read, truncate, ioctl."""
 _BIND_AND_CONNECT = 0b11
 READABLE = ("/usr", "/lib", "/lib64", "/bin", "/sbin", "/dev/urandom", "/proc")
 SETTINGS = ("ld.so.cache", "alternatives", "localtime", "mime.types", "nsswitch.conf", "hosts", "ssl/certs", "passwd")
@@ -66,12 +66,12 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 
 def landlock_version() -> int:
-    """Return what this kernel knows of Landlock; 0 if nothing."""
+    """Return the kernel's Landlock ABI version, or 0 if it has none."""
     return max(0, int(_libc.syscall(_CREATE, None, ctypes.c_size_t(0), _VERSION))) if LINUX else 0
 
 
 def readable(operators: str) -> list[str]:
-    """Return the files and folders that an operator in the sandbox may read: not the one in which its worker runs."""
+    """Return the files and folders that a sandboxed operator may read. The worker's working directory is not added."""
     packages = [path for path in sys.path if os.path.basename(path) in ("site-packages", "dist-packages")]
     own = os.path.dirname(os.path.abspath(dida.__file__))
     settings = [os.path.join("/etc", name) for name in SETTINGS]
@@ -80,7 +80,7 @@ def readable(operators: str) -> list[str]:
 
 
 def check(sandbox: str, operators: str, secrets: str | None) -> None:
-    """UserError if this machine can't do what the worker's option asks for, or if operators may read `secrets`."""
+    """Raise UserError if this machine does not support the sandbox, or if sandboxed operators could read `secrets`."""
     if sandbox == "none":
         return
     if not (LINUX and hasattr(os, "O_PATH")):
@@ -105,7 +105,7 @@ def _try(command: list[str]) -> None:
 
 
 def entrance(sandbox: str, operators: str, write: str, python: str = "") -> list[str]:
-    """Return the words before the command of a process that starts within the sandbox; none if it enters on its own.
+    """Return the command prefix that starts a process in bubblewrap, or an empty list for any other sandbox.
 
     `python` is the interpreter of a virtual environment, if the process uses another one than the worker.
     """
@@ -120,7 +120,10 @@ def entrance(sandbox: str, operators: str, write: str, python: str = "") -> list
 
 
 def limit(memory: int, seconds: float) -> None:
-    """Limit what this process and its children may take: bytes of memory each and of one file, and seconds."""
+    """Set the resource limits of this process, which its children inherit.
+
+    `memory` limits each process's address space and each file's size, in bytes. The CPU limit follows from `seconds`.
+    """
     cpu = min(int((seconds + SPARE_CPU) * (os.cpu_count() or 1)) + 1, MAX_CPU)
     limits = [
         (resource.RLIMIT_AS, memory),
@@ -142,7 +145,10 @@ def limit(memory: int, seconds: float) -> None:
 
 
 def enclose(sandbox: str, operators: str, write: str) -> None:
-    """Keep signals in; with a sandbox files and connections, too, but for the folders `operators` and `write`."""
+    """Restrict this process's system calls and signals, as far as the kernel allows.
+
+    In a sandbox, connections and files are restricted too. The folder `operators` stays readable, and `write` writable.
+    """
     forbid(sandbox != "")
     version = landlock_version()
     files = _ALL_OF_FILES[min(version, 5)] if sandbox == "landlock" and version else 0

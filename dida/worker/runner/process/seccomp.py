@@ -1,8 +1,8 @@
-"""System calls that the process of an operator, and its children, may not make: a filter of the kernel (seccomp).
+"""A seccomp filter that forbids some system calls to an operator's process and its children.
 
-Landlock knows files, signals and TCP alone. This keeps such a process from changing the limits of its worker. In the
-sandbox it also opens no sockets of any kind, can't leave its process group, which is killed at the end, and gets no
-memory that no limit counts.
+Landlock covers only files, signals and TCP. This filter keeps the process from changing its worker's limits. In the
+sandbox, the process also cannot open sockets, leave its process group (which is killed at the end), or get memory that
+no limit counts.
 
 Source: https://docs.kernel.org/userspace-api/seccomp_filter.html
 """
@@ -24,7 +24,7 @@ _LOAD, _EQUAL, _AT_LEAST, _RETURN = 0x20, 0x15, 0x35, 0x06
 _ALLOW, _REFUSE = 0x7FFF0000, 0x50000
 _NUMBER, _MACHINE, _FIRST_ARGUMENT = 0, 4, 16
 _OTHER_ABI = 0x40000000
-"""The numbers from here on are calls of another form (x32)."""
+"""The lowest system call number of the x32 ABI, whose calls are all refused."""
 _MACHINES = {
     # name: its code; prlimit64, sched_setattr; setsid, setpgid, memfd_create, shmget, io_uring_setup; socket, listen
     "x86_64": (0xC000003E, (302, 314), (112, 109, 319, 29, 425), (41, 50)),
@@ -33,12 +33,12 @@ _MACHINES = {
 
 
 def can_forbid() -> bool:
-    """Return True if the numbers of this machine's system calls are known here."""
+    """Return True if this is Linux on an architecture whose system call numbers the filter knows."""
     return LINUX and platform.machine() in _MACHINES
 
 
 def forbid(sandbox: bool) -> None:
-    """Forbid these calls from now on, where that is possible."""
+    """Install the seccomp filter in this process, if the machine supports it. `sandbox` selects the stricter one."""
     if not can_forbid():
         return
     machine, about_others, leaving, network = _MACHINES[platform.machine()]

@@ -12,13 +12,13 @@ T = TypeVar("T")
 
 
 def start_time(pid: int) -> str:
-    """Return what tells a process from a later one with the same id; empty if there is no such process."""
+    """Return a token that distinguishes a process from a later one with the same pid; empty if it does not exist."""
     # The hash covers the id and the start. Unlike `create_time`, it stays the same when the clock is set.
     return _ask(lambda psutil: str(hash(psutil.Process(pid))), "")
 
 
 def resident_memory(pid: int) -> int:
-    """Return the bytes of a process that are in memory, or 0."""
+    """Return a process's resident memory (RSS) in bytes, or 0 if it is unknown."""
     return _ask(lambda psutil: psutil.Process(pid).memory_info().rss, 0) if pid else 0
 
 
@@ -47,7 +47,7 @@ def _parent(pid: int) -> int:
 
 
 def _ask(question: Callable[[Any], T], default: T) -> T:
-    """Pass psutil to a function. Return the default if the process is gone or hidden, or descriptors have run out."""
+    """Return `question(psutil)`, or `default` if the process is gone or hidden, or descriptors have run out."""
     with suppress(OSError):
         import psutil
 
