@@ -1,7 +1,7 @@
-"""The steps that a worker has or had, so that a request that comes twice is executed once.
+"""Tracks a worker's current and recent steps, so that a request that arrives twice is executed once.
 
-A request is recognised by its run and position. It is new if it has a higher epoch; also if a client has had the run
-started again by another incarnation of the scheduler, which did not know the run and its epochs.
+A request is identified by its run and position. It counts as new if it has a higher epoch. Any different epoch is new
+if it comes from another incarnation of the scheduler, which did not know the run's epochs when a client resubmitted it.
 """
 
 from __future__ import annotations
@@ -17,19 +17,19 @@ from dida.protocols.wire.chains import Execute
 from dida.protocols.wire.messages import Epoch
 
 MAX_KNOWN = 50_000
-"""The most ended steps, and cancelled runs, that are remembered."""
+"""How many finished steps, and how many cancelled runs, a worker remembers."""
 
 
 class _Known(Struct, eq=False, gc=False):
     life: str
     epoch: Epoch
     request: Execute | None
-    """None when the step has ended."""
+    """The step's request, or None once the step has finished."""
     at: float
-    """The time at which it came."""
+    """When the request arrived."""
 
     def covers(self, request: Execute) -> bool:
-        """Return True if that request needs no further execution."""
+        """Return True if `request` is a duplicate of this step or is superseded by it."""
         if request.life != self.life:
             return request.epoch == self.epoch
         return request.epoch <= self.epoch
@@ -37,10 +37,10 @@ class _Known(Struct, eq=False, gc=False):
 
 @define
 class Steps:
-    """The steps of one worker."""
+    """One worker's record of its running and recently finished steps, and of cancelled runs."""
 
     duplicates: int = field(default=0, init=False)
-    """Requests that came twice."""
+    """The number of requests that were ignored as duplicate or superseded."""
     in_hand: int = field(default=0, init=False)
     """The number of steps that were accepted and have not ended."""
     _known: OrderedDict[tuple[str, int], _Known] = field(factory=OrderedDict, init=False)
@@ -52,12 +52,14 @@ class Steps:
         return known is not None and known.covers(request)
 
     def has_ended(self, request: Execute) -> bool:
-        """Return True if the step needs no further execution, and is not in hand: who has the run now is not known."""
+        """Return True if the request is for a step that has already finished here. The worker no longer knows where its
+        run is.
+        """
         known = self._known.get((request.meta.run, request.next))
         return known is not None and known.request is None and known.covers(request)
 
     def superseding(self, request: Execute) -> Epoch | None:
-        """Return the higher epoch in which the step came before; None if there is none."""
+        """Return the epoch of an earlier request for the same step if it is higher than this request's, else None."""
         known = self._known.get((request.meta.run, request.next))
         return known.epoch if known is not None and known.epoch > request.epoch else None
 
@@ -78,14 +80,14 @@ class Steps:
         return True
 
     def end(self, request: Execute) -> None:
-        """End a step; what follows it belongs to others."""
+        """Record that a step has finished. What its run does next is tracked elsewhere."""
         self.in_hand -= 1
         known = self._known.get((request.meta.run, request.next))
         if known is not None and known.request is request:
             known.request = None
 
     def requests(self, scheduler: str | None = None) -> Iterator[tuple[Execute, float]]:
-        """Return the requests in hand of that scheduler's runs, or of all, each with the time at which it came."""
+        """Yield each unfinished step's request and arrival time, optionally only for one scheduler's runs."""
         for known in self._known.values():
             if known.request is not None and scheduler in (None, known.request.meta.scheduler):
                 yield known.request, known.at
@@ -95,7 +97,7 @@ class Steps:
         self._cancelled.pop(run, None)
 
     def cancel(self, run: str) -> None:
-        """Begin nothing more of that run."""
+        """Mark a run as cancelled, so that no more of its steps start."""
         self._cancelled[run] = None
         if len(self._cancelled) > MAX_KNOWN:
             self._cancelled.popitem(last=False)

@@ -10,12 +10,15 @@ from dida.base.versions import Version
 from dida.protocols.wire.messages import Commit
 
 UNCOMMITTED = Version(1, 1)
-"""The version in which a step reads what an earlier one has written. It is never checked."""
+"""The placeholder version of a record that is read from the write buffer. It is never checked."""
 
 
 @define
 class WriteBuffer:
-    """Once it is not `usable`, the step that made it so must run on its own."""
+    """Merges the version checks and writes of consecutive atomic steps into one uncommitted transaction.
+
+    If a step cannot be merged, `usable` becomes False, and that step must run on its own.
+    """
 
     checks: dict[str, Version | None] = Factory(dict)
     writes: dict[str, list[str | None]] = Factory(dict)
@@ -24,7 +27,7 @@ class WriteBuffer:
     usable: bool = True
 
     def copy(self) -> WriteBuffer:
-        """Return a buffer for the next step, which may fail."""
+        """Return a copy for the next step to modify, so that its failure leaves this buffer intact."""
         return evolve(self, checks=dict(self.checks), writes=dict(self.writes))
 
     def add(self, checks: Mapping[str, Version | None], writes: Mapping[str, str | None]) -> None:

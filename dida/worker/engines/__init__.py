@@ -1,6 +1,7 @@
-"""Engines: clusters that execute functions for a worker, Dask and Ray. Each is a class of five calls (`Engine`).
+"""Clients for the engines, Dask and Ray: external clusters that execute functions for a worker.
 
-They know nothing of steps: a worker gives them the function and its texts. Their packages are imported by `connect`.
+Each implements the five methods of `Engine`. They know nothing of steps: a worker gives them a function and its string
+arguments. The Dask or Ray package is imported only by `connect`.
 
 Read `engine` first.
 """
@@ -10,7 +11,7 @@ from typing import Any
 
 
 def __getattr__(name: str) -> Any:
-    """In earlier releases, this was the module that is now `dida.worker.hosts.engine`."""
+    """Forward attribute lookups to `dida.worker.hosts.engine`, which had this module's name in earlier releases."""
     if name[0] == "_" or name in ("dask", "engine", "ray", "subtasks"):
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return getattr(import_module("dida.worker.hosts.engine"), name)

@@ -38,18 +38,20 @@ class Dask:
         self._execute = execute
         self._look = look
         self._loop: Any = None
-        """The thread of all clients that there will be."""
+        """The event loop thread, which is reused by every client that this object creates."""
         self._client: Any = None
         self._futures: dict[str, Any] = {}
         self._submissions = count()
-        """Makes Dask's keys unique: a task that is sent again must not get the future that was cancelled."""
+        """A counter that makes Dask's keys unique, so that a resubmitted task does not get its cancelled future."""
         self._workers: dict[str, Any] = {}
         self._pinned: dict[str, list[str]] = {}
-        """The addresses of the workers that are large enough, for tasks whose needs cannot be reserved."""
+        """For each task whose needs Dask cannot reserve, the addresses of the workers that are large enough."""
         self._mismatch = ""
 
     def connect(self, look: str) -> None:
-        """Connect to the scheduler, and look at its workers: those that are busy or silent don't count."""
+        """Connect to the scheduler, and probe whether its workers can execute steps. Busy or silent
+        ones are ignored.
+        """
         from distributed import Client, as_completed
         from distributed.utils import LoopRunner
 
@@ -78,7 +80,9 @@ class Dask:
             raise EngineRefused(next(iter(problems.values())))
 
     def survey(self) -> Survey:
-        """Return the workers' capacities. A task that is pinned to workers that have all left is given back."""
+        """Return the workers' capacities. Cancel any task whose pinned workers have all left, so that
+        it can be resent.
+        """
         try:
             workers = self._current_workers()
             if workers.keys() != self._workers.keys():
@@ -93,13 +97,16 @@ class Dask:
         return Survey(list(map(_capacity, workers.values())), self._mismatch)
 
     def _current_workers(self) -> Any:
-        """`Client.scheduler_info` would hide a dead scheduler."""
+        """Ask the scheduler for its workers. This avoids `Client.scheduler_info`, which would hide a dead scheduler."""
         if self._client.status != "running":
             raise ConnectionError("the connection is lost")
         return self._client.sync(self._client.scheduler.identity, callback_timeout=CONNECT)["workers"]
 
     async def _compare_versions(self) -> str:
-        """It uses no `Client`, which may be unable to start when the versions differ."""
+        """Describe the first Python or Dask version mismatch with the cluster, or return "" if there is none.
+
+        It uses no `Client`, which may be unable to start when the versions differ.
+        """
         from distributed import Security, rpc
         from distributed.versions import get_versions
 
@@ -112,7 +119,11 @@ class Dask:
         return next((f"the Dask {other}, this worker has {mine}" for other in others), "")
 
     def _restrictions(self, key: str, needs: Amounts) -> dict[str, Any]:
-        """Dask reserves only the resources that workers declare. For other cores and memory, choose large workers."""
+        """Return the `resources` and `workers` arguments with which Dask meets a task's needs.
+
+        Dask reserves only resources that workers declare. For other needs, the task is pinned to workers that are large
+        enough.
+        """
         able = {address: each["resources"] for address, each in self._workers.items() if fits(needs, _capacity(each))}
         declared = (
             {name: needs[canonical(name)] for name in each if canonical(name) in needs} for each in able.values()
@@ -162,7 +173,10 @@ def _versions(reply: dict[str, Any]) -> str:
 
 
 def _incompatible(probes: dict[str, Any], workers: dict[str, Any]) -> bool:
-    """Return True if no probe has run, and not for lack of a thread. Many differing versions do work together."""
+    """Return True if no probe has succeeded, and busy workers do not explain that.
+
+    A version mismatch alone proves nothing, since many differing versions work together.
+    """
     return all(probe.status != "finished" for probe in probes.values()) and any(
         probe.done() or not workers[address]["metrics"].get("task_counts", {}).get("executing")
         for address, probe in probes.items()

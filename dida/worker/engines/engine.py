@@ -1,4 +1,4 @@
-"""What every engine can do."""
+"""The interface that the Dask and Ray engines implement."""
 
 from __future__ import annotations
 
@@ -11,14 +11,16 @@ CONNECT = 5.0
 """Time-out for a connection to an engine, in seconds."""
 
 Execute = Callable[[str], None]
-"""A function that an engine's process finds by its name, and calls with one text."""
+"""The function that executes a serialized task in an engine's process, which imports it by name."""
 Look = Callable[[str], str]
-"""The same for a function that returns why this process can't execute anything; the empty string if it can."""
+"""The probe function that runs in an engine's process. It returns why that process cannot execute tasks, or ""."""
 MAX_LOOKED = 100
-"""The most processes of an engine that are asked when it is connected."""
+"""The maximum number of an engine's processes that are probed on connecting."""
 OnOver = Callable[[str, str], None]
-"""Called in any thread with the key of a task when nothing more is to be expected of it, and the reason. If that is
-empty the engine has forgotten the task, and may be given it again."""
+"""A callback, from any thread, for a task that the engine has failed or lost. It gets the task's key and the error.
+
+An empty error means that the task was lost, and may be submitted again.
+"""
 
 
 class EngineAway(Exception):
@@ -30,20 +32,20 @@ class EngineRefused(Exception):
 
 
 class Survey(NamedTuple):
-    """The capacity of each of a cluster's workers, and how its versions differ from the client's, if they do."""
+    """The result of polling a cluster: each worker's capacity, and a description of any version mismatch."""
 
     capacities: Sequence[Amounts] = ()
     mismatch: str = ""
 
 
 class Engine(Protocol):
-    """One engine. Its methods may block, and are called in one thread."""
+    """A client of a Dask or Ray cluster. Its methods may block, and are called in one thread."""
 
     def connect(self, look: str) -> None:
-        """Connect, and let processes of the engine look whether they can do its work.
+        """Connect, and probe whether the engine's processes can execute tasks. `look` is the probe's argument.
 
-        It may replace an old connection, but ends no task that is running over a sound one.
-        Raises EngineAway, and EngineRefused if none of those that reply can.
+        It may replace an old connection, but stops no task that is running over a healthy one. Raises EngineAway, or
+        EngineRefused if every process that replies fails the probe.
         """
 
     def survey(self) -> Survey:
@@ -63,5 +65,5 @@ class Engine(Protocol):
 
 
 def in_one_line(problem: object) -> str:
-    """Return what a client's exception says, at most 300 characters."""
+    """Return an exception's message as one line of at most 300 characters."""
     return " ".join(str(problem).split())[:300] or type(problem).__name__

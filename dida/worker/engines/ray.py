@@ -34,7 +34,7 @@ class Ray:
         """Tasks that may still be running after their steps, each with the time at which it is killed."""
 
     def connect(self, look: str) -> None:
-        """Connect to the cluster, and look at one of its processes."""
+        """Connect to the cluster, and probe whether one of its processes can execute steps."""
         os.environ["RAY_ENABLE_AUTO_CONNECT"] = "0"  # else a lost connection is followed by one to any cluster here
         import ray
         from ray.exceptions import GetTimeoutError, RayTaskError
@@ -95,9 +95,10 @@ class Ray:
             raise EngineAway(in_one_line(problem)) from None
 
     def abandon(self, key: str, begun: bool) -> None:
-        """Cancel a task that has not begun. One that has is killed by a later survey, unless it has returned by then.
+        """Cancel a task that has not started. A started task is killed by a later `survey`, unless it returns first.
 
-        Most are just returning, and to cancel one at that moment can crash the client's driver on the head node.
+        Most started tasks are about to return, and cancelling one at that moment can crash the client's driver on the
+        head node.
         """
         if key not in self._results:
             return
@@ -140,5 +141,5 @@ def _over(key: str, on_over: OnOver, future: Future[Any]) -> None:
 
 
 def _last_line(problem: BaseException) -> str:
-    """Return the exception's line of a traceback, which is the text of a task's error."""
+    """Return the last line of a Ray error. Its message is a traceback, so that line names the exception."""
     return in_one_line(str(problem).strip().rpartition("\n")[2])

@@ -1,4 +1,4 @@
-"""Lets code in a child of an engine's process spread its work over the cluster, or tells it why it cannot.
+"""Lets a step that runs in a child of a Dask or Ray process submit subtasks, or tells it why it cannot.
 
 Dask's `worker_client` and `get_client` work only in the process of a Dask worker. In the child they are replaced by
 functions that connect to the same scheduler, and that let the parent give up its thread meanwhile.
@@ -23,11 +23,11 @@ _OF_WORKER = ("address", "id", "name", "local_directory")
 _OF_IMPORT = ("__name__", "__spec__", "__loader__", "__builtins__")
 
 parent: ContextVar[Callable[[str], None]] = ContextVar("parent", default=lambda action: None)
-"""Has the parent's thread of the current step call `perform`."""
+"""The function that asks the parent process to call `perform(action)` in the current step's thread."""
 
 
 def dask_worker() -> dict[str, Any]:
-    """Describe the Dask worker whose task calls this; empty if there is none."""
+    """Describe the Dask worker that runs the calling task, or return {} outside a Dask worker."""
     try:
         worker = sys.modules["distributed"].get_worker()
     except (KeyError, ValueError):
@@ -47,10 +47,10 @@ def perform(action: str) -> None:
 
 
 class Subtasks(MetaPathFinder):
-    """Adapts Dask and Ray when they are imported; put it on `sys.meta_path` before that.
+    """An import hook that patches Dask and Ray for use in a child process. Install it before they are imported.
 
-    `worker` is from `dask_worker`. `before_pickling` registers with cloudpickle what the cluster cannot import.
-    With a `refusal`, an attempt to reach the cluster raises ValueError with that text.
+    `worker` is from `dask_worker`. `before_pickling` registers with cloudpickle what the cluster cannot import. With a
+    `refusal`, an attempt to reach the cluster raises ValueError with that text.
     """
 
     def __init__(self, worker: Mapping[str, Any], before_pickling: Callable[[], None], refusal: str) -> None:
@@ -118,7 +118,9 @@ class Subtasks(MetaPathFinder):
                 tell("rejoin")
 
     def _dumps(self, value: object, *, buffer_callback: Any = None, protocol: int | None = 5) -> Any:
-        """Dask tries plain pickle first, which would have its workers import the code by name."""
+        """Replace Dask's `dumps` with cloudpickle. Dask tries plain pickle first, which makes its workers import the
+        code.
+        """
         self._before_pickling()
         protocol = protocol or 5
         _pickler()(file := BytesIO(), protocol, buffer_callback if protocol >= 5 else None).dump(value)
@@ -130,7 +132,10 @@ def _pickler() -> Any:
     cloudpickle: Any = import_module("cloudpickle")
 
     def reducer_override(self: Any, value: object) -> Any:
-        """Rename the modules that go by value. The scheduler pickles them again, by name if it has such a module."""
+        """Rename each module that is pickled by value.
+
+        Dask's scheduler pickles it again, and would do so by name if it had a module of the original name.
+        """
         name = value.__name__ if type(value) is ModuleType else ""
         if name.partition(".")[0] not in cloudpickle.list_registry_pickle_by_value():
             return cloudpickle.Pickler.reducer_override(self, value)

@@ -1,4 +1,4 @@
-"""The places where a worker can have an attempt executed. A host decides only where, and how the messages travel.
+"""Hosts: the ways in which a worker executes an attempt, such as in a thread, in a child process or on an engine.
 
-Read `connection` first.
+A host decides only where the attempt runs and how its messages travel. Read `connection` first.
 """

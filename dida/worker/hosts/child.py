@@ -20,14 +20,17 @@ from dida.worker.runner import messages as m
 from dida.worker.runner.process.crashes import MAX_DUMP
 
 MAX_REST = 64
-"""The most reads of what a process has left in a pipe."""
+"""The maximum number of reads with which `take_rest` drains one pipe."""
 
 
 _numbers = count()
 
 
 class ChildProcess(ProcessProtocol):
-    """It sends the `launch` once it is connected. A subclass decides what the process's messages and its end mean."""
+    """The base protocol for exchanging JSON messages with a child process that runs users' code.
+
+    It sends `launch` on connecting. Subclasses handle the child's messages, output and exit.
+    """
 
     def __init__(self, launch: m.Launch, max_line: int) -> None:
         self.launch = launch
@@ -55,11 +58,11 @@ class ChildProcess(ProcessProtocol):
         raise NotImplementedError
 
     def on_violation(self, why: str) -> None:
-        """Deal with a process that has sent something other than a message."""
+        """Handle a process that has broken the protocol, for example by sending an invalid line."""
         raise NotImplementedError
 
     def on_exit(self, status: int) -> None:
-        """Note the end of the process, given its exit status or the negative number of its signal."""
+        """Handle the process's exit. `status` is its exit code, or the negated number of the signal that killed it."""
         raise NotImplementedError
 
     def send(self, message: m.Message) -> None:
@@ -78,7 +81,7 @@ class ChildProcess(ProcessProtocol):
                     send(self.pid, signal.SIGKILL)
 
     def take_rest(self, *descriptors: int) -> None:
-        """Read what is in these pipes now."""
+        """Read and handle the data that is already waiting in the given pipes."""
         for number in descriptors:
             with suppress(OSError):
                 for _ in range(MAX_REST):

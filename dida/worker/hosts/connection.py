@@ -1,4 +1,4 @@
-"""The worker's side of one attempt, on every host: it answers the attempt's messages, and judges how it has ended."""
+"""The worker's side of one attempt, on every host: it answers the attempt's messages and determines its outcome."""
 
 from __future__ import annotations
 
@@ -38,28 +38,38 @@ from dida.worker.runner.threads import TimedOut, within
 from dida.worker.server.run_storage import RunStorage
 
 MAX_BOUNDED_LINE = 4 * 1024 * 1024
-"""The most bytes of one line from an isolated process or from an engine."""
+"""The maximum size in bytes of one line from an isolated process or an engine."""
 MAX_BOUNDED_CALLS = 100
-"""The most storage calls that such a process may have in flight. DIDA's own code there makes one at a time."""
+"""The maximum number of storage calls in flight from an isolated or engine process. DIDA's own code makes one at a
+time.
+"""
 MAX_BOUNDED_WAIT = 600.0
-"""The seconds of waiting after which the worker no longer believes such a process that it is sending a run."""
+"""The total seconds of waiting after which an isolated or engine step can no longer pause its timeout
+by sending runs.
+"""
 NOTABLE_WAIT = 1.0
-"""The seconds from which the reason for a timeout says what the step was waiting for."""
+"""A timeout's error message names what the step was waiting for if the wait has lasted more than this many seconds."""
 LAST_STACK_TIMEOUT = 0.5
-"""The seconds for which the failure of an attempt that has timed out waits for its stack."""
+"""How many seconds the worker waits for the stack trace of an attempt that has timed out."""
 JITTER = 0.25
-"""The share by which a function's pause before a retry may be shortened."""
+"""The largest fraction by which a function's retry backoff is randomly shortened."""
 
 Host = Callable[["Connection"], Awaitable[m.Done]]
-"""Has an attempt executed somewhere. It opens the connection, and raises StepFailed if no `Done` comes in time."""
+"""A function that executes an attempt: it opens the connection, and returns the attempt's `Done` message.
+
+It raises StepFailed if none comes in time.
+"""
 
 _IMPORT = "import"
-"""The key of an attempt's wait for its import."""
+"""The key under which `Budget` tracks an attempt's wait for its import."""
 _log = Logger()
 
 
 class AttachedTurn:
-    """The turn that follows an attempt. A host that holds the flow takes it by itself, and sets `answer`."""
+    """A workflow turn that is sent along with an attempt, to be run as soon as the attempt finishes.
+
+    A host that has the workflow in memory runs the turn without a further request, and sets `answer`.
+    """
 
     def __init__(self, turn: Turn, now: float) -> None:
         self.turn = turn
@@ -74,7 +84,10 @@ class AttachedTurn:
 
 
 class Connection:
-    """`limit` is the attempt's timeout, in seconds. All methods run on the reactor's thread."""
+    """The worker's end of the message exchange with one attempt, wherever that runs.
+
+    `limit` is the attempt's timeout, in seconds. All methods run on the reactor's thread.
+    """
 
     def __init__(
         self,
@@ -92,23 +105,29 @@ class Connection:
         self.budget = budget
         self.printed = printed
         self.abort: tuple[m.Interruption, str] | None = None
-        """If this is set, the abort hooks are called for an earlier attempt, in place of the operator."""
+        """The cause and message of an earlier attempt's interruption. If set, the abort hooks run instead of the
+        operator.
+        """
         self.attached: AttachedTurn | None = None
         self.done: Deferred[Any] = Deferred()
-        """It fires when the attempt has really ended, which may be long after its timeout."""
+        """Fires when the attempt has really finished, which may be long after its timeout."""
         self.is_open = False
         """True from `Start` until `Done`, or until the attempt's process is lost."""
         self.interruption: tuple[m.Interruption, str] | None = None
         """Why the worker has stopped waiting for the attempt, with the text for the abort hooks."""
         self.is_overdue = False
-        """True if its time is up, and its process lives on only to say where it is."""
+        """True if the attempt has timed out, and its process is kept alive only to report its stack."""
         self.is_heard = False
-        """True if the attempt has failed by itself, so that its middleware has seen an error."""
+        """True if no abort hooks are needed: the attempt has failed by itself, so its middleware saw the error, or was
+        declined.
+        """
         self.on_run_wait: Callable[[Budget], None] | None = None
         """Called when the attempt begins or ceases to wait for other runs."""
         self.on_close: Callable[[], None] | None = None
         self.on_timeout_change: Callable[[float], None] | None = None
-        """A host that can kill the attempt sets this. It gets the seconds that the step allows itself from now on."""
+        """Called with the new timeout, in seconds, when the step sets its own. Hosts that can kill the attempt set
+        this.
+        """
         self._now = storage.now
         self._waited_before = 0.0
         self._import: ProgressDeadline | None = None
@@ -126,7 +145,10 @@ class Connection:
 
     @property
     def seconds(self) -> float:
-        """The timeout after any wait for a thread or a process, which a fixed deadline includes."""
+        """The attempt's effective timeout: `limit`, capped by the time left to the run's deadline if that applies.
+
+        Time spent waiting for a thread or a process counts against a fixed deadline.
+        """
         return self.limit if self.budget.exempt else min(self.limit, self.budget.granted)
 
     @property
@@ -136,7 +158,10 @@ class Connection:
 
     @property
     def awaited_runs(self) -> bool:
-        """True while the attempt cannot end without other runs. One that only polls them may be working meanwhile."""
+        """True while the attempt cannot finish until other runs do.
+
+        Polling normally does not count, because the attempt may be working meanwhile.
+        """
         awaited = self.budget.awaited
         if awaited is None or awaited.will_time_out(self._now(), self.budget.lends_until):
             return False
@@ -160,7 +185,10 @@ class Connection:
         return timeout.extension(now)
 
     def _may_stop_clock(self) -> bool:
-        """Code that is not trusted could claim to be sending for ever."""
+        """Return True if sending a run may pause the attempt's timeout.
+
+        Isolated and engine steps have limits, since untrusted code could claim to be sending for ever.
+        """
         is_modest = len(self._sends) < MAX_BOUNDED_CALLS and self.waited < MAX_BOUNDED_WAIT
         return is_modest or self._transport != "bounded lines"
 
@@ -188,7 +216,9 @@ class Connection:
             self.on_run_wait(self.budget)
 
     def _on_importing(self, message: m.Importing) -> None:
-        """An import stops the clock once in an attempt, and only while its process makes progress."""
+        """Pause or resume the timeout for an import. It pauses once per attempt, and only while the process makes
+        progress.
+        """
         now = self._now()
         if message.is_over:
             self.budget.end_wait(_IMPORT, now)
@@ -197,7 +227,7 @@ class Connection:
             self.budget.begin_wait(_IMPORT, "an import", now)
 
     def open(self, id: int, send: Callable[[m.Message], object], transport: m.Transport) -> m.Start:
-        """Return the message that begins the attempt. `send` gets all further ones."""
+        """Open the connection, and return the `Start` message for the attempt. Later messages go through `send`."""
         self._id = id
         self._send = send
         self._transport = transport
@@ -278,20 +308,20 @@ class Connection:
             then()
 
     def close(self) -> None:
-        """End the exchange of messages. A host calls this if it has got the `Done` by itself."""
+        """Stop exchanging messages. A host calls this if it has obtained the `Done` message directly."""
         self.is_open = False
         self._send = _drop
         if self._stack_waiters:
             self._on_stack("")
 
     def lose(self, problem: StepFailed) -> None:
-        """End the attempt, because its process has ended or has broken the rules."""
+        """Fail the attempt because its process has exited or has violated the protocol."""
         if self.is_open:
             self.interruption = self.interruption or ("lost", f"the step {problem}")
             self._close(Failure(problem))
 
     def allow_repetition(self) -> None:
-        """Let a repeatable step begin anew after the loss of its process, as it would after that of its worker."""
+        """Let a repeatable step start over after its process is lost, just as if its worker had been lost."""
         if self.budget.is_repeatable and not self.interruption:
             self._has_begun = False
 
@@ -302,7 +332,7 @@ class Connection:
             self._send(m.End(self._id, why))
 
     def timed_out(self, remark: str = "") -> StepFailed:
-        """Give the attempt up, and return its failure."""
+        """Abandon the attempt because it has timed out, and return the error, which names the limit that applied."""
         policy, budget, seconds = self.policy, self.budget, self.seconds
         if self.waited and not budget.flexible and budget.left(self._now()) <= 0:
             seconds, cause = budget.granted, "the run's deadline"
@@ -325,7 +355,7 @@ class Connection:
         return failed
 
     def found_none_free(self, what: str, seconds: float, count: int, option: str) -> StepFailed:
-        """Return the failure of an attempt that has waited for a thread or a process until its run's deadline."""
+        """Return the error for an attempt that got no free thread or process before its run's deadline."""
         plural = "processes" if what == "process" else f"{what}s"
         failed = StepFailed(
             f"found no free {what} within {seconds:.1f} s ({count} {plural}; raise {option})", kind=FailureKind.TIMEOUT
@@ -337,7 +367,7 @@ class Connection:
     # --- where the attempt is ---------------------------------------------------------------------
 
     def ask_for_stack(self) -> None:
-        """Ask where the attempt is, for the traceback of its timeout. A silent runner is asked only once."""
+        """Request the attempt's current stack, for a timeout's traceback, unless an earlier request is unanswered."""
         self._last_stack = ""
         self._waited_for_threads = 0.0
         if not self._is_stack_asked:
@@ -345,12 +375,16 @@ class Connection:
             self._send(m.AskStack(self._id))
 
     async def stack(self, deadlines: Deadlines, seconds: float) -> str | None:
-        """Return the attempt's frames, which are empty unless it is running, or None if no answer comes in time."""
+        """Request and return the attempt's stack trace. It is "" if the attempt is not running, and None after a
+        timeout.
+        """
         self.ask_for_stack()
         return await self._await_stack(deadlines, seconds)
 
     async def timed_out_in_process(self, deadlines: Deadlines) -> StepFailed:
-        """Return the failure of an attempt whose process is about to be killed, once that has said where it is."""
+        """Wait briefly for the stack of a timed-out attempt whose process is about to be killed, and
+        return its error.
+        """
         self.is_overdue = True
         await self.stack(deadlines, LAST_STACK_TIMEOUT)
         return self.timed_out()
@@ -361,7 +395,7 @@ class Connection:
         self._explain(failed, await self._await_stack(deadlines, LAST_STACK_TIMEOUT) or "")
 
     def _explain(self, failed: StepFailed, stack: str) -> None:
-        """Add what a timed-out attempt has answered to `ask_for_stack`."""
+        """Add the attempt's stack to its timeout error, and mention a long wait for asyncio's executor."""
         waited, self._waited_for_threads = self._waited_for_threads, 0.0
         if waited >= self.seconds / 10:
             remedy = "raise executor-threads under [worker]"
@@ -390,12 +424,12 @@ class Connection:
     # --- for the worker ---------------------------------------------------------------------------
 
     def ask_to_stop(self) -> None:
-        """Let `ctx.cancelled` become true, and still wait for the outcome."""
+        """Ask the attempt to stop cooperatively, by setting `ctx.cancelled`. Its outcome is still awaited."""
         if self.is_open:
             self._send(m.StopSoon(self._id))
 
     def tell_aborted(self) -> None:
-        """Let an attempt that was given up know that the abort hooks are called for it."""
+        """Tell an abandoned attempt that is still running that its abort hooks are being called."""
         if self.is_open and self.interruption:
             self._send(m.End(self._id, self.interruption[0], aborted=True))
 
@@ -457,7 +491,9 @@ class Connection:
         raise failed
 
     def _check_storage(self) -> None:
-        """Raise what ends the execution, whatever the operator has made of it."""
+        """Raise if a storage call found the step superseded, lost or nondeterministic, even if the operator caught the
+        error.
+        """
         storage = self.storage
         if storage.superseded is not None:
             raise StepSuperseded(storage.superseded)
@@ -474,7 +510,7 @@ class Connection:
         return problem
 
     async def _relieve_journal(self) -> None:
-        """Store the entries that are too many to travel with the run."""
+        """Move journal entries to the storage when they are too many to send along with the run."""
         try:
             await self.storage.relieve()
         except DidaError as problem:
@@ -553,4 +589,4 @@ def _mark_of(history: History, output: str) -> Mark:
 
 
 def _drop(message: m.Message) -> None:
-    """Nobody listens before the attempt has begun, or after it has ended."""
+    """Discard a message. This stands in for `send` while the connection is not open."""

@@ -1,8 +1,8 @@
-"""The host for Dask and Ray: an attempt runs on the cluster, and its messages travel inside the `step` verb.
+"""The host for Dask and Ray: an attempt runs on the cluster, and its messages travel inside `step` requests.
 
-The worker owns such a step as it owns any other: the timeout, the retries and the storage calls are here. The engine
-gets a text with a ticket, and the process that executes it connects and shows that ticket. The first one to do so has
-the step, so an engine that starts a task twice executes it once. The end of that connection is the end of the attempt.
+As for any other step, the worker handles the timeout, the retries and the storage calls. The engine gets a serialized
+task with a secret ticket, and the process that executes it connects back and presents that ticket. Only the first to do
+so gets the step, so a task that the engine starts twice is executed once. Closing that connection ends the attempt.
 """
 
 from __future__ import annotations
@@ -41,11 +41,14 @@ from dida.worker.runner.storage import ENDED
 PREPARING_TIMEOUT = 30.0
 """The seconds for which a step waits after a process has said that it is preparing the code."""
 HOLD_REPLY = 0.5
-"""The most seconds for which a reply waits for the result of a storage call. The process polls for a later result."""
+"""How many seconds a reply may be held back for a storage call's result. After that, the process polls for it."""
 
 
 class _Step:
-    """An attempt that an engine has, or is to get. `parts` are those of its bundle, if it has one."""
+    """The worker's state for one attempt that is queued for an engine or running there.
+
+    `parts` are the chunks of its code bundle, if it has one.
+    """
 
     def __init__(self, reactor: Any, link: EngineLink, connection: Connection, parts: Sequence[bytes]) -> None:
         self.link = link
@@ -55,7 +58,7 @@ class _Step:
         self.ending: Deferred[m.Done] = Deferred()
         self.timer = reactor.callLater(finite(connection.limit), self._late)
         self.timeout: Timeout | None = None
-        """It is set when a process begins the attempt."""
+        """The execution timeout, or None until a process starts the attempt."""
         self._reactor = reactor
         self._held: IDelayedCall | None = None
         self._outbox: list[m.Message] = []
@@ -65,7 +68,7 @@ class _Step:
         connection.done.addBoth(self._end)
 
     def fail(self, why: str, error_start: int = 0) -> None:
-        """End an attempt that no process has begun."""
+        """Fail an attempt that no process has started."""
         self.connection.receive(m.Done(1, m.Failed(why, error_start=error_start)))
 
     def _end(self, ending: m.Done | Failure) -> None:
@@ -86,7 +89,9 @@ class _Step:
             self.fail(FAILED_WITH + error, len(FAILED_WITH))
 
     def exchange(self, messages: list[m.FromAttempt]) -> Deferred[Reply]:
-        """Take the attempt's messages, and reply with the worker's. The reply waits for the result of a call."""
+        """Handle the attempt's messages, and reply with the worker's. The reply waits briefly for a storage call's
+        result.
+        """
         self._answer()
         reply: Deferred[Reply] = Deferred()
         self._reply = reply
@@ -114,16 +119,16 @@ class _Step:
 
 
 class EngineSteps:
-    """The steps of one worker that engines execute. `engines` are those of the worker, by their names."""
+    """Executes a worker's steps on Dask or Ray. `engines` maps each engine's name to its client."""
 
     def __init__(self, reactor: Any, me: NodeAddress, engines: Mapping[str, Engine]) -> None:
         self._reactor = reactor
         self._me = me
         self._links = {name: EngineLink(reactor, name, engine) for name, engine in engines.items()}
         self._steps: dict[str, _Step] = {}
-        """The steps by their tickets. One that has begun stays until its process closes the connection."""
+        """The steps by ticket. A started step stays until its process closes the connection."""
         self._look = token_urlsafe(32)
-        """The ticket by which processes of engines look whether they can execute steps."""
+        """The ticket with which an engine's processes test that they can reach this worker and have its versions."""
 
     @property
     def names(self) -> Sequence[str]:
@@ -141,7 +146,7 @@ class EngineSteps:
             link.start(self._home(self._look))
 
     def stop(self) -> None:
-        """Leave them."""
+        """Disconnect from the engines."""
         for link in self._links.values():
             link.stop()
 
@@ -151,7 +156,7 @@ class EngineSteps:
         return Home(id=self._me.id, address=str(self._me.address), ticket=ticket, authority=authority, cluster=cluster)
 
     async def execute(self, code: Mapping[str, bytes] | EngineBundle, connection: Connection) -> m.Done:
-        """See `dida.worker.hosts.connection.Host`. `code` is a bundle, or files from the worker's own folder.
+        """Execute an attempt on its engine, as a `Host`. `code` is a bundle, or files from the worker's own folder.
 
         The step's timeout applies twice: to the wait for a process, and then to the execution. The wait is extended
         while the engine is busy with this worker's other steps, or prepares the code.
@@ -233,6 +238,6 @@ class EngineSteps:
         return ok()
 
     def _mismatch(self, there: str) -> Error | None:
-        """Return the error for a process with other versions than this one."""
+        """Return an error if the remote process's versions, `there`, differ from this worker's."""
         text = f"has {there}, {self._me.id} has {versions()}: install the same"
         return None if there == versions() else Error(BAD_REQUEST, (text,))

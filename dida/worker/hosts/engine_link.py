@@ -22,11 +22,11 @@ from dida.worker.runner.threads import Threads, TimedOut
 RECONNECT_PAUSE = 1.0
 """The seconds before another attempt to reach an engine."""
 REFUSED_PAUSE = 10.0
-"""The seconds before another attempt if its processes cannot execute steps, which somebody must mend first."""
+"""The seconds before reconnecting to an engine whose processes cannot execute steps, which needs a manual fix."""
 RESEND_PAUSE = 0.2
 """The seconds before a task that the engine has lost is sent again."""
 SURVEY_INTERVAL = 2.0
-"""The seconds between two checks that a connected cluster is alive, and of which workers it has."""
+"""The seconds between two polls of a connected cluster for its liveness and its workers."""
 CLIENT_TIMEOUT = 60.0
 """The seconds after which a call of an engine's client counts as failed."""
 
@@ -35,18 +35,18 @@ _log = Logger()
 
 @define(eq=False)
 class EngineTask:
-    """What a link knows of a step."""
+    """The state that an `EngineLink` tracks for one step."""
 
     needs: Amounts
     fail: Callable[[str], None]
-    """Ends a step that has not begun, with the reason."""
+    """Fails the step with the given reason, before it has started."""
     begun: bool = False
     held: bool = False
-    """True while it is not submitted, for example because no known worker of the cluster fits its needs."""
+    """True while the task is held back from the engine, for example because no known cluster worker fits its needs."""
 
 
 class EngineLink:
-    """One engine. It is connected, and connected again whenever it was away; tasks wait for that."""
+    """A self-reconnecting connection to one engine. Tasks that are submitted during an outage wait for it."""
 
     def __init__(self, reactor: Any, name: str, engine: Engine) -> None:
         self.name = name
@@ -54,7 +54,9 @@ class EngineLink:
         self.running: set[str] = set()
         """The tickets of the steps that the engine is executing for this worker."""
         self.busy_until = 0.0
-        """The time by which the steps that it has begun must have ended."""
+        """The time until which the engine may be busy with this worker's steps. Queued steps keep
+        waiting until then.
+        """
         self._reactor = reactor
         self._engine = engine
         self._threads = Threads(reactor, 1)
@@ -62,7 +64,7 @@ class EngineLink:
         self._look = ""
         self._capacities: Sequence[Amounts] = ()
         self._calls: set[Deferred[Any]] = set()
-        """Calls of its client that have not returned."""
+        """The pending calls to the engine's client."""
         self._pause: IDelayedCall | None = None
         self._connecting = False
         self._refused = False
@@ -74,7 +76,7 @@ class EngineLink:
         self._reconnect()
 
     def submit(self, key: str, task: Task, step: EngineTask) -> None:
-        """Give the engine a task, as soon as it is there."""
+        """Submit a task as soon as the engine is connected. Fail it if the engine's processes cannot execute steps."""
         self._tasks[key] = task, step
         if self._refused:
             self._refuse()
@@ -87,7 +89,7 @@ class EngineLink:
         self._do(lambda: self._engine.abandon(key, step.begun)).addErrback(_logged)
 
     def stop(self) -> None:
-        """Leave the engine, without waiting for it."""
+        """Disconnect from the engine in the background."""
         self._stopped = True
         for call in list(self._calls):
             call.cancel()
@@ -104,7 +106,7 @@ class EngineLink:
         self._pause = self._reactor.callLater(seconds, call)
 
     def _do(self, call: Callable[[], object]) -> Deferred[Any]:
-        """Call the engine's client, in the thread for that."""
+        """Run a blocking call to the engine's client in the link's own thread."""
         result = self._threads.run(call, CLIENT_TIMEOUT, CLIENT_TIMEOUT)
         self._calls.add(result)
         return result.addBoth(self._done, result)
@@ -165,7 +167,9 @@ class EngineLink:
             self._reconnect()
 
     def _over(self, key: str, problem: str) -> None:
-        """The engine expects nothing more of a task: it has failed to begin it, or has lost it before."""
+        """Handle a task that the engine has failed or lost. Unless it had started, fail its step or arrange to resend
+        it.
+        """
         if key not in self._tasks:
             return
         _, step = self._tasks[key]
@@ -178,7 +182,7 @@ class EngineLink:
             self._after(RESEND_PAUSE, self._survey)
 
     def _reconnect(self) -> None:
-        """Connect, and again after a while if that fails; then send all tasks that have not begun."""
+        """Connect, retrying until that succeeds, and then submit all tasks that have not started."""
         if not (self._connecting or self._stopped):
             self._connecting = True
             self._cancel_pause()

@@ -16,7 +16,10 @@ ORDINARY_WORD = re.compile(
     r"|(?<![A-Z])(HOT|TURN|LOW|LAC|MIC|HIC|SMO|FLUN|MALAR|SAN|VAL|SORT)KEY",
     re.IGNORECASE,
 )
-"""Words that only look like secrets. They are exceptions, so that an unknown name such as STRIPEKEY stays filtered."""
+"""Matches harmless words, such as MONKEY, that `SECRET` would flag.
+
+Listing the exceptions keeps an unknown name such as STRIPEKEY filtered.
+"""
 URL_WITH_PASSWORD = re.compile(r"://[^/@:]*:[^/@]*@")
 
 
@@ -25,7 +28,9 @@ def _is_secret(name: str, value: str) -> bool:
 
 
 def _variables(secret: bool, among: Mapping[str, str] = os.environ) -> dict[str, str]:
-    """Return those that look like secrets, or the others; none of DIDA."""
+    """Return the variables that look like secrets, or, if `secret` is False, the others. `DIDA_*` is
+    always left out.
+    """
     return {
         name: value
         for name, value in among.items()
@@ -34,13 +39,18 @@ def _variables(secret: bool, among: Mapping[str, str] = os.environ) -> dict[str,
 
 
 def environment(python: str = "") -> dict[str, str]:
-    """Return the environment of operators: this process's, without secrets. Another `python` has its own packages."""
+    """Return the environment for isolated steps: this process's, without secrets.
+
+    `sys.path` is passed on as PYTHONPATH, unless `python` names another interpreter, which has its own packages.
+    """
     inherited = _variables(secret=False) | EMPTY_THREAD_CONTEXTS
     return inherited if python else {**inherited, "PYTHONPATH": os.pathsep.join(each for each in sys.path if each)}
 
 
 def further_variables(from_file: Mapping[str, str], pass_env: Iterable[str]) -> dict[str, str]:
-    """Return what one process gets besides `environment`: the `env-file`'s variables, and the secrets that it names."""
+    """Return an isolated step's extra variables: the `env-file`'s non-secret ones, and the secrets that match
+    `pass_env`.
+    """
     secrets = {
         name: value
         for pattern in pass_env

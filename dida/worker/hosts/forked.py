@@ -24,7 +24,7 @@ from dida.worker.runner.code.source import CodeSource
 from dida.worker.runner.policy import ExecutionPolicy
 
 THREADS_IDLE_TIMEOUT = 3.0
-"""The seconds after which an unused runner with threads is closed, if all the application's operators are pooled."""
+"""The idle seconds after which the shared, threaded runner is closed, if all operators run in the process pool."""
 
 ReadFiles = Callable[[], dict[str, bytes]]
 
@@ -32,7 +32,7 @@ ReadFiles = Callable[[], dict[str, bytes]]
 def runners_for(
     settings: RunnerSettings, source: CodeSource, directory: str, read_files: ReadFiles | None = None
 ) -> Runners:
-    """Return the kind of `Runners` that the code asks for."""
+    """Return a `ForkedRunners` if the application forks its runners, or else a plain `Runners`."""
     kind = ForkedRunners if is_forking(source.app) else Runners
     return kind(settings, source, directory, read_files)
 
@@ -53,7 +53,7 @@ class ForkedPool(Pool):
         return self._started >= self.size or bool(self.problem)
 
     def on_new_parent(self, manifest: Manifest) -> None:
-        """Take the size that the application asks for, and forget the failures under an earlier parent."""
+        """Reset the pool for a new parent process: adopt the size in its manifest, and forget earlier failures."""
         wanted = manifest.pool.processes if manifest.pool else 0
         self.size = self._settings.pool_size(wanted) if any(spec.is_pooled for spec in manifest.specs.values()) else 0
         self._started = 0
@@ -96,7 +96,7 @@ class ForkedPool(Pool):
 
 
 class ForkedRunners(Runners):
-    """The parent process and its children."""
+    """Manages a parent process that imports the application once, and the runners that are forked from it."""
 
     pool: ForkedPool
 
@@ -119,7 +119,7 @@ class ForkedRunners(Runners):
 
     @property
     def ends_pool_first(self) -> bool:
-        """False, since the parent waits for its children."""
+        """False: the pool need not be stopped first, because the parent process waits for its children."""
         return False
 
     async def find(self, name: str, file: str, budget: Budget) -> ExecutionPolicy:
@@ -147,7 +147,7 @@ class ForkedRunners(Runners):
         self._parent.fork(runner, role)
 
     def maintain_pool(self) -> None:
-        """Fill the pool, and report whether its processes can start."""
+        """Fork missing pool processes, record any startup failure, and tell the parent once the pool is warm."""
         parent = self._parent
         if parent is None or not parent.usable:
             return
@@ -159,7 +159,7 @@ class ForkedRunners(Runners):
             self._announce_change()
 
     def check_parent(self) -> None:
-        """Kill a parent that no longer serves its children."""
+        """Kill the parent process if it is too slow to fork or reap its children."""
         if self._parent is not None:
             self._parent.kill_if_blocked()
 
@@ -175,7 +175,10 @@ class ForkedRunners(Runners):
             self._parent = None if parent is None or parent.ended else parent
 
     async def _warm_parent(self) -> None:
-        """Wait for the import and for the pool, which both have a deadline. Raises StepFailed."""
+        """Start the parent if needed, and wait until it has imported the code and started its pool.
+
+        Both stages have a deadline. Raises StepFailed.
+        """
         self._start_parent()
         while self._parent is None or not self._parent.is_warm:
             self._check_import()
@@ -227,6 +230,9 @@ class ForkedRunners(Runners):
             super()._review(runner)
 
     def _has_only_pooled_operators(self) -> bool:
-        """DIDA's own operators do not count, because they keep nothing between steps."""
+        """Return True if all of the application's operators run in the process pool.
+
+        DIDA's own do not count, because they hold no state between steps.
+        """
         manifest = self.manifest or Manifest()
         return all(spec.is_pooled or name.startswith("dida.") for name, spec in manifest.specs.items())

@@ -22,11 +22,11 @@ from dida.worker.runner.process.fork_server import DESCRIPTORS
 REQUEST_TIMEOUT = 1.0
 """The seconds within which the server must take a request."""
 Lost = Callable[[int], None]
-"""Receives an error number when a process could not be started, or nobody knows what has become of it."""
+"""A callback for a process that could not be forked. It gets the errno, or 0 if the fork server was lost."""
 
 
 class Forked:
-    """One process, as the transport of its ProcessProtocol."""
+    """The Twisted transport of a child that another process has forked on the worker's behalf."""
 
     def __init__(self, reactor: Any, protocol: ProcessProtocol, lost: Lost, ends: Mapping[int, int]) -> None:
         self.pid: int | None = None
@@ -40,13 +40,13 @@ class Forked:
         }
 
     def started(self, pid: int) -> None:
-        """The server has forked it."""
+        """Record the pid of the newly forked process, and kill it if that was already requested."""
         self.pid = pid
         if self._killed:
             self.signalProcess("KILL")
 
     def ended(self, status: int) -> None:
-        """It has ended, with a status of `waitpid`."""
+        """Report the process's exit to its protocol, given the `waitpid` status."""
         self._ended = True
         code = os.waitstatus_to_exitcode(status)
         reason = ProcessTerminated(code, None, status) if code > 0 else ProcessTerminated(None, -code, status)
@@ -121,7 +121,7 @@ class Forks(Protocol):
         return mine
 
     def stop(self) -> None:
-        """Let the server end."""
+        """Close the connection, which makes the fork server exit."""
         if self._control is not None:
             self._control = None
             assert self.transport is not None
@@ -142,7 +142,7 @@ class Forks(Protocol):
                 process.lost(int(value))
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
-        """The server has ended: the next process gets another one."""
+        """Report all of the fork server's processes as lost. The next `start` launches a new server."""
         self._control = None
         self._read = b""
         processes, self._processes = self._processes, {}

@@ -1,4 +1,4 @@
-"""Starts, watches and ends the runners of one kind for one version of users' code."""
+"""Starts, monitors and stops a group of runners: child processes that execute one version of users' code."""
 
 from __future__ import annotations
 
@@ -31,17 +31,19 @@ from dida.worker.server.step_log import LogOfSteps
 
 MIN_IMPORT_TIMEOUT = 20.0
 IMPORT_MARGIN = 5
-"""The seconds by which an import may take longer than an operator."""
+"""The default import timeout is at least this many seconds longer than `RunnerSettings.timeout`."""
 RETRY_IMPORT_AFTER = 5.0
 """Seconds for which a failed import is not tried again."""
 MAX_IMPORT_PAUSE = 60.0
-"""That pause doubles with each import in a row that has failed, up to so many seconds."""
+"""The longest pause, in seconds, before a failed import is retried. The pause doubles with each consecutive failure."""
 MAX_SLOW_IMPORTS = 3
-"""Without `import-timeout`, steps wait until so many imports in a row have been too slow."""
+"""After this many consecutive imports have timed out, steps stop waiting for a retry. With `import-timeout`, they never
+wait.
+"""
 ANNOUNCEMENT_TIMEOUT = 1.0
-"""The seconds for which a worker without steps waits until its runners have announced its shutdown."""
+"""How many seconds a stopping worker without steps waits for its runners to acknowledge the shutdown notice."""
 TICK = 0.5
-"""The seconds between two looks at the runners."""
+"""The seconds between two health checks of the runners."""
 
 _log = Logger()
 
@@ -56,7 +58,7 @@ class ImportPostponed(StepFailed):
 
 @frozen
 class RunnerLimits:
-    """A runner that reaches one of these is replaced. With 0 there is no limit."""
+    """The step count and memory size at which a runner is replaced. 0 means no limit."""
 
     steps: int = 0
     memory: int = 0
@@ -65,11 +67,11 @@ class RunnerLimits:
 
 @frozen
 class RunnerSettings:
-    """What all runners of a worker share."""
+    """The configuration and resources that all runners of a worker share."""
 
     reactor: Any
     threads: Threads
-    """Counts the steps in the threads of all runners and of the worker itself."""
+    """The worker-wide limit on steps that run in threads, whether in a runner or in the worker itself."""
     loading: Threads
     log: LogOfSteps
     timeout: float
@@ -79,7 +81,7 @@ class RunnerSettings:
     engines: tuple[str, ...]
     labels: tuple[str, ...]
     processes: Slots
-    """Counts the steps in the pools of all versions."""
+    """The worker-wide limit on steps that run in process pools, across all code versions."""
     limits: RunnerLimits
     pool_size: Callable[[int], int]
     """Returns the size of this worker's pool, given `PoolDefaults.processes`."""
@@ -90,7 +92,11 @@ class RunnerSettings:
 
 
 class RunnerGroup:
-    """`directory` is where the application's `env-file` is. A subclass decides which runner gets which work."""
+    """The base class for a set of runner processes that execute the same code version.
+
+    It starts and monitors them, and backs off after failed imports. Subclasses assign the work. `directory` holds the
+    application's `env-file`.
+    """
 
     kind = RunnerProcess
 
@@ -102,7 +108,7 @@ class RunnerGroup:
         self.variables: dict[str, str] = {}
         """The variables of the `env-file`."""
         self.explain: Callable[[str], str] = str
-        """Adds what the runner cannot know to the reason for a failed import."""
+        """A hook that adds context, which the runner lacks, to the error message of a failed import."""
         self._settings = settings
         self._reactor = settings.reactor
         self._directory = directory
@@ -114,9 +120,9 @@ class RunnerGroup:
         self._failed_imports = 0
         self._retry_at = float("-inf")
         self._lack = ""
-        """What the worker lacked to start the last runner."""
+        """The system resource whose shortage kept the last runner from starting, if any."""
         self._told: set[RunnerProcess] | None = None
-        """The runners that know of the worker's shutdown, once that has begun."""
+        """The runners that have been told of the worker's shutdown, or None before the shutdown."""
         self._ticks = LoopingCall(self._tick)
         self._ticks.clock = self._reactor
 
@@ -138,11 +144,11 @@ class RunnerGroup:
 
     @property
     def expects_import(self) -> bool:
-        """True if the last import was too slow, but there is still hope for the next one."""
+        """True if the last import timed out, but steps should still wait for the next try."""
         return 0 < self.slow_imports < MAX_SLOW_IMPORTS and not import_timeout(self.source.app, 0)
 
     def holdups(self) -> list[str]:
-        """Describe how steps are stopping others that share their runner."""
+        """Return a warning for each case of a step blocking others in the same runner."""
         return []
 
     def close(self) -> None:
@@ -151,9 +157,9 @@ class RunnerGroup:
             runner.close()
 
     def announce_stop(self) -> list[Deferred[Any]]:
-        """Tell the runners, and all later ones, that the worker is shutting down. Return their answers.
+        """Tell current and future runners that the worker is shutting down. Return a Deferred for each acknowledgement.
 
-        Only a framework with a pool of its own has anything to do then.
+        Only the runners of a framework with its own pool are told, since others have nothing to do.
         """
         told = self._told = self._told or set()
         answers = []
@@ -170,15 +176,15 @@ class RunnerGroup:
         asked.cancel()
 
     def wait_for_end(self, ends: float) -> None:
-        """Block until the runners, which were closed, have ended, or until the time `ends`."""
+        """Block until the closed runners have exited, or until the time `ends`."""
         for runner in self._all:
             runner.wait_for_end(ends)
 
     def kill_steps(self, run: str) -> None:
-        """Kill the processes that a run's steps have to themselves."""
+        """Kill any process that is executing only a step of this run."""
 
     def stop(self, ends: float) -> None:
-        """End the runners, which were closed, as the worker ends. Their time to end is over at `ends`."""
+        """At worker shutdown, wait for the closed runners to exit, and kill those that overrun the deadline `ends`."""
         if self._ticks.running:
             self._ticks.stop()
         for runner in sorted(self._all, key=lambda each: each.time_to_end):  # a parent waits for its stuck children
@@ -248,7 +254,7 @@ class RunnerGroup:
             self._ticks.start(TICK, now=False)
 
     def _needs_ticks(self) -> bool:
-        """Return True while the passing of time alone can call for an action."""
+        """Return True while the runners need periodic checks."""
         return True
 
     def _on_failed(self, why: str, was_too_slow: bool = False) -> None:
@@ -307,7 +313,10 @@ class RunnerGroup:
         return self._settings.limits
 
     def _is_used_up(self, runner: RunnerProcess) -> bool:
-        """Return True if a runner has reached a limit. Each gets some work, however large its import is."""
+        """Return True if a runner has reached its step or memory limit.
+
+        The memory limit applies only once it has done some work, however large its import is.
+        """
         limits = self._limits
         if 0 < limits.steps <= runner.steps_begun:
             return True

@@ -50,12 +50,14 @@ _log = Logger()
 
 @frozen
 class Bounds:
-    """What each isolated process of a worker may take."""
+    """The memory limit and the sandbox for each isolated process of a worker."""
 
     memory: int = 2**40
     """The bytes of address space."""
     sandbox: str = ""
-    """With `landlock` or `bwrap` the process has no files but its own, and no connections."""
+    """The sandbox, `landlock` or `bwrap`, that denies the process connections and all files but its own. Empty for
+    none.
+    """
 
 
 class IsolatedProcess(ChildProcess):
@@ -65,7 +67,7 @@ class IsolatedProcess(ChildProcess):
         super().__init__(launch, MAX_BOUNDED_LINE)
         assert launch.confinement is not None
         self.loaded: Deferred[None] = Deferred()
-        """It fires when the process has imported the code, or has ended."""
+        """Fires when the process has imported the code, or has exited."""
         self._reactor = reactor
         self._confinement = launch.confinement
         self._connection = connection
@@ -86,7 +88,7 @@ class IsolatedProcess(ChildProcess):
         self.send(replace(start, module=self._connection.policy.module))
 
     def kill(self, with_children: bool = True) -> None:
-        """Kill the process. In a sandbox, what it has started always ends with it."""
+        """Kill the process. Its descendants are killed too with `with_children`, and always in a sandbox."""
         self.take_rest(*OUTPUT)
         if with_children and self.pid and not self.has_exited:
             kill_with_descendants([self.pid])
@@ -97,7 +99,7 @@ class IsolatedProcess(ChildProcess):
                 self.transport.signalProcess("KILL")  # its id may not be known yet
 
     def stop(self) -> None:
-        """Stop watching the process, because the worker ends. A process with an outcome ends by itself."""
+        """Stop watching the process at worker shutdown. If it has sent its outcome, it exits by itself."""
         if self._lingering is not None and self._lingering.active():
             self._lingering.cancel()
         self.close_pipes()
@@ -128,7 +130,7 @@ class IsolatedProcess(ChildProcess):
 
     @property
     def is_lingering(self) -> bool:
-        """True once it has sent its outcome."""
+        """True once the process has sent its outcome and has been given time to exit."""
         return self._lingering is not None
 
     def on_output(self, data: bytes) -> None:
@@ -145,13 +147,15 @@ class IsolatedProcess(ChildProcess):
         self.end(StepFailed(f"ended its process {how}", kind=FailureKind.LOST_WORKER))
 
     def _on_lost(self, error: int) -> None:
-        """The fork server could not start the process, or has ended, so that nobody would hear of its end."""
+        """Fail the attempt because the fork server could not start the process, or has died and cannot
+        report its exit.
+        """
         self.kill(with_children=False)
         self.close_pipes()
         self.end(lacking(lack_of(OSError(error, "")) or NO_PROCESS))
 
     def end(self, problem: StepFailed) -> None:
-        """Clean up after the process. Its attempt fails with the problem, unless it has an outcome."""
+        """Clean up after the process, and fail its attempt with `problem` unless it already has an outcome."""
         if self._lingering is not None and self._lingering.active():
             self._lingering.cancel()
         with suppress(RuntimeError):  # without a thread, the directory goes when the worker's does
@@ -166,7 +170,7 @@ class IsolatedProcess(ChildProcess):
 
 
 class IsolatedHost:
-    """At most `size` isolated processes run at a time."""
+    """Executes each attempt in a new process of its own, at most `size` at a time."""
 
     def __init__(self, reactor: Any, size: int, bounds: Bounds) -> None:
         self.bounds = bounds
@@ -177,7 +181,7 @@ class IsolatedHost:
         self._processes: dict[Connection, IsolatedProcess] = {}
 
     def stop(self) -> None:
-        """Let the fork server end."""
+        """Stop watching the isolated processes, and let the fork server exit."""
         for process in self._processes.values():
             process.stop()
         self._forks.stop()
@@ -185,9 +189,9 @@ class IsolatedHost:
     async def execute(
         self, source: CodeSource, variables: Mapping[str, str], forks: Forks | None, connection: Connection
     ) -> m.Done:
-        """See `dida.worker.hosts.connection.Host`.
+        """Execute an attempt in a new process once a slot is free. This is a `Host`.
 
-        `variables` are those of the application's `env-file`. `forks` is given if the code has its own interpreter.
+        `variables` come from the application's `env-file`. `forks` is given if the code has its own interpreter.
         """
         left = connection.budget.granted
         if not await self.slots.take(connection.budget):
@@ -242,7 +246,10 @@ class IsolatedHost:
         self.slots.release()
 
     async def _wait_for_import(self, process: IsolatedProcess, connection: Connection) -> None:
-        """The import counts as a wait for a thread. Without `import-timeout` it gets more time while it progresses."""
+        """Wait until the process has imported the code. Raises StepFailed if that takes too long.
+
+        The wait counts as queueing time. Without `import-timeout`, it is extended while the import makes progress.
+        """
         budget, now = connection.budget, self._reactor.seconds
         budget.set_queued(True, now())
         given = import_timeout(process.launch.source.app, 0)

@@ -1,4 +1,4 @@
-"""The host for a worker's own folder: its attempts run in the worker's process, and their messages are method calls."""
+"""The host that runs operators from the worker's own folder inside the worker process. Messages are method calls."""
 
 from __future__ import annotations
 
@@ -32,13 +32,13 @@ from dida.worker.runner.programs import watch_programs
 from dida.worker.runner.threads import Threads, TimedOut
 
 MAX_BLOCKED = 8
-"""The most blocked loops that a worker abandons at a time."""
+"""The maximum number of blocked asyncio loops that a worker tolerates. At this limit, it starts no new loop."""
 
 
 class Loops:
-    """The asyncio loop of a worker's own process, which cannot be replaced as a runner can.
+    """Provides the asyncio loop for steps in the worker's own process.
 
-    So a loop that a step blocks is abandoned, and later steps get another one.
+    That process cannot be replaced as a runner can, so a blocked loop is abandoned, and later steps get a new one.
     """
 
     def __init__(self) -> None:
@@ -80,7 +80,10 @@ class Loops:
 
 
 class _DirectChannel:
-    """Calls the connection, on the reactor's thread unless the message only adds to what the step has reported."""
+    """An in-process channel that passes an attempt's messages to its `Connection` on the reactor's thread.
+
+    Emitted items and progress are passed on directly, from any thread.
+    """
 
     def __init__(self, reactor: Any, connection: Connection) -> None:
         self._reactor = reactor
@@ -98,13 +101,16 @@ class _DirectChannel:
 
 
 class LocalHost:
-    """`threads` runs the `def` steps. `tracer_provider` is the worker's, if it exports spans."""
+    """Executes attempts inside the worker process: in a thread, on the reactor or on an asyncio loop.
+
+    `threads` runs the `def` steps. `tracer_provider` is the worker's, if it exports spans.
+    """
 
     def __init__(self, reactor: Any, loader: Loader, threads: Threads, tracer_provider: Any = None) -> None:
         self.loops = Loops()
         self.resources = ResourceLifetimes()
         self.holdups: list[str] = []
-        """What the last look has found."""
+        """Warnings about steps that block others, from the last `look_for_holdups`."""
         self._watch = Holdups()
         self._attempts: dict[Attempt, None] = {}
         self._reactor = reactor
@@ -114,7 +120,7 @@ class LocalHost:
         self._deadlines = Deadlines(reactor)
         self._operators: dict[str, Operator] = {}
         self._checked: set[str] = set()
-        """The operators whose files have been looked at in the moment `_checked_in`."""
+        """The operators whose files have been checked for changes since `_checked_in` was set."""
         self._checked_in: object = None
         watch_programs()
 
@@ -124,7 +130,9 @@ class LocalHost:
         self.loops.stop()
 
     def look_for_holdups(self) -> None:
-        """Update `holdups`. Call this regularly while there are steps, and once after the last one."""
+        """Check for steps that block others, and update `holdups`. Call this regularly while steps run, and once after
+        the last.
+        """
         self.holdups = self._watch.look(self._attempts, self.loops.watched, self._reactor.seconds())
 
     def _enter(self, attempt: Attempt) -> None:
@@ -136,7 +144,10 @@ class LocalHost:
         self.resources.leave(attempt)
 
     def known(self, folder: OperatorFolder, name: str, moment: object) -> Operator | None:
-        """Return an operator that was found before, unless its files have changed. They are looked at once a moment."""
+        """Return a cached operator, or None if it is unknown or its files have changed.
+
+        The files are checked only once for each value of `moment`.
+        """
         if moment != self._checked_in:
             self._checked_in = moment
             self._checked.clear()
@@ -157,7 +168,7 @@ class LocalHost:
         return operator
 
     def execute(self, operator: Operator, connection: Connection) -> Awaitable[m.Done]:
-        """See `dida.worker.hosts.connection.Host`."""
+        """Execute an attempt in this process. This is a `Host`."""
         start = connection.open(0, lambda message: attempt.receive(message), "objects")
         channel = _DirectChannel(self._reactor, connection)
         attempt: Attempt = Attempt(start, channel, connection.printed, imports.copy())

@@ -21,7 +21,7 @@ BLOCKED = "was blocked for longer than import-timeout: receivers of signals such
 
 
 class _Transport(Forked):
-    """The pipes of a forked runner, which needs to know when one of them closes."""
+    """The transport of a forked runner, which also tells the protocol when a pipe closes."""
 
     def childConnectionLost(self, number: int, reason: Failure) -> None:
         super().childConnectionLost(number, reason)
@@ -29,7 +29,10 @@ class _Transport(Forked):
 
 
 class ParentProcess(RunnerProcess):
-    """Starts runners by forking. Requests that are made during its import wait in the pipe."""
+    """The worker's handle on the process that imports an application and forks its runners.
+
+    Fork requests that are made during the import wait in the pipe.
+    """
 
     module = "dida.worker.runner.parent"
 
@@ -60,7 +63,9 @@ class ParentProcess(RunnerProcess):
         self.ask(lambda id: m.Fork(id, role)).addBoth(self._on_child_ended, runner)
 
     def _send_pipes(self) -> dict[int, int]:
-        """Create a child's pipes, and return the worker's ends by the child's descriptors."""
+        """Create a child's pipes and send its ends to the parent. Return the worker's ends, keyed by the child's
+        descriptors.
+        """
         ours: dict[int, int] = {}
         theirs: dict[int, int] = {}
         with ExitStack() as always, ExitStack() as on_error:
@@ -81,12 +86,12 @@ class ParentProcess(RunnerProcess):
             self.send(m.Warm(0))
 
     def close_children(self) -> None:
-        """Close all its children. It waits for them when it ends."""
+        """Close all runners forked from this parent, which waits for them before it exits."""
         for child in list(self._children):
             child.close()
 
     def kill_if_blocked(self) -> None:
-        """Kill the process if a child has waited for longer than an import may take, to be forked or reaped."""
+        """Kill the parent if it has taken longer than the import timeout to fork or reap a child."""
         if self.usable and any(map(self._keeps_waiting, list(self._children))):
             self.on_violation(BLOCKED)
 

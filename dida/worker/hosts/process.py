@@ -43,21 +43,24 @@ from dida.worker.runner.process.table import resident_memory
 STUCK_AFTER = 2.0
 """The seconds past its timeout after which a step counts as stuck."""
 SILENT_AFTER = 5.0
-"""The seconds without a message after which a runner counts as blocked."""
+"""The seconds without a message after which a runner counts as unresponsive."""
 BUSY_AFTER = 1.0
-"""The CPU seconds after which a silent runner has had every chance to send a message."""
+"""The CPU seconds that a silent runner must use before its silence is no longer blamed on CPU starvation."""
 KILL_MARGIN = 1.0
-"""The seconds between a runner's time to end and its kill."""
+"""The extra seconds that a runner gets past its exit deadline before it is killed."""
 
 _log = Logger()
 
 
 class RunnerProcess(ChildProcess):
-    """`on_change` is called when it has loaded its code or has ended, and `log` gets the lines that it prints."""
+    """The worker's handle on one runner process: it sends the runner work, and tracks its health and exit.
+
+    `on_change` is called when the runner has loaded its code or has exited. `log` gets the lines that it prints.
+    """
 
     module = "dida.worker.runner.shared"
     loss: type[StepFailed] = RunnerLost
-    """How its steps fail if it ends. In a shared runner, another step may be to blame."""
+    """The exception with which steps fail if the runner exits. In a shared runner, another step may be to blame."""
 
     def __init__(
         self,
@@ -68,29 +71,33 @@ class RunnerProcess(ChildProcess):
     ) -> None:
         super().__init__(launch, m.MAX_LINE)
         self.manifest: Manifest | None = None
-        """It is None until the runner has loaded the code."""
+        """The description of the runner's code, or None until it is loaded."""
         self.ended = ""
         """Why the runner has ended, once it has."""
         self.retired = False
-        """True if it gets no further work, and is closed when its steps have ended."""
+        """True if the runner gets no further work, and is closed when its steps have finished."""
         self.steps: dict[int, Connection] = {}
         self.steps_begun = 0
         self.has_flows = False
-        """True once it has taken a turn of a flow."""
+        """True once the runner has executed a workflow turn."""
         self.open_turns = 0
-        """The turns of flows that it has not answered, even if nobody waits for them any more."""
+        """The number of workflow turns that the runner has not answered, including those that nobody
+        awaits any more.
+        """
         self.spares_programs = False
-        """True if the programs that it has started may go on after its orderly end."""
+        """True if the runner's subprocesses may keep running after it exits gracefully."""
         self.has_lost_parent = False
         self.is_loop_blocked = False
         self.has_green_threads = False
         self._holdups: list[str] = []
         self.time_to_end = CLOSE_TIMEOUT
-        """The seconds that it gets after it was closed. One that is stuck or has a step gets at most CLOSE_TIMEOUT."""
+        """The seconds that the runner gets to exit after it is closed. A stuck or busy one gets at most
+        CLOSE_TIMEOUT.
+        """
         self.on_closing: Callable[[], None] = lambda: None
-        """This is called when its time to end begins."""
+        """Called when the runner is closed, which starts its exit deadline."""
         self.was_too_slow = False
-        """True if it was ended because its import took too long."""
+        """True if the runner was stopped because its import took too long."""
         self.used = self.heard = reactor.seconds()
         self._reactor = reactor
         self._on_change = on_change
@@ -98,7 +105,9 @@ class RunnerProcess(ChildProcess):
         self._ids = count(1)
         self._questions: dict[int, Deferred[Any]] = {}
         self._due: dict[int, float] = {}
-        """When the timeout of each step is up. A step without one can still be stuck after it was cancelled."""
+        """When each step's timeout expires. Steps without a timeout get an entry too, since they can hang after a
+        cancellation.
+        """
         self._gathered: list[bytes] = []
         self._printed = b""
         self._last_line = ""
@@ -108,7 +117,7 @@ class RunnerProcess(ChildProcess):
         self._was_killed = False
         self._stalled_at: float | None = None
         self._silence: tuple[Activity, Activity] | None = None
-        """Its activity at the first and at the latest look since it was last heard."""
+        """The first and the latest sample of the runner's CPU activity during its current silence."""
         self.begin_import()
 
     def start(self, variables: Mapping[str, str]) -> None:
@@ -125,31 +134,37 @@ class RunnerProcess(ChildProcess):
 
     @property
     def usable(self) -> bool:
-        """True if it takes work now."""
+        """True if the runner has loaded its code and accepts work."""
         return self.manifest is not None and not (self.has_exited or self.retired)
 
     @property
     def was_closed(self) -> bool:
-        """True if the worker has asked it to end."""
+        """True if the worker has asked the runner to exit."""
         return self._closed is not None
 
     @property
     def busy(self) -> bool:
-        """True while something waits for it."""
+        """True while the worker awaits an answer or a step's outcome from the runner."""
         return bool(self._questions) or any(not self._is_given_up(id) for id in self.steps)
 
     def _is_given_up(self, id: int) -> bool:
         return self.steps[id].interruption is not None
 
     def is_silent(self, seconds: float = SILENT_AFTER) -> bool:
-        """Return True if its reactor has stood still for so long: a step holds the GIL, or blocks the reactor."""
+        """Return True if a loaded runner has sent nothing for `seconds`, as when a step holds the GIL or blocks its
+        reactor.
+        """
         if self._reactor.seconds() < self.heard + seconds or self.manifest is None:
             return False
         self.take_rest(m.TO_WORKER)  # it may be this worker that was paused
         return bool(self._reactor.seconds() >= self.heard + seconds)
 
     def is_blocked(self, seconds: float = SILENT_AFTER) -> bool:
-        """Like `is_silent`, but False while it is merely waiting for a core. Call this at every tick."""
+        """Return True if the runner has been silent for `seconds`, or for `STRETCH` times as long if it is starved of
+        CPU.
+
+        Call this at every tick, since it samples the CPU use.
+        """
         if not self.is_silent(seconds / 2):
             self._silence = None
             return False
@@ -161,7 +176,7 @@ class RunnerProcess(ChildProcess):
         return self.is_silent(STRETCH * seconds if is_starved else seconds)
 
     def is_stuck(self) -> bool:
-        """Return True if it has a thread that may never end, or if a step has blocked its loop."""
+        """Return True if the runner has a thread that may never finish, or if a step has blocked its loop."""
         now = self._reactor.seconds()
         return self._stuck or any(
             self._is_given_up(id) and now >= self._due[id] + step.waited + STUCK_AFTER
@@ -169,7 +184,9 @@ class RunnerProcess(ChildProcess):
         )
 
     def runs(self) -> list[str]:
-        """Name the runs of its steps. The oldest of each task come first, since a long list is cut."""
+        """Return "RUN (OPERATOR)" for the runner's steps. Each operator's oldest comes first, since long lists get
+        truncated.
+        """
         first: dict[str, str] = {}
         names = []
         for step in self.steps.values():
@@ -179,14 +196,14 @@ class RunnerProcess(ChildProcess):
         return list(dict.fromkeys([*first.values(), *names]))
 
     def holdups(self) -> list[str]:
-        """Describe how steps in a shared runner are stopping others."""
+        """Return warnings about steps that block others in this runner."""
         if len(self.steps) + len(self._questions) > 1 and self.is_silent():
             text = f"runner {self.pid} does not answer, which stops {runs_text(self.runs())}"
             return [f'{text}: if one of them holds the GIL, give it isolation="pool"']
         return self._holdups
 
     def memory(self) -> int:
-        """Return the bytes of its resident memory, or 0 if they are not known."""
+        """Return the runner's resident memory in bytes, or 0 if it is unknown."""
         return resident_memory(self.pid)
 
     def begin(self, connection: Connection, attached: AttachedTurn | None = None) -> Deferred[Any]:
@@ -207,7 +224,10 @@ class RunnerProcess(ChildProcess):
         return connection.done
 
     def ask(self, question: Callable[[int], m.Message]) -> Deferred[Any]:
-        """Send a question, made from its id. The answer may be `Refused`. It fails with RunnerLost."""
+        """Send the request `question(id)`, and return a Deferred of the answer, which may be `Refused`.
+
+        The Deferred fails with RunnerLost if the runner exits.
+        """
         if self.ended:
             return fail(RunnerLost(self.ended))
         id = self._new_id()
@@ -217,7 +237,7 @@ class RunnerProcess(ChildProcess):
         return answer
 
     def send(self, message: m.Message) -> None:
-        """Write a message. Those for a busy runner go together, so that the two processes change places less often."""
+        """Send a message. Messages to a busy runner are batched per reactor iteration, to save context switches."""
         line = grammar.to_json(message) + b"\n"
         if self._gathered:
             self._gathered.append(line)
@@ -238,7 +258,7 @@ class RunnerProcess(ChildProcess):
         return next(self._ids)
 
     def close(self) -> None:
-        """Let it close its resources and end. One that has not loaded its code yet is killed."""
+        """Ask the runner to close its resources and exit. Kill it if it has not loaded its code yet."""
         self.retired = True
         if self._closed is None and not self.has_exited:
             self._flush()
@@ -251,7 +271,7 @@ class RunnerProcess(ChildProcess):
                 self._hold_descriptor(pipe.fd)
 
     def _hold_descriptor(self, number: int) -> None:
-        """Keep a closed descriptor's number taken until the reactor's next turn.
+        """Reserve a closed descriptor's number until the next reactor iteration.
 
         The reactor may have fetched an event for it already, and would give that to a new pipe with the same number.
         """
@@ -265,24 +285,26 @@ class RunnerProcess(ChildProcess):
         self.on_closing()
 
     def begin_import(self) -> None:
-        """Let the time for its import begin now."""
+        """Start the deadline for the runner's import."""
         app, seconds = self.launch.source.app, self.launch.import_timeout
         self._import = import_deadline(lambda: activity(self.pid), app, seconds, self._reactor.seconds())
 
     def await_fork(self) -> None:
-        """Give its parent as much time to fork it as an import gets."""
+        """Start a deadline, as long as the import timeout, for the parent process to fork this runner."""
         look = partial(activity, self.launch.parent, children=False)
         self._import = ProgressDeadline(look, self.launch.import_timeout, self._reactor.seconds())
 
     def has_stalled(self) -> bool:
-        """Return True if it has not imported the code in its time, and is not making progress either."""
+        """Return True if the runner has missed its import deadline, including any extensions for making progress."""
         if self.manifest is not None or self.was_closed or not self._import.passed(self._reactor.seconds()):
             return False
         self.take_rest(m.TO_WORKER)  # it may be this worker that was paused
         return self.manifest is None
 
     def end_if_stalled(self) -> None:
-        """Have a stalled import say where it is, and end. A process that does not will soon be overdue."""
+        """If the import has stalled, signal the runner to dump its stack and exit. A runner that does not exit becomes
+        overdue.
+        """
         if self.pid and self._stalled_at is None and self.has_stalled():
             self.retired = self.was_too_slow = True
             self._stalled_at = self._reactor.seconds()
@@ -291,14 +313,16 @@ class RunnerProcess(ChildProcess):
                     os.kill(self.pid, STALL_SIGNAL)
 
     def is_overdue(self, seconds: float) -> bool:
-        """Return True if it is so late with its end."""
+        """Return True if the runner should have exited at least `seconds` ago."""
         now = self._reactor.seconds()
         if self._closed is not None:
             return bool(now >= self._closed + self.time_to_end + seconds)
         return self._stalled_at is not None and bool(now >= self._stalled_at + seconds)
 
     def end_by(self, ends: float) -> None:
-        """Block until it has ended, and kill it at the time `ends` or when it is overdue."""
+        """Block until the runner exits. Kill it `KILL_MARGIN` after `ends` or its own exit deadline, whichever is
+        earlier.
+        """
         closed = self._reactor.seconds() if self._closed is None else self._closed
         self.time_to_end = min(self.time_to_end, ends - closed)
         if self.wait_for_end(closed + self.time_to_end + KILL_MARGIN):
@@ -307,7 +331,7 @@ class RunnerProcess(ChildProcess):
             self.kill_late()
 
     def wait_for_end(self, ends: float) -> bool:
-        """Block until it has ended, or until the time `ends`. Return True in the first case."""
+        """Block until the runner exits or the time `ends` arrives. Return True if it has exited."""
         has_ended = True
         with suppress(OSError):
             while pipe := self._pipes.get(m.CRASH_DUMP):
@@ -320,7 +344,7 @@ class RunnerProcess(ChildProcess):
         return has_ended
 
     def kill_late(self) -> None:
-        """Kill it because it is overdue. If it was ending, say so, since it may lose what it had yet to flush."""
+        """Kill an overdue runner. Log a warning if it was shutting down, since it may lose unflushed data."""
         if self.was_closed and not (self._was_killed or self.has_exited):
             text = "runner {pid} has not ended after {seconds:.0f} s, so it is killed"
             if not self.steps:
@@ -329,13 +353,15 @@ class RunnerProcess(ChildProcess):
         self.kill()
 
     def kill(self) -> None:
-        """Kill it together with the programs that it has started, unless it has ended."""
+        """Kill the runner and its subprocesses, unless it has already exited."""
         self.retired = self._was_killed = True
         if not self.has_exited:
             self.kill_group()
 
     def close_pipes(self) -> None:
-        """Close the pipes, except that for the output of spared programs, which would die of SIGPIPE."""
+        """Close the pipes. With `spares_programs`, leave stdout open, or the surviving subprocesses would die of
+        SIGPIPE.
+        """
         for number, pipe in list(self._pipes.items()):
             if number != 1 or not self.spares_programs:
                 pipe.loseConnection()

@@ -1,4 +1,4 @@
-"""Keeps the process running that relays the SQL outboxes of one version of an application.
+"""Supervises the relay: the process that forwards tasks from the SQL outboxes of one version of an application.
 
 It executes no steps, so no step can block it, and it forks nothing, so no runner gets its threads or its connections.
 With `fork = true` it is a child of the pool's parent. Otherwise it is a fresh interpreter.
@@ -15,15 +15,15 @@ from dida.worker.runner import messages as m
 from dida.worker.runner.code.source import CodeSource
 
 SILENT_AFTER = 10.0
-"""The seconds without a message after which the process is killed, unless it is waiting for a core."""
+"""The seconds without a message after which the relay is killed. It gets longer if it is starved of CPU."""
 MAX_STUCK_BEATS = 60
-"""It is also killed after so many heartbeats, a second apart, during which a database's relay has made no progress."""
+"""The relay is killed after this many consecutive heartbeats, a second apart, without progress on some database."""
 STABLE_BEATS = 5
-"""The heartbeats with progress after which the ends of earlier processes are forgotten."""
+"""After this many healthy heartbeats, the relay counts as stable, and earlier crashes are forgotten."""
 
 
 class RelayProcess(RunnerProcess):
-    """A worker's side of the process."""
+    """The worker's handle on a relay process. It counts the healthy and the stuck heartbeats."""
 
     module = RELAY_MODULE
     good_beats = 0
@@ -37,7 +37,7 @@ class RelayProcess(RunnerProcess):
 
 
 class RelayHost(RunnerGroup):
-    """Has at most one process, which `warm_up` replaces if it has ended."""
+    """Supervises a single relay process, which `warm_up` restarts if it has exited."""
 
     kind = RelayProcess
 
@@ -48,12 +48,14 @@ class RelayHost(RunnerGroup):
 
     @property
     def failure(self) -> str:
-        """Why it is not relaying. A single crash does not count, because the next process takes over at once."""
+        """Why the relay is not working, or "". A single crash does not count, because the next process takes over at
+        once.
+        """
         return f"cannot start: {self.problem}" if self.problem else self._trouble
 
     @property
     def is_relaying(self) -> bool:
-        """True while its process has the code, and has not been closed."""
+        """True while the relay process has loaded the code and has not been closed."""
         return any(each.usable for each in self._all)
 
     def warm_up(self) -> None:
@@ -83,7 +85,10 @@ class RelayHost(RunnerGroup):
 
 
 class ForkedRelayHost(RelayHost):
-    """Its process begins and ends with the parent of `runners`. It starts no parent: the version may be outdated."""
+    """A `RelayHost` whose process is forked from the parent process of `runners`, and exits with it.
+
+    It never starts that parent itself, because the code version may be outdated.
+    """
 
     def __init__(self, settings: RunnerSettings, runners: ForkedRunners, directory: str) -> None:
         super().__init__(settings, runners.source, directory)

@@ -1,4 +1,4 @@
-"""The runners of one version of users' code.
+"""Manages the runner processes of one version of users' code.
 
 All steps and flows share one runner. If it is lost, nobody knows which of them is to blame, so each runs again in a
 runner of its own. A runner with a stuck thread gets no more work, and is closed when its other steps have ended.
@@ -45,27 +45,36 @@ from dida.worker.runner.policy import ExecutionPolicy
 from dida.worker.runner.threads import TimedOut, within
 
 MAX_ALONE = 8
-"""The most runners of one version that run a single step. Further steps wait for one of them."""
+"""The maximum number of single-step runners per code version. Further steps wait for one of them."""
 MAX_STARTING = 2
-"""The most of those that import the code at a time."""
+"""The maximum number of single-step runners that import the code at the same time."""
 MAX_RETIRED = 4
-"""The most replaced runners of one version whose steps have not ended. Beyond that a stuck runner stays in use."""
+"""The maximum number of replaced runners per version that are still finishing steps. At this limit, a stuck runner
+stays in use.
+"""
 MAX_USED_UP = 8
-"""The same for runners that have reached a limit on their steps or their memory."""
+"""How many replaced runners may still be finishing steps before one that reaches its step or memory
+limit stays in use.
+"""
 IDLE_TIMEOUT = 30.0
 """Seconds after which an unused runner for single steps is closed."""
 BLAMELESS_AFTER = 1.5
-"""A step that times out in a shared runner which has been silent for so many seconds may not be the cause."""
+"""If a shared runner has been silent for this many seconds, a step that times out there may have been blocked by
+another.
+"""
 COMMAND_TIMEOUT = 600.0
 """The seconds for which the worker waits for the reply to a remote command."""
 MAX_REMEMBERED = 10_000
-"""The most policies, and the most flows that have lost a runner, that are remembered."""
+"""The size limit of the policy cache, and of the record of flows that have lost a runner."""
 
 _log = Logger()
 
 
 class Runners(RunnerGroup):
-    """`directory` is where the application's `env-file` is; `read_files` returns the files to ship elsewhere."""
+    """Executes the steps, workflow turns and remote commands of one code version in runner processes.
+
+    `directory` holds the application's `env-file`. `read_files` returns the files to ship elsewhere.
+    """
 
     def __init__(
         self,
@@ -79,15 +88,15 @@ class Runners(RunnerGroup):
         self.forks = (
             Forks(settings.reactor, partial(environment, source.python), source.python) if source.python else None
         )
-        """For isolated steps, if the version has an interpreter of its own."""
+        """The fork server for isolated steps, if the version has its own interpreter."""
         self.repaired: set[str] = set()
-        """The operators that were invalid at the import, and have been found since."""
+        """The operators that were invalid at import, but have passed a later check."""
         self._read_files = read_files
         self._shared: RunnerProcess | None = None
         self._alone: dict[RunnerProcess, bool] = {}
-        """With True for those that are taken."""
+        """The single-step runners, each mapped to True while a step is using it."""
         self._for_turns: RunnerProcess | None = None
-        """Takes the turns of suspected flows, one at a time."""
+        """The separate runner for flows that may have crashed or blocked a runner. It runs one turn at a time."""
         self._turn_lock = DeferredLock()
         self._suspects: OrderedDict[str, int] = OrderedDict()
         """How often each flow has lost its runner."""
@@ -116,11 +125,14 @@ class Runners(RunnerGroup):
     # --- steps ------------------------------------------------------------------------------------
 
     def known(self, name: str, file: str) -> ExecutionPolicy | None:
-        """Return the policy of an operator that was found before."""
+        """Return an operator's cached execution policy, or None."""
         return self._policies.get((name, file))
 
     async def find(self, name: str, file: str, budget: Budget) -> ExecutionPolicy:
-        """Return the policy of an operator; `file` is where its caller has found it. Raises StepFailed."""
+        """Ask a runner for an operator's execution policy, and cache it. Raises StepFailed.
+
+        `file` is the path of the operator's file on the caller's side.
+        """
         runner = await self._take(budget)
         try:
             seconds = self._settings.timeout
@@ -144,7 +156,9 @@ class Runners(RunnerGroup):
         return self._policies.setdefault((name, file), policy)
 
     async def execute(self, connection: Connection) -> m.Done:
-        """See `dida.worker.hosts.connection.Host`."""
+        """Execute an attempt in the shared runner, or in one of its own if the step has lost a runner before. This is a
+        `Host`.
+        """
         budget, threads = connection.budget, self._settings.threads
         is_alone = bool(budget.runners_lost)
         if connection.abort and self._shared is not None and self._shared.is_silent(BLAMELESS_AFTER):
@@ -174,7 +188,9 @@ class Runners(RunnerGroup):
                     self._release(runner)
 
     def _begin(self, runner: RunnerProcess, connection: Connection) -> Deferred[Any]:
-        """The runner may have been retired while the step waited for a thread. The result is then None."""
+        """Send an attempt to a runner. The result is None if the runner was retired while the step
+        waited for a thread.
+        """
         if self._has_limits:
             self._retire_if_used_up(runner)
         attached = connection.attached
@@ -183,7 +199,9 @@ class Runners(RunnerGroup):
         return runner.begin(connection, attached) if runner.usable else succeed(None)
 
     async def _too_late(self, runner: RunnerProcess, connection: Connection, late: TimedOut, left: float) -> StepFailed:
-        """Return the failure of a step that has timed out. It is RunnerLost if another one may have held it up."""
+        """Return the error for a step that has timed out. It is RunnerLost if another step may have
+        blocked the runner.
+        """
         if not late.begun:
             return connection.found_none_free("thread", left, self._settings.threads.size, "--threads")
         remark = "" if connection.policy.asynchronous else "; its thread runs on until its runner is replaced"
@@ -216,7 +234,9 @@ class Runners(RunnerGroup):
         return answer
 
     async def _ask_patiently(self, runner: RunnerProcess, question: Callable[[int], m.Message], seconds: float) -> Any:
-        """Do the same, but wait longer while the runner makes progress."""
+        """Return a runner's answer, extending the timeout while the runner makes progress. Raises RunnerLost and
+        Overdue.
+        """
         asked = runner.ask(question)
         timer = ProgressTimer(self._reactor, lambda: activity(runner.pid), seconds, asked.cancel)
         try:
@@ -231,7 +251,10 @@ class Runners(RunnerGroup):
     # --- flows ------------------------------------------------------------------------------------
 
     async def take_turn(self, turn: Turn) -> dict[str, Any] | None:
-        """Return the members of a turn's reply; None if its session is gone. Raises StepFailed and Unavailable."""
+        """Run a workflow turn in a runner, and return the fields of its reply.
+
+        Return None if the workflow's in-memory session is gone. Raises StepFailed and Unavailable.
+        """
         if turn.run not in self._suspects:
             if (runner := self._shared) is None or not runner.usable:
                 if turn.number:
@@ -280,12 +303,14 @@ class Runners(RunnerGroup):
         return answer.members if isinstance(answer, m.Answered) and answer.members else {}
 
     def invalid_operators(self) -> list[str]:
-        """Return those that have had a problem ever since the import."""
+        """Return the names of the operators that were invalid at import and have not been repaired since."""
         details = self.manifest.details if self.manifest else {}
         return [name for name, each in details.items() if "problem" in each and name not in self.repaired]
 
     async def recheck_operators(self) -> None:
-        """Look for the invalid operators again, since a lazy import may have defined the name in a hint meanwhile."""
+        """Check the invalid operators again, since a lazy import may have defined a name that their
+        type hints lacked.
+        """
         seconds = self._settings.timeout
         with suppress(StepFailed, Overdue):  # the next call tries again
             runner = await self._started("_shared")
@@ -298,7 +323,9 @@ class Runners(RunnerGroup):
     # --- remote commands --------------------------------------------------------------------------
 
     async def run_command(self, name: str, arguments: str) -> str:
-        """Return the reply of the application's main process. Raises StepFailed, and never runs a command again."""
+        """Run a remote command in the application's main process, and return its reply. Raises StepFailed, and never
+        retries.
+        """
         runner = await self._main_process()
         try:
             answer = await self._ask(runner, lambda id: m.Command(id, name, arguments), COMMAND_TIMEOUT)
@@ -309,7 +336,7 @@ class Runners(RunnerGroup):
         return str(answer.members["reply"])
 
     async def _main_process(self) -> RunnerProcess:
-        """Return the process that gets the events about the whole worker."""
+        """Return the process that receives worker-wide events and remote commands."""
         return await self._started("_shared")
 
     # --- the code, for other processes ------------------------------------------------------------
@@ -361,7 +388,9 @@ class Runners(RunnerGroup):
             self._retry.cancel()
 
     async def try_import(self, seconds: float) -> str:
-        """Start the shared runner, and return why it cannot import the code; empty if that is not known in time."""
+        """Start the shared runner, and return its import error. Return "" on success, or if none is known within
+        `seconds`.
+        """
         self._retry_at = float("-inf")
         started = Deferred.fromCoroutine(self._imported())
         try:
@@ -376,7 +405,9 @@ class Runners(RunnerGroup):
         await self._started("_shared")
 
     async def _take(self, budget: Budget) -> RunnerProcess:
-        """Return the runner for a step; pass it to `_release` afterwards. The wait counts as that for a thread."""
+        """Acquire the runner for a step, and count the wait as queueing time. Pass the runner to
+        `_release` afterwards.
+        """
         budget.set_queued(True, self._reactor.seconds())
         try:
             return await (self._take_alone() if budget.runners_lost else self._started("_shared"))
@@ -384,7 +415,9 @@ class Runners(RunnerGroup):
             budget.set_queued(False, self._reactor.seconds())
 
     async def _started(self, role: str) -> RunnerProcess:
-        """Return the runner in that attribute once it has loaded the code. Its import has a deadline."""
+        """Return the runner in the attribute named `role`, starting it if needed. Wait for its import, which has a
+        deadline.
+        """
         while True:
             runner: RunnerProcess | None = getattr(self, role)
             if runner is not None and runner.usable:
@@ -396,7 +429,10 @@ class Runners(RunnerGroup):
             await self._next_change()
 
     async def _take_alone(self) -> RunnerProcess:
-        """The steps ahead may have no timeout, so `holdups` reports a long wait."""
+        """Wait for a free single-step runner, starting one if the limits allow.
+
+        The steps ahead may have no timeout, so `holdups` reports a long wait.
+        """
         while True:
             if free := next((each for each, taken in self._alone.items() if each.usable and not taken), None):
                 self._alone[free] = True
@@ -463,7 +499,10 @@ class Runners(RunnerGroup):
         return texts + self._silences.problems(self._reactor.seconds())
 
     def _retire_if_used_up(self, runner: RunnerProcess) -> None:
-        """Runners that are merely used up leave room for the replacement of stuck ones."""
+        """Retire a runner that has reached its step or memory limit, unless `MAX_USED_UP` retired ones are still busy.
+
+        That cap leaves room for replacing stuck runners.
+        """
         if not runner.retired and self._retired() < MAX_USED_UP and self._is_used_up(runner):
             runner.retired = True
             self._shared = None if runner is self._shared else self._shared
@@ -492,7 +531,9 @@ class Runners(RunnerGroup):
 
     @property
     def ends_pool_first(self) -> bool:
-        """True if the main process announces the end of the pool, and cannot wait for that by itself."""
+        """True if the pool must exit before the shared runner, which announces the pool's end but
+        cannot wait for it.
+        """
         return bool(self.manifest and self.manifest.pool)
 
     def kill_steps(self, run: str) -> None:

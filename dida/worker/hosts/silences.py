@@ -6,12 +6,15 @@ from collections import deque
 
 REPEATED = 3
 WINDOW = 600.0
-"""So many replacements within so many seconds are reported."""
+"""The period, in seconds, within which `REPEATED` runner replacements are reported as a problem."""
 GEVENT = "gevent has patched threading, which blocks a runner: call monkey.patch_all(thread=False)"
 
 
 class Silences:
-    """Each replacement hides the problem from the status, since the new runner answers until it gets a task."""
+    """Records recent replacements of unresponsive runners, for the worker's status.
+
+    Otherwise each replacement would hide the problem, since a new runner responds until it gets a task.
+    """
 
     def __init__(self) -> None:
         self._times: deque[float] = deque(maxlen=REPEATED)
@@ -23,7 +26,10 @@ class Silences:
         self._blames_gevent = has_green_threads
 
     def problems(self, now: float) -> list[str]:
-        """Return what makes the status `degraded`. With gevent the first silence is enough, as every runner hangs."""
+        """Return a warning, which makes the status `degraded`, if runners keep becoming unresponsive.
+
+        With gevent, once is enough, as every runner will hang.
+        """
         recent = sum(now < time + WINDOW for time in self._times)
         if recent and self._blames_gevent:
             return [f"its runners stop answering, because {GEVENT}"]

@@ -12,7 +12,7 @@ from dida.worker.core.budget import Budget
 
 
 class Slots:
-    """Steps get their slots in the order in which they ask."""
+    """A resizable first-come, first-served semaphore for steps that need a process."""
 
     def __init__(self, reactor: Any, size: int) -> None:
         self.size = size

@@ -1,4 +1,4 @@
-"""What runs beside users' code, in whichever process that is: it finds operators and executes their attempts.
+"""The part of DIDA that runs in the same process as users' code: it finds operators and executes their attempts.
 
 Read `attempt` first.
 """

@@ -54,20 +54,23 @@ from dida.worker.runner.stacks import stack_text
 from dida.worker.runner.storage import BlockingCalls, StorageCalls
 
 MAX_GATHERED = 256 * 1024
-"""The characters of emitted items beyond which a message takes no further one."""
+"""The size, in characters, at which buffered stream items are sent at once."""
 NOT_A_STEP = "it is a flow, which the scheduler did not know yet: try again, or upgrade the scheduler"
 _ERRORS: dict[m.Interruption, type[Exception]] = {
     "timeout": TimeoutError,
     "cancelled": CancelledError,
     "lost": ChildProcessError,
 }
-"""What the middleware and the abort hooks are told about an attempt whose outcome does not count."""
+"""The exception type that middleware and abort hooks see for each kind of interruption."""
 
 Calls = TypeVar("Calls", bound=StorageCalls)
 
 
 class Attempt:
-    """`variables` is a context that belongs to this attempt alone. `on_error` gets the exception that fails it."""
+    """Executes one attempt at a step, and exchanges messages with its worker.
+
+    `variables` is a `contextvars` context for this attempt alone. `on_error` gets the exception that fails it.
+    """
 
     def __init__(
         self,
@@ -82,9 +85,9 @@ class Attempt:
         self.variables = variables
         self.programs = Programs()
         self.thread: int | None = None
-        """The id of the thread that executes it, from its beginning to its end."""
+        """The id of the thread that is executing the attempt, or None if it is not running."""
         self.coroutine: object = None
-        """That of a step on the reactor."""
+        """The step's coroutine, if it runs on the reactor."""
         self.waited_for_threads: Callable[[], float] = float
         """Returns the seconds for which its calls have waited for a thread of asyncio's default executor."""
         self._channel = channel
@@ -132,11 +135,11 @@ class Attempt:
         return self._done(output)
 
     def run_abort_hooks(self, operator: Operator, wait: Callable[[Coroutine[Any, Any, Any]], object]) -> m.Done:
-        """Tell the hooks, in this thread, how an earlier attempt has ended. `wait` runs a hook's coroutine."""
+        """Call the abort hooks for an interrupted earlier attempt, in this thread. `wait` runs a hook's coroutine."""
         return self.variables.run(self._run_abort_hooks, operator, wait)
 
     def new_storage(self, kind: type[Calls]) -> Calls:
-        """Return a storage of that kind, whose calls go to the attempt's worker."""
+        """Create a storage client of the class `kind`, which sends its calls to the attempt's worker."""
         return kind(self.start, self._send)
 
     def fail(self, problem: StepFailed) -> m.Done:
@@ -199,7 +202,7 @@ class Attempt:
         return kind(self.start.meta.run, self.start.meta.position, self.start.input, storage, self._link)
 
     def _step(self, operator: Operator, storage: StorageCalls) -> str:
-        """Return the step's output, or raise what the middleware is to hear."""
+        """Call the operator and return its encoded output, or raise the error that the middleware should see."""
         try:
             output = self._call_operator(operator, storage, *self._texts(operator))
         except Stop as end:
@@ -213,7 +216,7 @@ class Attempt:
         return output_of(output) if is_small(self._link, output) else self._stored(operator, output)
 
     async def _step_async(self, operator: Operator, storage: StorageCalls) -> str:
-        """Do the same as `_step`, and keep the blob store off the event loop."""
+        """Await the operator and return its encoded output, like `_step`. Blob store access runs in a thread."""
         try:
             texts = await in_thread(partial(self._texts, operator)) if self._has_references else self._texts(operator)
             output = await self._call_operator(operator, storage, *texts)
@@ -246,7 +249,9 @@ class Attempt:
         return call.execute(previous_output if meta.position else input)
 
     def _texts(self, operator: Operator) -> tuple[str, str]:
-        """Return the run's input and the previous output, with the large values that the operator needs. It blocks."""
+        """Return the run's input and the previous output, loading from the blob store what the operator
+        needs. Blocks.
+        """
         input, previous_output, blobs = self.start.input, self.start.previous_output, self._link.blobs
         if not self._has_references:
             return input, previous_output
@@ -257,7 +262,9 @@ class Attempt:
         return loaded(blobs, input, operator.target.signature.references), previous_output
 
     def _stored(self, operator: Operator, output: object) -> str:
-        """Return the output as it travels. An atomic step has stored a large one before its commit. It blocks."""
+        """Encode the output, moving a large one to the blob store. An atomic step has done that before its commit.
+        Blocks.
+        """
         is_atomic = isinstance(operator.target, Definition) and operator.target.atomic
         return output_of(output if is_atomic else stored(self._link, output))
 
@@ -290,7 +297,10 @@ class Attempt:
     def _has_committed(
         self, operator: Operator, context: Context, wait: Callable[[Coroutine[Any, Any, Any]], object]
     ) -> bool | None:
-        """Return whether an aborted step has an SQL receipt, or None if half of the hooks' time does not tell."""
+        """Return whether an aborted SQL step has committed, according to its receipt in the database.
+
+        Return None if the check keeps failing for half of the abort hooks' timeout.
+        """
         target = operator.target
         if not isinstance(target, Definition) or target.sql is None:
             return False
@@ -311,7 +321,7 @@ class Attempt:
     # --- the end ----------------------------------------------------------------------------------
 
     def _check_return(self, storage: StorageCalls, stop: Stop | None) -> None:
-        """Raise the error of a step that has returned, if it has not succeeded after all."""
+        """Raise if a step that has returned was late, was interrupted, or left storage calls unanswered."""
         self._check_raise(stop)
         if self._interruption:
             raise _ERRORS[self._interruption]("the step was cancelled")
@@ -319,7 +329,7 @@ class Attempt:
             raise UnawaitedCalls(storage.unanswered)
 
     def _check_raise(self, problem: BaseException | None) -> None:
-        """Raise TimeoutError if the step has ended too late, because that is then how it has failed."""
+        """Raise TimeoutError if the step has finished after its timeout, whatever it returned or raised."""
         if os.getpid() != self._pid:
             end_forked_child(None if isinstance(problem, Stop) else problem)
         if self._due < inf and not self._interruption and monotonic() >= self._due + self._waited + self._sends.waited:
@@ -408,4 +418,4 @@ def _refuse_item(value: str, once: tuple[str, ...]) -> None:
 
 
 def _ignore_progress(done: float, total: float | None) -> None:
-    """Nobody watches a step that has ended."""
+    """Discard a progress report from a step that has finished."""

@@ -74,7 +74,9 @@ def _add_done_callback(future: Future, callback: Any, /, **options: Any) -> None
 
 
 def _remove_done_callback(future: Future, callback: Any, /) -> int:
-    """End a wait, unless a cancellation or a failure may have cut it short."""
+    """Remove a done callback, and its edge in the wait graph unless a cancellation or failure may have cut the wait
+    short.
+    """
     if _origin(callback) and not future.done():
         current = asyncio.current_task(future.get_loop())
         if current is not None and not current.cancelling() and not _ends_at_first_exception(callback):
@@ -95,7 +97,7 @@ class StepTask(asyncio.Task[Any]):
 
 
 def watch_gather() -> None:
-    """Make the futures of `asyncio.gather` report their waiters too. No factory exists for them."""
+    """Patch the future class of `asyncio.gather` to record its waiters. Unlike tasks, it has no factory hook."""
     _Gathering.add_done_callback = _add_done_callback
     _Gathering.remove_done_callback = _remove_done_callback
 
@@ -112,7 +114,7 @@ def _reachable(roots: Iterable[Future]) -> list[Future]:
 
 
 def awaited_chain(main: Any) -> list[Any]:
-    """Return a task, one that it awaits, one that this awaits, and so on. Any thread may call this.
+    """Return a chain of tasks that starts at `main`, in which each awaits the next. Any thread may call this.
 
     The chain leads to the task that the loop is executing, if there is such a chain. Otherwise it is a longest one.
     """
@@ -145,7 +147,7 @@ def _tasks_of(main: Future) -> tuple[list[asyncio.Task[Any]], bool]:
 
 
 def _cancel_alone(task: Any) -> None:
-    """Cancel a task, but not the task or the `gather` that it awaits, to which asyncio would pass the cancellation."""
+    """Cancel a task without letting asyncio pass the cancellation on to the task or `gather` that it awaits."""
     awaited = task._fut_waiter
     callbacks = awaited._callbacks if isinstance(awaited, (StepTask, _Gathering)) else None
     for wake_up, context in callbacks or ():

@@ -1,4 +1,4 @@
-"""Runs remote commands, and announces a shutdown, beside the other work of the application's process."""
+"""Runs remote commands and shutdown announcements in background threads of the application's process."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ TOO_MANY = f"was not run: {MAX_WAITING} commands are waiting behind a slow one"
 
 
 def announce_stop(channel: m.Channel, message: m.Stopping, announce: Callable[[], None]) -> None:
-    """Call `announce` beside the running steps, and answer the worker afterwards."""
+    """Call `announce` in a new thread, or in this one if none can start, and then acknowledge the worker's message."""
 
     def work() -> None:
         try:
@@ -31,9 +31,10 @@ def announce_stop(channel: m.Channel, message: m.Stopping, announce: Callable[[]
 
 
 class CommandThread:
-    """Has a thread only while there are commands, because a parent process must otherwise be safe to fork.
+    """Runs remote commands one at a time in a background thread.
 
-    Its methods are for the thread that reads the worker's messages.
+    The thread exists only while there are commands, so that a parent process is otherwise safe to fork. Call the
+    methods from the thread that reads the worker's messages.
     """
 
     def __init__(self, channel: m.Channel, lifecycle: Lifecycle) -> None:
@@ -64,7 +65,9 @@ class CommandThread:
             self._waiting.append(command)
 
     def has_ended(self, patience: float) -> bool:
-        """Return True if no command is running. Wait for that until the thread is `patience` seconds old."""
+        """Wait for the command thread to exit, until at most `patience` seconds after its start. Return True if it is
+        gone.
+        """
         if self._thread is None:
             return True
         self._thread.join(max(0.0, self._began + patience - monotonic()))

@@ -1,4 +1,4 @@
-"""Keeps `breakpoint()` working in a process that has outlived its debugger's exit."""
+"""Keeps `breakpoint()` working after the user has quit an earlier debugger session in the same process."""
 
 from __future__ import annotations
 

@@ -51,7 +51,9 @@ class DeferredCalls(StorageCalls, AsyncStorage):
             self.work.cancel()
 
     def close(self) -> None:
-        """Leave the open calls unanswered. Twisted would log each error that nobody handles."""
+        """Mark the storage closed, but leave pending calls unanswered. If they failed, Twisted would log unhandled
+        errors.
+        """
         self.is_closed = True
 
 

@@ -1,11 +1,11 @@
 """The default executor of the asyncio loop that steps share, which runs `asyncio.to_thread` and name look-ups.
 
 It has asyncio's usual size unless `executor-threads` is set, since programs rely on that to bound their connections.
-While it is full, a task that has no call at work may still make one, so the runs of one task cannot stop all others.
-A call that waits for another run is not at work, since that run may need a thread too.
+While it is full, a task that has no active call may still make one, so the runs of one task cannot stop all others. A
+call that waits for another run is not active ("at work"), since that run may need a thread too.
 
-The calls at work may also be waiting for a lock or a connection that another run of their task took in an earlier call.
-So if none of them ends, the oldest such run gets a spare thread. They may as well be slow, which looks the same, so
+The active calls may also be waiting for a lock or a connection that another run of their task took in an earlier call.
+So if none of them finishes, the oldest such run gets a spare thread. They may just be slow, which looks the same, so
 each thread beyond the usual size makes the wait for the next one four times as long.
 """
 
@@ -40,15 +40,17 @@ WATCH_SECONDS = 0.1
 
 @define(eq=False)
 class Caller:
-    """An attempt that makes calls."""
+    """One attempt's use of the shared executor: its running and queued calls, and how long they have waited."""
 
     task: str = ""
     began: float = field(factory=monotonic)
     has_called: bool = False
-    """True once one of its calls has started, which may have taken a lock."""
+    """True once one of the attempt's calls has started, so that the attempt may be holding a lock."""
     running: int = 0
     spare_call: Future[Any] | None = None
-    """Its latest call in the spare thread that a stall has given it. It may use that thread until it ends."""
+    """The attempt's latest call in the spare thread that it got after a stall, and may reuse for the rest of the
+    attempt.
+    """
     _queued: set[Future[Any]] = field(factory=set)
     _queued_since: float = 0.0
     _waited: float = 0.0
@@ -60,7 +62,7 @@ class Caller:
         self._queued.add(call)
 
     def on_dequeued(self, call: Future[Any]) -> None:
-        """Note that a call has started or was cancelled, unless that is known."""
+        """Record that a call has started or was cancelled, unless that is already recorded."""
         if call in self._queued:
             self._waited = self.waited()
             self._queued_since = monotonic()
@@ -81,25 +83,25 @@ class _Call(NamedTuple):
     work: Callable[[], Any]
     future: Future[Any]
     context: Context
-    """The caller's. Tracing libraries wrap `ThreadPoolExecutor.submit`, and look there."""
+    """The caller's context. Tracing libraries wrap `ThreadPoolExecutor.submit`, and read the context there."""
 
 
 class SharedExecutor(ThreadPoolExecutor):
-    """It keeps the waiting calls itself, and submits each one when a thread is free for it."""
+    """A thread pool that queues calls per task, and adds spare threads so that one task cannot starve the others."""
 
     def __init__(self, size: int = 0, thread_name_prefix: str = "asyncio") -> None:
         self.size = size or min(32, (os.cpu_count() or 1) + 4)
         super().__init__(self.size, thread_name_prefix)
         self.calls: dict[Future[Any], str] = {}
-        """The run of each call that is running or waiting."""
+        """The run id of each running or waiting call."""
         self.threads_freed = 0
-        """How often one of the usual threads has come free."""
+        """The number of calls that have finished in regular threads, as opposed to spare ones."""
         self._spare = ThreadPoolExecutor(MAX_SPARE, f"{thread_name_prefix}-spare")
         self._lock = Lock()
         self._numbers = count()
         self._running = 0
         self._free = self.size
-        """Of the usual threads."""
+        """The number of idle regular threads, not counting spare ones."""
         self._at_work: Counter[str] = Counter()
         self._waiting: dict[str, deque[_Call]] = {}
         self._admitted: deque[_Call] = deque()
@@ -153,7 +155,7 @@ class SharedExecutor(ThreadPoolExecutor):
                 _complete(call.future, partial(_raise, problem))
 
     def _next_call(self) -> _Call | None:
-        """Take the oldest call that may start. A task that has none at work goes first."""
+        """Dequeue the oldest call that may start, preferring tasks that have no active call."""
         if self._admitted:
             return self._admitted.popleft()
 
@@ -233,7 +235,10 @@ class SharedExecutor(ThreadPoolExecutor):
 
 @contextmanager
 def not_at_work() -> Iterator[None]:
-    """Mark a block that waits for other runs. It matters only in a thread of the shared executor."""
+    """Mark a `with` block that waits for other runs, so that the enclosing executor call does not count as active.
+
+    It has no effect outside the shared executor's threads.
+    """
     on_wait = vars(_this_thread).pop("on_wait", None)  # a wait within this one must not count again
     if on_wait is None:
         yield

@@ -24,9 +24,9 @@ from dida.worker.runner.policy import ExecutionPolicy, Operator
 from dida.worker.runner.quoted_errors import without_quoted_errors
 
 AWAITABLES = ("Deferred", "coroutine", "Future")
-"""The types that a call returns if its result comes later."""
+"""The type names in an error message that suggest a missing `await`."""
 ASYNCIO_TEXTS = ("no running event loop", "no current event loop", "await wasn't used with future")
-"""What asyncio says where no loop runs."""
+"""Fragments of the errors that asyncio raises when no event loop is running."""
 
 
 class UnawaitedCalls(RuntimeError):
@@ -48,14 +48,14 @@ class CodeLacking(StepFailed):
 
 
 def lacking(what: str) -> StepFailed:
-    """Return the failure of a step that another worker may be able to execute."""
+    """Return the error for a step that this worker lacks a resource for. Another worker may be able to execute it."""
     failed = StepFailed(f"was not executed: the worker lacks {what}", kind=FailureKind.NO_WORKER)
     failed.lack = what
     return failed
 
 
 def refusal_of_turn(why: str, wait_kind: str) -> Unavailable:
-    """Return the error for a turn that the leader is to send again later. It says whether the code is the cause."""
+    """Return the error that makes the leader resend a workflow turn later. It is flagged if an import is the cause."""
     refusal = Unavailable(why)
     if wait_kind == WaitKind.IMPORT:
         refusal.object = {"wait": wait_kind}
@@ -110,7 +110,7 @@ def failure_of(problem: BaseException, operator: Operator) -> Failed:
 
 
 def _about_await(problem: BaseException, text: str) -> str:
-    """Return a hint for an operator that has used what a call returns before its result is there."""
+    """Return a hint to add `await` if the error came from using an awaitable as its result, else ""."""
     early = isinstance(problem, AttributeError | TypeError) and any(f"'{kind}' object" in text for kind in AWAITABLES)
     return ": await the call, its result comes later" if early else ""
 

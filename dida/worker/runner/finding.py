@@ -36,14 +36,14 @@ def find_target(code: Code, name: str, deployment: str = "", module: tuple[str, 
 
 
 def operator_in(code: Code, name: str, target: Target, timeout: float | None) -> Operator:
-    """Return a target that was found in some code, with its policy and its hooks. Raises StepFailed."""
+    """Wrap a class or function from `code` in an `Operator`, with its policy and hooks. Raises StepFailed."""
     if isinstance(code, AppCode):
         return operator_of(target, timeout, code.hooks(target))
     return operator_of(target, timeout, module=code.module_of(name))
 
 
 def check_origin(code: Code, name: str, path: str) -> None:
-    """Raise StepFailed if the caller means another operator of that name than the one that was found."""
+    """Raise StepFailed if the caller's operator, defined in `path`, is not the one that was found under `name`."""
     try:
         code.check_origin(name, path)
     except DidaError as problem:

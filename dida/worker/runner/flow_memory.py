@@ -13,15 +13,17 @@ from dida.base import cgroups
 from dida.worker.runner.process.table import resident_memory
 
 MAX_RESIDENT_BYTES = 256 * 2**20
-"""A process of this size keeps no extra flows."""
+"""The resident size at which a process stops caching extra flows. The bound is lower if memory is scarce."""
 GROWING_SHARE = 0.875
-"""The share of the bound up to which more flows are kept. The rest is for the work of those that already are."""
+"""The fraction of the memory bound up to which more flows are cached. The rest is headroom for the
+cached flows' work.
+"""
 INTERVAL_SECONDS = 0.05
 """How long a measurement is used, so that not every turn pays for one."""
 
 
 class FlowMemory:
-    """`max_memory` is the worker's --max-runner-memory in bytes, or 0."""
+    """Measures whether the process has room to cache more flows. `max_memory` is --max-runner-memory in bytes, or 0."""
 
     def __init__(self, now: Callable[[], float], max_memory: int) -> None:
         self._now = now

@@ -1,7 +1,7 @@
-"""Notices a task that holds something which other tasks in its process are waiting for, and describes that.
+"""Detects and describes holdups: a task holds something, such as the event loop, that others in its process need.
 
-The process looks a few times a second, and reports what has stayed the same for long. A held GIL or a blocked reactor
-stops these looks too, so the worker notices those (`RunnerProcess.holdups`). Imports, executors and asgiref are read
+The process checks a few times a second, and reports what has stayed the same for long. A held GIL or a blocked reactor
+stops these checks too, so the worker detects those (`RunnerProcess.holdups`). Imports, executors and asgiref are read
 through private names. If one of those is missing, that kind of wait goes unreported.
 """
 
@@ -21,17 +21,19 @@ from dida.worker.runner.stacks import frames_of_task, module_of
 LONG_BLOCK = 5.0
 """The seconds after which an asyncio loop that has not reacted counts as blocked."""
 LONG_HOLD = 30.0
-"""The seconds after which any other wait for something shared is reported."""
+"""The seconds after which a wait for something shared, such as an import lock or an executor thread, is reported."""
 MAX_NAMED = 8
-"""The most runs that one text names."""
+"""The maximum number of runs that one warning names."""
 _LONG = f"for over {LONG_HOLD:g} s"
 
 Holds = Iterator[tuple[Hashable, str]]
-"""For each hold, a key that stays the same while it lasts, and its description."""
+"""Yields (key, warning) for each shared thing that tasks are waiting for. The key stays the same while
+the wait lasts.
+"""
 
 
 def runs_text(runs: Iterable[str]) -> str:
-    """Return "run A" or "runs A, B", with a count in place of too many."""
+    """Format run names as "run A" or "runs A, B". A long list ends in "and N more"."""
     names = list(dict.fromkeys(filter(None, runs)))
     if not names:
         return "background work"
@@ -42,7 +44,7 @@ def runs_text(runs: Iterable[str]) -> str:
 
 
 class Holdups:
-    """The watch over one process. Only one thread may use it."""
+    """Detects the tasks in one process that block others for a long time. Only one thread may use it."""
 
     def __init__(self) -> None:
         self.is_loop_blocked = False
@@ -51,7 +53,9 @@ class Holdups:
         self._pinged: Loop | None = None
 
     def look(self, attempts: Collection[Attempt], loop: Loop | None, now: float) -> list[str]:
-        """Return a text for each hold that has lasted long. `now` is in seconds."""
+        """Check for tasks that block others, and return a warning for each case that has lasted long. `now` is in
+        seconds.
+        """
         holds = dict([*_resources(), *_imports(attempts), *_executor(loop), *_sync_thread(attempts)])
         self._since = {key: self._since.get(key, now) for key in holds}
         texts = [text for key, text in holds.items() if now >= self._since[key] + LONG_HOLD]
@@ -121,7 +125,10 @@ def _executor(loop: Loop | None) -> Holds:
 
 
 def _sync_thread(attempts: Collection[Attempt]) -> Holds:
-    """In a Django project each step has a thread of its own, and this one stays unused."""
+    """Yield a holdup if steps are queued for the single thread of asgiref's `sync_to_async`.
+
+    In a Django project each step has its own thread, so that one stays unused.
+    """
     adapter = getattr(sys.modules.get("asgiref.sync"), "SyncToAsync", None)
     queue = getattr(getattr(adapter, "single_thread_executor", None), "_work_queue", None)
     if queue is None or queue.empty():

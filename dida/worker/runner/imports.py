@@ -1,4 +1,4 @@
-"""The context variables that `setup` and the imports of users' code have left, from which every attempt starts.
+"""Collects the context variables that `setup` and users' imports set, so that every attempt starts with them.
 
 In an ordinary program all imports run in one context, and so does everything after them. Here the files of a folder are
 imported on demand, in whichever thread is free, so what they set is collected in one place.
@@ -21,7 +21,7 @@ _REACTOR = "twisted.internet.reactor"
 
 
 class ImportContext:
-    """There is one for each process, as there is one `sys.modules`. Any thread may use it."""
+    """The context variables that imports of users' code have set. There is one per process, and it is thread-safe."""
 
     def __init__(self) -> None:
         self._context = Context()
@@ -52,7 +52,9 @@ class ImportContext:
 
 @contextmanager
 def keeping_reactor() -> Iterator[None]:
-    """Put this process's reactor back if an import replaces it, as that of daphne does. Nothing runs the new one."""
+    """Restore this process's reactor if an import in the block replaces it, as daphne does. Nothing would run the new
+    one.
+    """
     installed = sys.modules.get(_REACTOR)
     try:
         yield

@@ -1,8 +1,8 @@
-"""Interrupts `async def` operators that do not let go of the reactor: each would stop its whole worker.
+"""Interrupts `async def` operators that block the reactor, which would stall their whole worker.
 
-Such an operator has the reactor's thread until it awaits something. A timer looks whether the same piece of one runs as
-at the last look. If so it raises `Blocked` there: in the operator's code, or in that of a library that it has called,
-never amid the code of DIDA or Twisted, which others need, too.
+A *piece* is the code that such an operator runs between two awaits. A timer checks whether the same piece is running as
+at the last check. If so it raises `Blocked` there: in the code of the operator or of a library that it has called, but
+never inside DIDA or Twisted, which other steps need too.
 """
 
 from __future__ import annotations
@@ -16,30 +16,36 @@ from typing import Any, TypeVar
 from dida.worker.runner.code.packages import PREFIX
 
 LOOK = 1.5
-"""Interval between two looks, in seconds; the second one that finds the same piece ends it."""
+"""The seconds between two timer checks. Code that has not reached an await between two checks is interrupted."""
 SOON = 0.01
-"""Interval while it can't be ended where it is, in seconds."""
+"""The seconds until the next check when a blocking operator is in code that is unsafe to interrupt."""
 SHARED = ("dida", "twisted")
 
 _T = TypeVar("_T")
 
 
 class Blocked(BaseException):
-    """Not an Exception: an operator that catches those ends, too."""
+    """Raised inside an operator that blocks the reactor. It is a BaseException, so that `except Exception` cannot
+    swallow it.
+    """
 
 
 class Interrupts:
-    """Those of one process. All methods on the main thread, which is the reactor's."""
+    """A SIGALRM watchdog for operators that block the reactor. Use it only on the main thread, which
+    runs the reactor.
+    """
 
     def __init__(self) -> None:
         self._pieces = 0
         self._running = 0
-        """The number of the piece that runs; 0: none."""
+        """The serial number of the running piece (the code between two awaits), or 0 if none is running."""
         self._seen = 0
 
     @coroutine
     def execute(self, begin: Callable[[], Coroutine[Any, Any, _T]]) -> Generator[Any, Any, _T]:
-        """Execute an operator, from its construction on."""
+        """Call `begin` and drive the operator's coroutine that it returns, interrupting either if it blocks for too
+        long.
+        """
         work = self._piece(begin)
         go_on: Callable[[Any], Any] = work.send
         given: Any = None
@@ -80,7 +86,9 @@ class Interrupts:
 
     @staticmethod
     def _may_end(frame: FrameType | None) -> bool:
-        """Return True if nothing that the piece has called belongs to what others use, too."""
+        """Return True if the operator can be interrupted safely at `frame`, because it is not inside DIDA or Twisted
+        code.
+        """
         names = []
         while frame is not None and frame.f_code is not Interrupts._piece.__code__:
             names.append(frame.f_globals.get("__name__", ""))
@@ -89,7 +97,7 @@ class Interrupts:
         return bool(names) and not shared
 
     def stop(self) -> None:
-        """End the timer, until the next piece."""
+        """Cancel the timer. It restarts when an operator next runs."""
         signal.setitimer(signal.ITIMER_REAL, 0)
 
 

@@ -1,4 +1,4 @@
-"""When a worker closes resources: after a reload, once the steps that may use them have ended, and at shutdown."""
+"""Closes users' resources at shutdown, and after a code reload once the steps that may use them have finished."""
 
 from __future__ import annotations
 
@@ -10,7 +10,10 @@ from dida.functions.resources import CLOSE_TIMEOUT, Resource, close_resources, o
 
 
 class ResourceLifetimes:
-    """All methods run on the reactor's thread; the closing, which is the user's code, does not."""
+    """Tracks running attempts, so that outdated resources are closed only when none can be using them.
+
+    All methods run on the reactor's thread. The closing is the user's code, and runs in another thread.
+    """
 
     def __init__(self) -> None:
         self._running: set[object] = set()

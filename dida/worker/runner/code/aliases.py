@@ -24,7 +24,9 @@ from dida.worker.runner.code.sources import PACKAGE, Outline, Parts, Text, Unrea
 
 
 def add_aliases(folder: str, own_folder: str) -> None:
-    """Let this process import the deployment in `folder` in place of any copy, such as the worker's `own_folder`."""
+    """Install an import hook that redirects imports to the deployment in `folder` from any copy, such
+    as `own_folder`.
+    """
     sys.meta_path.insert(0, _Aliases(folder, own_folder))
 
 
@@ -36,7 +38,9 @@ class _Aliases(MetaPathFinder, Loader):
         self._files = [str(each.relative_to(folder)) for each in Path(folder).rglob("*.py")]
         texts = (Text.read(f"{folder}/{name}", (name[:-3],), False) for name in self._names if name.endswith(".py"))
         self._wraps = any(map(_wraps, texts))
-        """True if one of its files wraps a module of another package named `operators`, which is then no copy."""
+        """True if a deployed file wraps a module of an unrelated package named `operators`, which must not be
+        redirected.
+        """
         self._aliases: dict[str, Parts] = {}
 
     def find_spec(
@@ -72,9 +76,10 @@ class _Aliases(MetaPathFinder, Loader):
         return os.path.isfile(f"{base}.py") or bool(_code_in(base))
 
     def _is_copy(self, directory: str) -> bool:
-        """Return True for the worker's own folder, and for any other that has one of the deployment's operators.
+        """Return True if `directory` is another copy of the deployed folder.
 
-        The operator must be in a file of the same name. A library is never a copy.
+        A copy is the worker's own folder, or has one of the deployment's operators in a file of the same name. A
+        library never counts.
         """
         if "site-packages" in directory or "dist-packages" in directory or not self._names & _code_in(directory):
             return False

@@ -57,10 +57,11 @@ from dida.worker.runner.policy import DEFAULT_TIMEOUT, Hooks, policy_of
 
 
 class AppCode:
-    """An application whose import roots, `app.path` within `directory`, are on `sys.path`.
+    """Imports an application, and looks up its operators, hooks and warnings.
 
-    `worker` is as in `CodeSource`. `testing`: this process is a test's, which may have set Django up in its own way.
-    `labels` are the worker's. With None, a module of `[app.labels]` is imported when one of its operators is needed.
+    Its import roots, `app.path` within `directory`, must be on `sys.path`. `worker` is as in `CodeSource`. `testing`
+    marks a test process, which may have set Django up in its own way. `labels` are the worker's. With None, a module of
+    `[app.labels]` is imported when one of its operators is needed.
     """
 
     def __init__(
@@ -77,7 +78,9 @@ class AppCode:
         self.files: dict[str, str] = {}
         """The operators and flows, each with its file."""
         self.hints: dict[str, str] = {}
-        """What to tell somebody who tries to run a function or class that is not an operator, by name."""
+        """Error messages for the functions and classes that somebody may try to run but that are not operators, by
+        name.
+        """
         self._middleware: list[Middleware] = []
         self._abort_hooks: list[AbortHook] = []
         self._deployed = deployed
@@ -87,7 +90,7 @@ class AppCode:
         self._skipped = {label for label in app.labels if label not in (labels or ())}
         self._unimported: dict[str, Unimported] = {}
         self._dead_modules: dict[str, str] = {}
-        """The error of each discovered module that the application can do without, by its name."""
+        """The import error of each discovered module that was skipped as unnecessary, by module name."""
         self._integrations: dict[str, Integration] = {}
         """The adapters that have been set up, by their setting."""
         self.pool_defaults: PoolDefaults | None = None
@@ -242,7 +245,9 @@ class AppCode:
             raise BrokenFile(self._describe(problem, setting) + self._import_order.hint(setting, problem)) from None
 
     def _describe(self, problem: BaseException, setting: str) -> str:
-        """Return an exception with the innermost line of the application that led to it, or else with its setting."""
+        """Format an exception with the innermost application line that led to it, or else with the `[app]` setting's
+        name.
+        """
         text = f"{type(problem).__name__}: {raised(problem).text}"
         if isinstance(problem, SyntaxError) and is_own_file(problem.filename or "", self._places):
             return f"{self._shown(problem.filename or '')} line {problem.lineno}: SyntaxError: {problem.msg}"
@@ -283,7 +288,10 @@ class AppCode:
                 self._add(each.__name__, each)
 
     def _declared(self, module: ModuleType, name: str, value: object) -> list[object]:
-        """Return what a module's member declares. Lazy objects, such as Django's settings, are not evaluated."""
+        """Return the operators, middleware and abort hooks that one attribute of a module declares.
+
+        Lazy objects, such as Django's settings, are not evaluated.
+        """
         if issubclass(type(value), type):
             return self._operator_class(value)
         if not callable(value):
@@ -343,7 +351,7 @@ class AppCode:
         return self._shown(getattr(module, "__file__", None) or "?")
 
     def known(self, name: str) -> Target | None:
-        """Return an operator if it was asked for before."""
+        """Return an operator that `find` has already returned, or None."""
         return self._found.get(name)
 
     def find(self, name: str) -> Target:
@@ -361,9 +369,10 @@ class AppCode:
         return self._found[name]
 
     def _checked(self, definition: Definition) -> Definition:
-        """Return a function's definition as its module has bound it. Raises BrokenFile for an invalid hint or option.
+        """Validate a task's definition, and return it with its outer decorators.
 
-        Such a mistake would break the import if Python evaluated it there, so durable runs wait for its repair too.
+        Raises BrokenFile for a bad type hint or option. That would break the import if Python evaluated it there, so
+        durable runs wait for its repair too.
         """
         try:
             bound = as_bound(definition).checked()
@@ -377,7 +386,7 @@ class AppCode:
         raise BrokenFile(f"{file} line {line}: {why}")
 
     def problems(self) -> dict[str, dict[str, Any]]:
-        """Return the `details` of those operators that have a `problem`."""
+        """Return `{name: {"problem": reason}}` for each operator that fails the checks made at import."""
         found = {}
         for name, target in self._targets.items():
             if isinstance(target, Definition) and not target.is_checked_at_import:
@@ -397,9 +406,10 @@ class AppCode:
         return hooks
 
     def check_origin(self, name: str, path: str) -> None:
-        """Raise AmbiguousOperator if a caller means an operator of that name in a file that was not imported.
+        """Raise AmbiguousOperator if the caller's `name` is from another file of the project than the loaded operator.
 
-        `path` is the end of the path of the caller's copy. One that matches no file is taken for a stub.
+        `path` is the tail of that file's path on the caller's side. A path that matches no file is assumed to be a
+        stub's.
         """
         parts, own = path.lstrip("/").split("/"), "/" + self.files.get(name, "").replace(os.sep, "/")
         for tail in ("/".join(parts[first:]) for first in range(len(parts))) if path.endswith(".py") else ():
@@ -410,7 +420,9 @@ class AppCode:
                 raise AmbiguousOperator(f"{text}: rename one, and list both in {APP} modules")
 
     def specs(self) -> dict[str, TaskSpec]:
-        """Return the spec of each operator. The text of a module for other workers may not show all of it."""
+        """Return each operator's spec. It may be incomplete if the module is for other workers, and so
+        was only parsed.
+        """
         specs = {name: it.spec for name, it in self._unimported.items()}
         for name, target in self._targets.items():
             spec = spec_of(as_bound(target) if isinstance(target, Definition) else target)
@@ -446,7 +458,10 @@ class AppCode:
         return tuple(sorted(filter(is_queue_name, names)))
 
     def warnings(self) -> list[str]:
-        """Return what the framework's settings ask for in vain, and what steps would share. Raises LoadingError."""
+        """Return all warnings about the application, such as unsupported settings or state that steps would share.
+
+        Raises LoadingError.
+        """
         found = self._import_order.warnings()  # it comes first, since a worker reports only the first few
         for setting, integration in self._integrations.items():
             found += self._guarded(setting, integration.warnings)
@@ -475,7 +490,9 @@ class AppCode:
         return [text for each in self._integrations.values() for text in each.advice()]
 
     def suits_forking(self) -> bool:
-        """Return True if the application's own worker forks, and forking would lose no thread. Raises LoadingError."""
+        """Return True if the framework's native worker would fork, and forking would lose no thread. Raises
+        LoadingError.
+        """
         is_forked_elsewhere = any(each.suits_forking() for each in self._integrations.values())
         return is_forked_elsewhere and not self._threads_lost_in_forks()
 
@@ -508,7 +525,9 @@ class AppCode:
 
 
 def _is_stray_wrapper(value: object, definition: Definition) -> bool:
-    """Return True for a wrapper that has copied a task's `enqueue`, but has not taken its place in its module."""
+    """Return True if `value` wraps a task and has copied its `enqueue`, but is not bound to the task's name in its
+    module.
+    """
     if type(value) is not FunctionType or value is definition.watched or value is definition.function:
         return False
     function = definition.function

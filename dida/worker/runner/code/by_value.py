@@ -1,4 +1,4 @@
-"""Makes the subtasks of an engine step carry the code of its version, which the cluster cannot import by name."""
+"""Makes Dask and Ray pickle users' code by value in a step's subtasks, since the cluster cannot import it by name."""
 
 from __future__ import annotations
 
@@ -10,7 +10,9 @@ from dida.worker.runner.code.roots import is_own_file
 
 
 def pickle_by_value(directory: str = "") -> None:
-    """Tell the engines' picklers about operator files, and the imported modules of the version in `directory`."""
+    """Register the operator files, and the modules imported from `directory`, for pickling by value
+    with cloudpickle.
+    """
     tops = [each for name, each in sys.modules.copy().items() if "." not in name] if directory else []
     own = [each for each in tops if _is_own(getattr(each, "__dict__", {}).get("__spec__"), directory)]
     for pickler in filter(None, map(sys.modules.get, ("cloudpickle", "ray.cloudpickle"))):

@@ -11,11 +11,11 @@ from dida.worker.runner.code.loading import FolderMissing, OperatorFolder
 from dida.worker.runner.code.sources import Unreadable
 
 MAX_PLACES = 10
-"""The most places that the warning lists."""
+"""The maximum number of source locations that the warning lists."""
 
 
 def commit_hook_warnings(directory: str, roots: Iterable[str], methods: Collection[str]) -> list[str]:
-    """Return one warning if hooks in a project's import roots send tasks with one of these methods."""
+    """Return one warning if any `on_commit` hook under the import `roots` sends a task with one of `methods`."""
     found: set[tuple[str, int]] = set()
     for root in roots:
         folder = OperatorFolder(os.path.join(directory, root))

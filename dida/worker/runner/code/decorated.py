@@ -16,7 +16,7 @@ Function = ast.FunctionDef | ast.AsyncFunctionDef
 
 
 def roughly(text: str) -> Iterator[str]:
-    """Yield the names of the decorated functions in a file that may not parse."""
+    """Yield the names of the functions with a DIDA decorator, using a regex, so that the file need not parse."""
     return (match[1] for match in _ROUGHLY.finditer(text))
 
 
@@ -26,14 +26,20 @@ def constants_in(body: Iterable[ast.stmt]) -> dict[str, ast.expr]:
 
 
 _LOCAL_OPTIONS = {"name", "atomic", "inline", "timeout", "retries", "retry_on", "expected", "backoff", "max_backoff"}
-"""The options that only a task's own worker needs. With any other one, a run waits for the import."""
+"""The decorator options that only the executing worker needs.
+
+Any other option that cannot be read from the source makes a run wait for the import.
+"""
 _UNREAD = "?"
 
 
 def options_of(
     function: Function, imported: Mapping[str, tuple[int, str, str]], constants: Mapping[str, ast.expr]
 ) -> dict[str, str] | None:
-    """Return the decorator's name, as "@", and its options that are constant strings; None without a decorator."""
+    """Return the constant string options of a function's DIDA decorator, or None if it has no such decorator.
+
+    The key "@" holds the decorator's name. The key `_UNREAD` is present if only an import can complete the spec.
+    """
     for decorator in function.decorator_list:
         head, _, rest = _name_of(decorator).partition(".")
         _, module, name = imported.get(head, (0, head, ""))
@@ -51,12 +57,14 @@ def _name_of(decorator: ast.expr) -> str:
 
 
 def _unread(keywords: Iterable[ast.keyword]) -> set[str | None]:
-    """Return the options that are not local, or whose number may be invalid."""
+    """Return the names of the options that are not in `_LOCAL_OPTIONS`, or whose value is zero or negative."""
     return {k.arg for k in keywords if k.arg not in _LOCAL_OPTIONS or re.fullmatch(r"0|0\.0|-.*", ast.unparse(k.value))}
 
 
 def _readable(function: Function, texts: Mapping[str, str]) -> set[str]:
-    """Return the options whose text is enough. A combination that may be invalid is left to the import."""
+    """Return the options that can be read from the source alone. A combination that may be invalid is left to the
+    import.
+    """
     if isinstance(function, ast.AsyncFunctionDef):
         return {"on", "loop"}.intersection(texts)
     return {"on", "engine" if "engine" in texts else "isolation"}.intersection(texts)

@@ -22,15 +22,17 @@ from dida.protocols.wire.app import APP
 _ASSIGNMENT = re.compile(r"\s*(?:export\s+)?(?P<key>'?(?P<name>[\w.-]*)[^=]*?)\s*(?:=(?P<value>.*))?", re.DOTALL)
 _QUOTED = re.compile(r"""\s*(["'])((?:\\.|[^\\])*?)\1""", re.DOTALL)
 _COMMON_REFERENCE = re.compile(r"\$\{[A-Za-z_]\w*(?::-[^$}]*)?\}", re.ASCII)
-"""The references to variables that both expand."""
+"""Matches the variable references that both python-dotenv and Docker Compose expand."""
 
 
 class EnvFile:
-    """The file `name` in a directory. Creating it raises UserError."""
+    """A parsed `env-file`. The constructor raises UserError if the file is unreadable or malformed."""
 
     def __init__(self, directory: str, name: str) -> None:
         self.exists = True
-        """A missing file has no variables, since in production they often come from the environment itself."""
+        """False if the file is missing. That is no error, since in production the variables often come from the
+        environment.
+        """
         self._name = name
         path = Path(directory, os.path.expanduser(name))
         try:

@@ -1,4 +1,4 @@
-"""The directory in which a machine keeps the environments of deployments, each under its content hash.
+"""A machine's cache of virtual environments for deployments, each in a directory named by its content hash.
 
 An environment is complete once it has the file READY, which is written last and removed first. Whoever builds or
 removes it holds its lock exclusively, and whoever uses it shares the lock.
@@ -16,7 +16,7 @@ from dida.worker.runner.code.temporary import remove
 
 READY, LOCK = "dida-ready", "dida-lock"
 MAX_UNUSED = 10
-"""The most environments that are kept while no worker uses them: as many as rollbacks can reach."""
+"""How many unused environments stay in the cache: as many as rollbacks can reach."""
 
 
 def cache_directory() -> Path:
@@ -32,7 +32,10 @@ def site_packages(environment: Path) -> Path:
 
 
 def try_lock(environment: Path, exclusive: bool) -> int | None:
-    """Return a descriptor that holds the lock until it is closed; None if that is not free. Raises OSError."""
+    """Lock an environment without blocking. Return the descriptor that holds the lock, or None if it is unavailable.
+
+    Raises OSError.
+    """
     try:
         descriptor = os.open(environment / LOCK, os.O_RDWR | os.O_CREAT, 0o600)
     except FileNotFoundError:  # it has just been removed
@@ -49,7 +52,7 @@ def try_lock(environment: Path, exclusive: bool) -> int | None:
 
 
 def clear(environment: Path) -> None:
-    """Remove all of an environment but its lock, which the caller holds. Raises OSError."""
+    """Delete an environment's contents, except for its lock file, which the caller holds. Raises OSError."""
     (environment / READY).unlink(missing_ok=True)
     for each in environment.iterdir():
         if each.is_dir() and not each.is_symlink():
@@ -59,7 +62,7 @@ def clear(environment: Path) -> None:
 
 
 def remove_unused(cache: Path) -> None:
-    """Remove the environments that are half built, and the unused ones but for those that were used last."""
+    """Remove unlocked environments, except for the `MAX_UNUSED` most recently used complete ones."""
     found = []
     for each in cache.glob(f"{'[0-9a-f]' * 16}/{LOCK}"):
         with suppress(OSError):

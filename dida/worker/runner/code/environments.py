@@ -35,7 +35,7 @@ from dida.worker.runner.process.interpreter import python_command
 INSTALL_TIMEOUT = 900.0
 """The default of --install-timeout, in seconds."""
 RETRY_AFTER = 30.0
-"""Seconds for which steps do not try a failed installation again."""
+"""The seconds before a failed installation is retried."""
 MAX_NAMED = 8
 """The most unpinned packages that a warning names."""
 
@@ -43,9 +43,10 @@ _log = Logger("dida.runner.code.environments")
 
 
 class Environment:
-    """`files` are those of a deployment, which is unpacked in `directory`; `file` names its requirements.
+    """The virtual environment for a deployment's requirements, which is built on demand and cached.
 
-    Raises BadRequest. Only creating it and `warnings` may block.
+    `files` are the deployment's, unpacked in `directory`. `file` names the requirements file, and `seconds` is the
+    install timeout. The constructor raises BadRequest. Only it and `warnings` may block.
     """
 
     def __init__(self, directory: str, files: Mapping[str, bytes], file: str, seconds: float) -> None:
@@ -76,10 +77,12 @@ class Environment:
         """Why the last installation has failed."""
         self._failed_at = 0.0
         self._ignores_failure = False
-        """True if the running installer began before `forget_failure`, so that its cause may be gone."""
+        """True if the running installer's failure is to be ignored, because it started before `forget_failure` was
+        called.
+        """
 
     def exists(self) -> bool:
-        """Return True if some process has built it."""
+        """Return True if some process has finished building the environment."""
         return os.access(self._ready, os.F_OK)
 
     def is_ready(self) -> bool:
@@ -123,7 +126,9 @@ class Environment:
         self._problem = ""
 
     def warnings(self) -> list[str]:
-        """Return what was skipped, and what may differ between machines."""
+        """Return warnings about skipped requirements, and about unpinned packages, which may differ
+        between machines.
+        """
         pinned = {line.name for line in self._requirements.lines if line.pinned}
         found = sorted(
             f"{each.name}=={each.version}"

@@ -1,8 +1,8 @@
-"""Notices when it matters that Django's settings are read before the Celery module, which `celery -A` imports first.
+"""Warns if a project relies on its Celery module being imported before Django's settings, as `celery -A` does.
 
-That module may run at any point of Django's setup, because an app imports it. Comparing the environment before and
-after would also blame it for what the settings and the apps set. So each change is attributed by the stack that makes
-it: `os.environ` calls `os.putenv` or `os.unsetenv` just before it changes.
+DIDA reads the settings first. The Celery module may run at any point of Django's setup, because an app imports it.
+Comparing the environment before and after would also blame it for what the settings and the apps set. So each change is
+attributed by the stack that makes it: `os.environ` calls `os.putenv` or `os.unsetenv` just before it changes.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from types import FrameType
 from dida.protocols.wire.app import APP, App
 
 MAX_NAMED_VARIABLES = 8
-"""A whole .env file would push the advice out of a warning."""
+"""The maximum number of variables that a warning names, so that a whole .env file does not crowd out the advice."""
 CURE = (
     f"to import it first, as celery -A does, remove django from {APP} and export DJANGO_SETTINGS_MODULE,"
     " or import it in a setup function"
@@ -26,7 +26,10 @@ CURE = (
 
 
 class ImportOrder:
-    """Watches one import of an application. It has nothing to say unless that has both `django` and `celery`."""
+    """Detects environment variables that the Celery module changes after Django's settings were read.
+
+    It is inactive unless `[app]` has both `django` and `celery`.
+    """
 
     def __init__(self, app: App) -> None:
         self._setting = ""
@@ -34,7 +37,7 @@ class ImportOrder:
         self._settings_modules: set[str] = set()
         self._name = ""
         self._entry_modules: set[str] = set()
-        """The modules that `celery -A` may import for that name."""
+        """The modules that `celery -A` may import for the `celery` setting."""
         for adapter, value in app.adapters().items():
             if adapter.variable:
                 self._setting = adapter.setting
@@ -51,7 +54,9 @@ class ImportOrder:
 
     @contextmanager
     def watching(self) -> Iterator[None]:
-        """Note the variables that the Celery module changes in this block, which begins by reading the settings."""
+        """Record the environment variables that the Celery module changes during the `with` block, which sets Django
+        up.
+        """
         if not self._applies:
             yield
             return
@@ -76,7 +81,9 @@ class ImportOrder:
         change(key, *value)
 
     def warnings(self) -> list[str]:
-        """Return a warning that names the variables which came too late. Their values may be secrets."""
+        """Return a warning that names the variables which were changed too late. It omits their values, which may be
+        secrets.
+        """
         if not self._changed:
             return []
         names = ", ".join(self._changed[:MAX_NAMED_VARIABLES])
@@ -85,7 +92,7 @@ class ImportOrder:
         return [f"importing {self._name} changes {names} after Django's settings were read: {CURE}"]
 
     def hint(self, setting: str, problem: BaseException) -> str:
-        """Return what to append to the error of a setting's import; empty unless the order may have caused it."""
+        """Return advice to append to an error from Django's setup if the import order may have caused it, else ""."""
         if not self._applies or setting != self._setting or isinstance(problem, SyntaxError):
             return ""
         failed = _running_modules(walk_tb(problem.__traceback__))
@@ -94,7 +101,7 @@ class ImportOrder:
         return f". Django is set up before {self._name}, which may set variables or sys.path: {CURE}"
 
     def _is_imported(self) -> bool:
-        """Return True if no module is left to import: the innermost one is there, or one that is no package."""
+        """Return True if the Celery module is imported: every candidate is loaded, or one that is not a package."""
         if self._entry_modules <= sys.modules.keys():
             return True
         return any(name in sys.modules and not hasattr(sys.modules[name], "__path__") for name in self._entry_modules)

@@ -13,7 +13,7 @@ MAX_NAMED = 5
 
 
 def lost_in_forks(threads: Iterable[Thread]) -> list[str]:
-    """Describe those of the threads that are still running, and that nobody would start again after a fork."""
+    """Describe the running threads that a forked child would lack, because their library does not restart them."""
     lost = []
     for thread in threads:
         module = _module_of(thread)

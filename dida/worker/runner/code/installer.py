@@ -1,8 +1,8 @@
 """The process that builds one environment with uv or pip (`dida.worker.runner.code.environments` starts it).
 
-Its argument is the descriptor of a file with its `Job`. When standard input is closed it ends with all that it has
-started, so that a killed worker leaves no installer behind. Standard output is a file whose first line is the progress,
-or after exit status 1 the reason.
+Its argument is the descriptor of a file with its `Job`. When standard input is closed it kills its process group, so
+that a killed worker leaves no installer behind. Standard output is a file whose first line is the progress, or the
+error after exit status 1.
 """
 
 from __future__ import annotations
@@ -38,36 +38,36 @@ from dida.worker.runner.code.environment_cache import READY, clear, remove_unuse
 from dida.worker.runner.code.temporary import remove
 
 MAX_ERROR = 1200
-"""The most characters of the installer's error."""
+"""The maximum length of an installation error, in characters."""
 MAX_BLAMED = 3
-"""The most lines of the requirements that it is attributed to."""
+"""The maximum number of requirement lines that an installation error is attributed to."""
 MAX_OUTPUT = 500
 """The most lines of a program's output that are kept."""
 _LISTS = {False: "dida-requirements.txt", True: "dida-constraints.txt"}
 _REDIRECTING = ("PYTHONPATH", "PIP_TARGET", "PIP_PREFIX", "PIP_ROOT", "PIP_USER", "PIP_PYTHON", "UV_SYSTEM_PYTHON")
-"""Variables that would make an installer look at, or write to, another place."""
+"""Environment variables that would make uv or pip read or write packages outside the new environment."""
 
 
 class Job(msgspec.Struct, frozen=True):
-    """What to build."""
+    """The installer's input: which environment to build, and from which requirements."""
 
     environment: str
     directory: str
-    """That of the deployment."""
+    """The directory in which the deployment is unpacked."""
     file: str
-    """The name of its requirements file."""
+    """The name of the deployment's requirements file."""
     lines: list[Line]
     inputs: list[str]
-    """Its files that the lines refer to."""
+    """The deployment's files that the requirements refer to."""
     package: str
-    """The directory of the worker's DIDA."""
+    """The directory of the worker's `dida` package."""
     layers: list[str]
     """The worker's site directories."""
     seconds: float
 
 
 class _Failed(Exception):
-    """The text is for the user."""
+    """The build has failed. The message is shown to the user."""
 
 
 class _Build:
@@ -109,7 +109,9 @@ class _Build:
         (self._path / READY).touch()
 
     def _install(self, packages: Path) -> None:
-        """The worker's packages are not visible yet, so that both installers bring every dependency."""
+        """Install the requirements with uv or pip. The worker's packages are not visible yet, so every dependency is
+        installed.
+        """
         for name in self._job.inputs:
             (self._inputs / name).parent.mkdir(parents=True, exist_ok=True)
             shutil.copy(Path(self._job.directory, name), self._inputs / name)
@@ -171,13 +173,13 @@ class _Build:
             os.pwrite(1, text.encode(errors="replace") + b"\n", 0)
 
     def fail(self, why: str) -> NoReturn:
-        """End this process with a reason. Its parent then kills what it has started."""
+        """Report `why` and exit with status 1. The parent then kills any remaining subprocesses."""
         with self._saying:
             self._say(why)
             os._exit(1)
 
     def watch_time(self) -> None:
-        """End this process at the deadline."""
+        """Sleep until the install timeout, and then fail the build."""
         sleep(self._job.seconds)
         text = f"{self._job.file}: installing takes over {self._job.seconds:g} s ({self._progress})"
         self.fail(f"{text}: raise the worker's --install-timeout")
@@ -207,7 +209,7 @@ def _are_workspace_members(directory: Path, lines: Sequence[Line]) -> bool:
 
 
 def _explained(output: Sequence[str], installer: str, file: str, lines: Sequence[Line]) -> str:
-    """Return an installer's error as one line, which begins with the lines of the requirements that it is about."""
+    """Condense the output of a failed uv or pip into one line, which starts with the requirement lines at fault."""
     first = next((at for at, each in enumerate(output) if re.match(r"(?i)error:|×", each)), max(0, len(output) - 5))
     error = " ".join(re.sub(r"^(?i:error:)|^[×│╰├─▶>\s]+", "", each) for each in output[first:])
     error = re.sub(r"To fix this you could try to:.*|note: This (?:error originates|is an issue).*", "", error)
@@ -231,7 +233,7 @@ def _explained(output: Sequence[str], installer: str, file: str, lines: Sequence
 
 
 def _named_in(error: str, lines: Sequence[Line]) -> list[Line]:
-    """Return the lines whose packages the error names; only those with a version, if it names any so."""
+    """Return the requirement lines whose packages the error mentions, preferring those mentioned with a version."""
 
     def is_named(line: Line, after: str) -> bool:
         names = [line.name.replace("-", "[-_.]+"), re.escape(line.path) if line.kind == "package" else ""]
@@ -253,7 +255,7 @@ def _end_with_parent() -> None:
 
 
 def main() -> None:
-    """Do the job. The process must lead its own group."""
+    """Build the environment that the `Job` describes, and exit. The process must lead its own process group."""
     with open(int(sys.argv[1]), "rb") as file:
         job = decoding.convert(json.load(file), Job)
     build = _Build(job)

@@ -33,13 +33,13 @@ class Integration(ABC):
         self.defaults = Defaults()
         """The behaviour that the project has chosen. It is known before `set_up` is called."""
         self.runs_periodic_tasks = False
-        """The project's setting `beat`, which is known as early."""
+        """The project's `beat` setting. It is set before `set_up` is called."""
         self.has_setup = False
-        """True if the project names a `setup` function, which is known as early."""
+        """True if the project names a `setup` function. It is set before `set_up` is called."""
         self.hints: dict[str, str] = {}
-        """What to tell somebody who runs a task under a wrong name, by that name."""
+        """Error messages for wrong names under which somebody may try to run a task, by wrong name."""
         self.aliases: dict[str, str] = {}
-        """The name of each task that is not listed under its `CallInfo.full_name`, by that."""
+        """Maps a task's `CallInfo.full_name` to the name under which it is listed, where the two differ."""
         self.outbox_methods: tuple[str, ...] = ()
         """The methods that send a task, if `set_up` has found that they go through an outbox."""
         self.lifecycle: Lifecycle | None = None
@@ -59,7 +59,7 @@ class Integration(ABC):
 
     @abstractmethod
     def with_tasks(self, found: list[object]) -> list[object]:
-        """Return what the imports have declared, with the framework's tasks added as operators.
+        """Return `found`, the objects that the imports have declared, with the framework's tasks added as operators.
 
         An adapter with a `lifecycle` is asked again after `on_start`, which may register further tasks.
         """
@@ -69,7 +69,7 @@ class Integration(ABC):
         """Return the framework's settings that are unsupported, or work differently."""
 
     def can_skip(self, module: str, problem: BaseException) -> bool:
-        """Return True if it only deserves a warning that a module under a name from `set_up` cannot be imported."""
+        """Return True if a task module that failed to import can be skipped with a warning."""
         return False
 
     def destinations(self) -> list[tuple[str, list[str], str]]:
@@ -101,7 +101,7 @@ class Integration(ABC):
         return declared
 
     def details(self, name: str) -> dict[str, Any]:
-        """Return what listings add to an operator."""
+        """Return the framework's extra fields for an operator's entry in listings."""
         return {}
 
     def queues(self) -> list[str]:
@@ -109,7 +109,7 @@ class Integration(ABC):
         return []
 
     def periodic(self) -> Periodic | None:
-        """Return the periodic tasks that `with_tasks` has found, if the framework knows such a thing."""
+        """Return the periodic tasks that `with_tasks` has found, or None if the framework has no such feature."""
         return None
 
     def pool_defaults(self) -> PoolDefaults | None:

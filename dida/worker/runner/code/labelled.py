@@ -1,4 +1,4 @@
-"""The modules of `[app.labels]`, and their operators as a process sees them that must not import them."""
+"""Finds the operators in the modules of `[app.labels]` by parsing, for processes that must not import them."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ from dida.worker.runner.code.sources import Outline, Text
 
 
 class Unimported(NamedTuple):
-    """An operator or a flow that was found in a file's text."""
+    """An operator or a flow that was found by parsing its file, without importing it."""
 
     path: str
     spec: TaskSpec
 
 
 def label_of_module(app: App, name: str) -> str:
-    """Return the label of a module or of a package around it, if any."""
+    """Return the label that `[app.labels]` assigns to a module or to a package that contains it, or ""."""
     return next((label for label, tops in app.labels.items() for it in tops if f"{name}.".startswith(f"{it}.")), "")
 
 

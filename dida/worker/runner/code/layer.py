@@ -1,4 +1,7 @@
-"""Layers an environment over its worker's. It is copied there and called by a `.pth` file, so it imports no DIDA."""
+"""Makes the worker's packages visible in a deployment's virtual environment, behind the environment's own.
+
+This file is copied into the environment and called by a `.pth` file, so it must not import DIDA.
+"""
 
 import os
 import site
@@ -8,7 +11,7 @@ from importlib.util import spec_from_file_location
 
 
 class _WorkersDida:
-    """Finds the worker's DIDA, whatever else has that name."""
+    """An import finder that resolves `dida` to the worker's copy, even if another package has that name."""
 
     def __init__(self, package: str) -> None:
         self._package = package
@@ -18,7 +21,7 @@ class _WorkersDida:
 
 
 def apply(package: str, directories: list[str]) -> None:
-    """Put the environment's packages first, then `PYTHONPATH`, then the worker's site `directories`."""
+    """Order `sys.path`: the environment's packages, then `PYTHONPATH`, then the worker's site `directories`."""
     if any(isinstance(each, _WorkersDida) for each in sys.meta_path):  # Python may read a `.pth` file twice
         return
     sys.meta_path.insert(0, _WorkersDida(package))

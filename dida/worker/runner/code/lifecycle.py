@@ -13,7 +13,10 @@ def is_forking(app: App | None) -> bool:
 
 
 class Lifecycle:
-    """Ignores every event. An adapter's subclass turns them into its framework's signals."""
+    """Hooks for the events of a worker's processes, such as start, fork and shutdown. By default they do nothing.
+
+    An adapter's subclass turns them into its framework's signals.
+    """
 
     @property
     def heartbeat_interval(self) -> float | None:
@@ -32,19 +35,19 @@ class Lifecycle:
         """Prepare a process of the pool. They are numbered from 0."""
 
     def run_without_parent(self, is_spare: bool = False) -> None:
-        """Produce the events from `on_ready` to `on_stopped` in the background, since no parent process does.
+        """Fire the events from `on_ready` to `on_stopped` in the background, when there is no forking parent to do so.
 
-        A spare runner comes and goes while the worker runs.
+        `is_spare` marks an extra runner, which may start and exit while the worker runs.
         """
 
     def preload(self) -> None:
-        """Import, in the parent, what each child would otherwise import for its first task."""
+        """Import in the parent process the modules that each child would otherwise import for its first task."""
 
     def before_pool_fork(self) -> None:
         """Prepare the parent for forking a process of the pool."""
 
     def after_fork(self) -> None:
-        """Drop, in a new child, what belongs to the parent."""
+        """Discard the parent's state in a newly forked child."""
 
     def on_ready(self) -> None:
         """Announce that the worker takes tasks."""
@@ -60,7 +63,9 @@ class Lifecycle:
         """Announce that the worker has begun to shut down. Tasks may still be running, and later calls do nothing."""
 
     def on_stopping_in_child(self) -> None:
-        """Take that news in a process that runs tasks, and is not the one that gets `on_ready`."""
+        """Handle the start of the worker's shutdown in a process that runs tasks, other than the one that gets
+        `on_ready`.
+        """
 
     def on_stopped(self) -> None:
         """Announce that the pool has ended."""

@@ -43,18 +43,18 @@ from dida.worker.runner.code.sources import Outline, Parts, Stamp, Text, stamp_o
 from dida.worker.runner.code.specs import spec_of, with_problem
 
 MAX_FILES = 5000
-"""The most files of a folder, the nearest ones; also the most sub-folders."""
+"""The maximum number of files, and of sub-folders, that are scanned in a folder. The shallowest come first."""
 MAX_HINTS = 500
 OF_THE_PROCESS = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
-"""Errors of the process or the machine (too much is open), not of the folder."""
+"""The errnos for running out of descriptors or memory, which are not the folder's fault."""
 USE_APP = 'name your modules there, as in modules = ["operators"], or start the worker with --modules'
 LOADED_TWICE = re.compile(
     r"already (been )?(defined|registered|exists|loaded|set|imported)|duplicate|more than once|app_label|conflicting",
     re.IGNORECASE,
 )
-"""How libraries say that code was executed twice in one process, or under another name than its own."""
+"""Matches library errors that mean that a module was executed twice, or under the wrong name."""
 METHODS = {"configure_storage": (None,), "process_record": (None, "", "")}
-"""The methods of an operator, with their arguments."""
+"""The methods that an operator class must have, each with dummy arguments for checking its signature."""
 
 
 class LoadingError(DidaError):
@@ -101,16 +101,16 @@ class AmbiguousOperator(LoadingError):
 
 @define
 class OperatorFolder:
-    """The operators of one folder."""
+    """Finds, imports and caches the operators in one folder, and reloads them when their files change."""
 
     path: str
     shipped: tuple[str, ...] = ()
-    """Of a deployment: the names of all its files."""
+    """The names of all files if the folder is a deployment, else empty."""
     _root: str = field(init=False)
     _folders: dict[str, Stamp] = field(factory=dict, init=False)
-    """The folder and its sub-folders, as they were when they were scanned."""
+    """The stat stamps of the folder and its sub-folders at the last scan, by path."""
     _files: dict[str, Outline] = field(factory=dict, init=False)
-    """By name within the folder, the nearest first."""
+    """The outline of each Python file by relative path, the shallowest first."""
     _index: dict[str, list[Outline]] | None = field(default=None, init=False)
     """The files that may define each name."""
     _libraries: dict[str, Outline] = field(factory=dict, init=False)
@@ -119,7 +119,7 @@ class OperatorFolder:
     _problems: dict[str, str] = field(factory=dict, init=False)
     """Why `complete` could not import each operator."""
     _importing: set[str] = field(factory=set, init=False)
-    """The files that `complete` is importing. Anybody else finds one here only if its thread was given up."""
+    """The files that `complete` is importing. Another caller sees an entry only if that import has timed out."""
 
     def __attrs_post_init__(self) -> None:
         self._root = os.path.abspath(self.path)
@@ -163,7 +163,7 @@ class OperatorFolder:
         return kind
 
     def holders(self, name: str) -> list[Outline]:
-        """Return the files of the last scan that define a class or an operator of that name, the nearest first."""
+        """Return the scanned files that define a class or an operator of that name, the shallowest first."""
         if (index := self._index) is None:
             files, index = self._files, {}
             for file in files.values():
@@ -174,9 +174,10 @@ class OperatorFolder:
         return sorted(found, key=lambda file: len(file.text.module))
 
     def check_origin(self, name: str, path: str) -> None:
-        """Raise AmbiguousOperator if a caller means another file's operator than the one that `find` has returned.
+        """Raise AmbiguousOperator if the caller's `name` is from another file than the one that `find` uses.
 
-        `path` is the end of the path of the caller's copy. One that matches no file is taken for a stub.
+        `path` is the tail of that file's path on the caller's side. A path that matches no file is assumed to be a
+        stub's.
         """
         if not path or len(holders := self.holders(name)) < 2:
             return
@@ -203,9 +204,9 @@ class OperatorFolder:
         return load(self._root, holders[0].text.module, name)
 
     def operators(self, only: str = "") -> dict[str, str]:
-        """Return the operators of the folder, or of `only` one file, with their files. No file is executed for it.
+        """Map each operator's name to its file, without importing anything. `only` restricts the result to one file.
 
-        A class whose source does not show whether it is one counts once it was found.
+        A class that the source alone cannot classify is included once `find` has loaded it.
         """
         found: dict[str, str] = {}
         for name, file, verdict in self._verdicts(only):
@@ -214,7 +215,9 @@ class OperatorFolder:
         return found
 
     def candidates(self, only: str = "") -> dict[str, str]:
-        """Return the same, and the classes that may turn out to be operators when they are imported."""
+        """Map each operator's name to its file, including the classes that may turn out to be operators
+        when imported.
+        """
         found: dict[str, str] = {}
         for name, file, verdict in self._verdicts(only):
             if verdict is not False:
@@ -230,7 +233,7 @@ class OperatorFolder:
                     yield name, file, names.is_operator(name, file)
 
     def duplicates(self, operators: Mapping[str, str]) -> Iterator[str]:
-        """Yield a warning for each of the operators that shares its name with another, or that a class hides."""
+        """Yield a warning for each operator whose name is also used by another operator, or is shadowed by a class."""
         names = Names(self._files.values(), self._libraries)
         for name in operators:
             if len(holders := self.holders(name)) < 2:
@@ -242,7 +245,7 @@ class OperatorFolder:
                 yield f"{name} is defined in {' and '.join(rivals)}, so runs of that name {effect}: rename one"
 
     def hints(self) -> dict[str, str]:
-        """Return what to tell somebody who tries to run a function that lacks its decorator, by name."""
+        """Return an "add @dida.operator" message for each undecorated public function, by name."""
         plain = ((name, file.name) for file in self._files.values() for name in file.undecorated)
         return {
             name: f"{name} in {file} is not an operator: add @dida.operator" for name, file in islice(plain, MAX_HINTS)
@@ -272,7 +275,7 @@ class OperatorFolder:
         }
 
     def specs(self, operators: Mapping[str, str]) -> dict[str, TaskSpec]:
-        """Return the specs of operators: from their import if that is current, and else from their text."""
+        """Return each operator's spec: from the imported object if that is up to date, or else from its source."""
         names, specs = Names(self._files.values()), {}
         for name, file in operators.items():
             if name in self._found:
@@ -284,9 +287,9 @@ class OperatorFolder:
         return specs
 
     def complete(self, names: Iterable[str], crashes: Mapping[str, str] = MappingProxyType({})) -> None:
-        """Import operators, as the last scan found them, so that their specs are complete or say why not.
+        """Import the named operators from the last scan, so that each spec is complete or has an error.
 
-        Those with `crashes` only get that as their problem.
+        `crashes` maps operators whose import kills the process to their error. These are not imported.
         """
         problems = dict(crashes)
         for name in names:
@@ -303,7 +306,9 @@ class OperatorFolder:
         self._problems = problems
 
     def sources(self, name: str) -> dict[str, bytes]:
-        """Return the file of a class that was found, and the files of the folder that it may import, by their names."""
+        """Return the contents of a loaded operator's file and of the folder's files that it may import,
+        by file name.
+        """
         self.scan()
         modules = {file.text.module: file for file in self._files.values()}
         found: dict[str, bytes] = {}
@@ -335,7 +340,7 @@ class OperatorFolder:
         return found[1].module if found is not None else ()
 
     def scan(self) -> None:
-        """Take note of what has changed in the folder."""
+        """Rescan the folder, and forget the modules and operators whose files have changed."""
         folders: dict[str, Stamp] = {}
         files: dict[str, Outline] = {}
         waiting: list[Parts] = [()]
@@ -367,7 +372,7 @@ class OperatorFolder:
         self._found = {name: found for name, found in self._found.items() if packages.is_current(found[1])}
 
     def _look(self, entry: os.DirEntry[str], parts: Parts, files: dict[str, Outline]) -> None:
-        """Add a file of the folder, as it was if it has not changed."""
+        """Add a file's outline to `files`, reusing the previous one if the file has not changed."""
         name = "/".join((*parts, entry.name))
         try:
             if entry.is_symlink() and not packages.is_within(entry.path, self._root):
@@ -391,7 +396,7 @@ class OperatorFolder:
 
 
 def load(folder: str, module: Parts, name: str) -> tuple[Target, Loader]:
-    """Return an operator and its loader from a module of the folder, whose path is absolute."""
+    """Import a module of `folder`, an absolute path, and return its operator `name` and the module's loader."""
     path = os.path.join(folder, *module)
     try:
         found = import_module(packages.name_of(folder, module))
@@ -436,7 +441,7 @@ def _where(problem: BaseException, folder: str, path: str) -> str:
 
 
 def checked(kind: object, name: str, path: str) -> type[Any]:
-    """Return the class; NoOperator if it can't be used as an operator."""
+    """Return `kind` if it is a valid operator class, or else raise NoOperator."""
     if not isinstance(kind, type):
         hint = ": give dida.operator its name= as a string literal" if hasattr(kind, "__dida__") else ""
         raise NoOperator(f"{name} in {path} is not a class{hint}")

@@ -1,4 +1,4 @@
-"""What a flow's source does that is allowed, but is almost certainly a mistake."""
+"""Static checks for flow code that is legal but almost certainly a mistake."""
 
 from __future__ import annotations
 
@@ -40,7 +40,9 @@ def _flows_in(file: Outline) -> Iterator[tuple[str, Function]]:
 def _direct_calls(
     function: Function, file: Outline, names: Names, seen: set[Function]
 ) -> Iterator[tuple[Outline, ast.Call, str]]:
-    """Yield the calls of tasks and operators in a function and in the folder's plain functions, each with its kind."""
+    """Yield (file, call, kind) for each direct call of a task or operator in a function, or in the plain helpers that
+    it calls.
+    """
     local = _local_names(function)
     for call in (node for statement in function.body for node in ast.walk(statement) if isinstance(node, ast.Call)):
         if local.intersection(dotted(call.func)[:1]):

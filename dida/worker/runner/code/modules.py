@@ -10,13 +10,13 @@ from types import ModuleType
 from dida.worker.runner.code.roots import is_own_file
 
 NOT_IMPORTED = ("__main__", "conftest", "migrations", "test", "tests")
-"""The submodules of a package that are imported only if `modules` names them. So are those named `test_*`."""
+"""Submodule names that are skipped, like `test_*`, unless the `modules` setting lists them."""
 
 
 def submodules(module: ModuleType, roots: Sequence[str] = ()) -> list[str]:
-    """Return the names of a package's submodules, also of the directories that lack an `__init__.py`.
+    """Return the names of the submodules to import with a package, including directories without an `__init__.py`.
 
-    If the package has a part under the `roots`, those that libraries add to it are left out.
+    If part of the package is under `roots`, the parts that libraries add to it are left out.
     """
     names, directories = set(), list(vars(module).get("__path__", ()))
     directories = [each for each in directories if is_own_file(each, roots)] or directories
@@ -34,7 +34,7 @@ def is_imported(name: str) -> bool:
 
 
 def _is_alias(link: str, package: ModuleType) -> bool:
-    """Return True for a link that leads back up, or to another part of its top-level package."""
+    """Return True if a symlink points to one of its own ancestors, or elsewhere within its top-level package."""
     target, above = Path(link).resolve(), [each.resolve() for each in Path(link).parents]
     top = above[min(package.__name__.count("."), len(above) - 1)]
     return target.is_relative_to(top) or any(each.is_relative_to(target) for each in above)

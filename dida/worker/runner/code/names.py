@@ -1,7 +1,8 @@
-"""What a name in an operator file stands for, as far as the source shows. Nothing here executes a file.
+"""Resolves the names in operator files statically, without executing any file.
 
-A name is followed through imports, re-exports and aliases, in the folder and in installed packages. That tells a class
-that inherits `process_record` from a library's model, without importing the library before the file has configured it.
+A name is followed through imports, re-exports and aliases, in the folder and in installed packages. That distinguishes
+a class that inherits `process_record` from a library's model, without importing the library before the file has
+configured it.
 """
 
 from __future__ import annotations
@@ -27,16 +28,16 @@ from dida.worker.runner.code.sources import (
 )
 
 MAX_DEPTH = 20
-"""The most levels of base classes, and of imports and aliases, that are followed."""
+"""The maximum depth to which base classes, imports and aliases are followed."""
 
 
 class Unknown(Enum):
-    """Why the source does not show a definition."""
+    """The reason why a name could not be resolved from source."""
 
     COMPUTED = auto()
-    """It is compiled, or made when its module runs."""
+    """The definition is in compiled code, or is created when its module runs."""
     MISSING = auto()
-    """Its package is not installed, or does not mention it."""
+    """The name's package is not installed, or does not mention it."""
 
 
 Meaning = tuple[Outline, ast.ClassDef | Function] | Unknown
@@ -44,9 +45,9 @@ _Seen = set[tuple[str, Parts]]
 
 
 class Names:
-    """The names in the files of one folder.
+    """A static resolver for the names in the files of one folder.
 
-    `libraries` keeps the files of installed packages, by path, between uses. Without it they are not read.
+    `libraries` caches the files of installed packages by path. Without it they are not read.
     """
 
     def __init__(self, files: Iterable[Outline], libraries: dict[str, Outline] | None = None) -> None:
@@ -76,12 +77,14 @@ class Names:
         return None if computed or assigned else False
 
     def engine_of(self, name: str, file: Outline) -> str:
-        """Return the engine that a class of the file, or a base of it, names in its text; empty if none."""
+        """Return the `engine` that a class or its nearest base sets in its source, or "" if there is none."""
         ancestry = self._ancestry(file.classes[name], file, set())
         return next((each[1].engine for each in ancestry if isinstance(each, tuple) and each[1].engine is not None), "")
 
     def meanings(self, expression: ast.expr, file: Outline) -> Iterator[Meaning]:
-        """Yield what an expression at a file's top level may stand for; nothing for Python's own names."""
+        """Yield the definitions that a top-level expression may refer to. Builtins and the standard library yield
+        nothing.
+        """
         words = dotted(expression)
         yield from self._member(file, words, set(), MAX_DEPTH) if words else [Unknown.COMPUTED]
 
@@ -176,7 +179,7 @@ class Names:
 
 
 def dotted(expression: ast.expr) -> Parts:
-    """Return the words of `a.b.c` or `a.b.c[T]`; nothing for any other expression."""
+    """Split `a.b.c` or `a.b.c[T]` into `("a", "b", "c")`. Return () for any other expression."""
     if isinstance(expression, ast.Subscript):
         expression = expression.value
     words: Parts = ()

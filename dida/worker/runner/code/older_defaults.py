@@ -11,7 +11,10 @@ MAX_NAMED = 3
 
 
 def changes_for_tasks(targets: Iterable[Target]) -> tuple[str, ...]:
-    """Return what would change, in words that follow "so that", each with the first tasks that it concerns."""
+    """Describe each change that the latest `defaults` would bring, with the first few tasks that it affects.
+
+    Each text is a clause to follow "so that".
+    """
     concerned: dict[str, list[str]] = {}
     for target in targets:
         if isinstance(target, Definition):

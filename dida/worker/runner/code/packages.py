@@ -1,8 +1,8 @@
-"""The package of the operator files: `dida.worker.loaded.FOLDER.MODULE`, where FOLDER is the folder's path.
+"""Imports operator files as `dida.worker.loaded.FOLDER.MODULE`, where FOLDER is the folder's escaped path.
 
-The files of a folder are a package: they import each other, relatively and absolutely, but neither the modules of
-another folder nor others. The name has all that an import needs. So a child process of an operator (`multiprocessing`)
-also finds its module by name, and pickles work.
+The files of a folder form a package: they import each other, relatively and absolutely, but not the modules of another
+folder. The module name contains all that an import needs. So a child process of an operator (`multiprocessing`) also
+finds its module by name, and pickles work.
 
 An absolute import means a module of the folder unless Python or an installed package has one of that name: a neighbour
 called `json.py` hides nothing, and is imported by `from . import json`. Files outside the folder, also through a link,
@@ -61,7 +61,7 @@ def loader_of(module: ModuleType | None) -> Loader | None:
 
 
 def is_current(loader: Loader) -> bool:
-    """Return True if others now import the module that this loader has loaded."""
+    """Return True if the module that this loader has loaded is still the one in `sys.modules`."""
     return loader_of(sys.modules.get(loader.name)) is loader
 
 
@@ -75,9 +75,9 @@ class Loader(SourceFileLoader):
         self._folder = folder
         self._package = package
         self._needs: frozenset[str] = frozenset()
-        """The modules of the folder that it may import."""
+        """The names of the folder's modules that this file may import."""
         self._lacks: frozenset[Parts] = frozenset()
-        """Those of them, and modules from elsewhere, that the folder did not have."""
+        """The modules that this file may import and that the folder did not have at load time."""
 
     def get_code(self, fullname: str) -> CodeType:
         """Read the file and return its code. Raises SyntaxError."""
@@ -111,7 +111,7 @@ class Loader(SourceFileLoader):
         return True
 
     def lacks_none(self) -> bool:
-        """Return True if the folder still lacks what it lacked when this was loaded."""
+        """Return True unless the folder has gained a module that this file imports since the file was loaded."""
         return not any(_has(self._folder, each) for each in self._lacks)
 
     def _owns(self, top: str) -> bool:
@@ -157,7 +157,9 @@ def _has(folder: str, module: Parts) -> bool:
 
 
 def _is_elsewhere(top: str, folder: str) -> bool:
-    """Return True if an installed package has that name; a package in the current folder is not installed."""
+    """Return True if an installed package is named `top`. One in the working directory or in `folder`
+    does not count.
+    """
     if top == "dida":
         return True
     here = {"", os.curdir, os.path.realpath(folder)}

@@ -13,7 +13,7 @@ from dida.protocols.wire.app import App
 from dida.worker.runner.code.loading import BrokenFile
 
 CLOCK_TICK = 2.0
-"""Seconds within which a file's time may not tell two saves apart. Python's bytecode has whole seconds."""
+"""The seconds within which two saves of a file may look the same by timestamp. Bytecode records only whole seconds."""
 
 
 def add_roots(directory: str, app: App) -> None:
@@ -49,7 +49,7 @@ class _Finder(MetaPathFinder):
         self._real_roots = set(map(os.path.realpath, roots))
         self._named = {name.partition(".")[0] for name in named}
         self._marks = {file for name in named for root in roots for file in _first_file(root, name)}
-        """A directory that has one of these files is a copy of a root."""
+        """Relative paths of files that identify the project: a directory that has one is a copy of an import root."""
         self._here = os.path.realpath(os.curdir) if os.path.exists(os.curdir) else ""
 
     def find_spec(
@@ -83,7 +83,7 @@ class _Finder(MetaPathFinder):
         return spec
 
     def _is_copy(self, root: str) -> bool:
-        """Installed packages are none: libraries share their directory."""
+        """Return True if `root` is another copy of an import root. site-packages never is, since libraries share it."""
         if not os.path.isabs(root) or root.endswith("-packages"):
             return False
         has_marks = any(os.path.isfile(os.path.join(root, each)) for each in self._marks)
@@ -102,7 +102,7 @@ def _first_file(root: str, module: str) -> list[str]:
 
 
 def _parts_in(entry: str, name: str) -> Iterable[str]:
-    """Return the parts of a namespace package that an entry of a search path has."""
+    """Return the directories that one search path entry contributes to the namespace package `name`."""
     spec = PathFinder.find_spec(name, [entry])
     return (spec.submodule_search_locations or ()) if spec is not None and spec.origin is None else ()
 

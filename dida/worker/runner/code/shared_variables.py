@@ -1,4 +1,4 @@
-"""Warns of mutable values in an application's context variables. Each step gets a copy of the context, not of them."""
+"""Warns about mutable values in an application's context variables. Steps copy the context, but share the values."""
 
 from __future__ import annotations
 
@@ -24,7 +24,9 @@ _ALWAYS_SHARED = (type, FunctionType, ModuleType, Logger)
 
 
 def shared_variable_warnings(roots: Sequence[str]) -> list[str]:
-    """Return a warning for each such variable of the current context. `roots` are the application's import roots."""
+    """Return a warning for each context variable that is defined under the import `roots` and now holds a mutable
+    value.
+    """
     suspects = {variable: value for variable, value in copy_context().items() if not _is_safe_to_share(value)}
     if not suspects:
         return []

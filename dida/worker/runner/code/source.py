@@ -1,4 +1,4 @@
-"""Describes one version of users' code, and opens it in a process that runs no other."""
+"""Describes one version of users' code, and loads it into a process that runs only that version."""
 
 from __future__ import annotations
 
@@ -18,25 +18,25 @@ Code = OperatorFolder | AppCode
 
 
 class CodeSource(Struct, frozen=True, omit_defaults=True):
-    """An operators folder, or the directory of an application."""
+    """Where and how to load one version of users' code: an operators folder, or an application's directory."""
 
     directory: str
     app: App | None = None
-    """Its `path` is never empty."""
+    """The application's settings, or None for an operators folder. `app.path` is never empty."""
     deployment: str = ""
-    """The version; empty for a worker's own code."""
+    """The deployment's version, or "" for a worker's own code."""
     shipped: tuple[str, ...] = ()
-    """Of a deployment: the names of all its files."""
+    """The names of all files if this is a deployment, else empty."""
     own_folder: str = ""
-    """The worker's operators folder, of which a deployed one may be a version."""
+    """The worker's own operators folder, which may be another copy of the deployed one."""
     python: str = ""
-    """The interpreter of the environment with the deployment's requirements; empty: the worker's."""
+    """The interpreter of the deployment's virtual environment, or "" to use the worker's."""
     search_path: tuple[str, ...] = ()
     """Entries for `sys.path` that the worker has."""
     worker: tuple[str, str] = ("", "")
     """The id and the address of the worker that runs the code, if one does."""
     labels: tuple[str, ...] | None = None
-    """That worker's labels."""
+    """The labels of the worker that runs the code."""
 
     def open(self) -> Code:
         """Make the code importable, and import an application. Raises LoadingError."""

@@ -1,4 +1,4 @@
-"""Operator files as text: which classes they define, and which modules of their folder they import.
+"""Static analysis of operator files: which classes they define, and which modules of their folder they import.
 
 Nothing here executes a file. `Text` is one file as it was read; `neighbourly` turns its `import helper` into an import
 of the folder's own `helper.py`, and returns the modules of the folder that it may import, so that a change of one is
@@ -28,25 +28,25 @@ from dida.protocols.wire.specs import NO_OPTIONS, TaskSpec
 from dida.worker.runner.code.decorated import Function, constants_in, options_of, roughly, spec_in
 
 MAX_FILE = 4 * 2**20
-"""The most bytes of an operator file."""
+"""The maximum size of an operator file, in bytes."""
 PACKAGE = "operators"
-"""The name by which tests and clients import the folder, and which its own files may use, too."""
+"""The package name under which tests, clients and the folder's own files can import an operators folder."""
 
 _CLASS = re.compile(r"\bclass[\s\\]+(\w+)")
 
 Stamp = tuple[int, ...]
-"""Device, inode, size and times: they differ if a file or folder has changed."""
+"""A file's or folder's mtime, ctime, size and inode, which are compared to detect changes."""
 Parts = tuple[str, ...]
 """A module's name within its folder: `("sub", "helper")`."""
 
 
 def stamp_of(status: os.stat_result) -> Stamp:
-    """Return the stamp of a file or folder."""
+    """Return the fields of a `stat` result that show whether a file or folder has changed."""
     return status.st_mtime_ns, status.st_ctime_ns, status.st_size, status.st_ino
 
 
 class Unreadable(Exception):
-    """The file can't be compiled; the text, to be read after the file's name, is the reason."""
+    """A file cannot be parsed. The message is worded to follow the file's name."""
 
 
 def compiled(tree: ast.Module, path: str) -> CodeType:
@@ -60,24 +60,26 @@ class Class:
     """A class, or a decorated function, that a file defines at its top level."""
 
     processes: bool
-    """True if it defines process_record itself."""
+    """True for an operator function, or for a class that defines `process_record` itself."""
     bases: tuple[ast.expr, ...]
     engine: str | None = None
-    """The engine that it names itself; empty: none, or not in plain text."""
+    """The name of the engine that the definition sets as a string literal, else "". None for a class
+    without `engine`.
+    """
     lines: tuple[int, ...] = ()
-    """Of a function: the lines of all definitions that have its operator name."""
+    """For a function, the line numbers of all definitions with the same operator name."""
     spec: TaskSpec = NO_OPTIONS
-    """As far as the text shows it."""
+    """The task's spec, as far as it can be read from the source."""
 
 
 @frozen
 class Text:
-    """One file, as it was when it had that stamp."""
+    """A snapshot of one Python file: its content, its module name, and its stamp when it was read."""
 
     path: str
     module: Parts
     package: bool
-    """True if it is an `__init__.py`, which is its package."""
+    """True if the file is a package's `__init__.py`."""
     stamp: Stamp
     content: bytes
 
@@ -94,7 +96,7 @@ class Text:
         return self.module if self.package else self.module[:-1]
 
     def decoded(self) -> str:
-        """Return its text in the encoding that it declares, with names spelt as Python's parser spells them."""
+        """Return the source decoded with its declared encoding, and NFKC-normalized as Python does with identifiers."""
         try:
             text = decode_source(self.content)
         except (SyntaxError, ValueError, LookupError):
@@ -116,7 +118,7 @@ class Text:
 
 @define(slots=False)
 class Outline:
-    """What a file defines, found on first use."""
+    """A lazily computed summary of one Python file's definitions and imports."""
 
     name: str
     """The file's name within the folder."""
@@ -124,18 +126,18 @@ class Outline:
 
     @cached_property
     def mentioned(self) -> frozenset[str]:
-        """Names of classes, and maybe others, that occur in it."""
+        """The class and operator names that a regex finds in the file. It may include false positives."""
         text = self.text.decoded()
         return frozenset([*_CLASS.findall(text), *roughly(text)])
 
     @property
     def may_define(self) -> Iterable[str]:
-        """The names of its classes and operators, and maybe others. Most files need not be parsed for that."""
+        """A superset of the file's class and operator names, which is found without parsing for most files."""
         return self.classes if b"dida" in self.text.content else self.mentioned
 
     @cached_property
     def problem(self) -> str:
-        """Why it can't be compiled; empty if it can."""
+        """The file's compile error, or "" if it compiles."""
         try:
             compiled(self.text.tree(), self.text.path)
         except Unreadable as problem:
@@ -148,7 +150,7 @@ class Outline:
 
     @cached_property
     def needs(self) -> frozenset[Parts]:
-        """The modules of the folder that it may import, as far as there are such; none if it can't be parsed."""
+        """The folder's modules that the file may import, whether or not they exist. Empty if it cannot be parsed."""
         try:
             return neighbourly(self.text, self.text.tree(), lambda top: True)[1]
         except Unreadable:
@@ -156,7 +158,7 @@ class Outline:
 
     @cached_property
     def tree(self) -> ast.Module:
-        """Empty if it can't be parsed."""
+        """The file's syntax tree, which is empty if the file cannot be parsed."""
         try:
             return self.text.tree()
         except Unreadable:
@@ -164,7 +166,10 @@ class Outline:
 
     @cached_property
     def classes(self) -> dict[str, Class]:
-        """The classes at its top level, also within an if or try; of a broken file all names that occur in it."""
+        """The file's top-level classes and operator functions by name, including those inside `if` or `try`.
+
+        If the file cannot be parsed, these are the names in `mentioned`.
+        """
         if not self.tree.body and self.problem:
             return {name: Class(False, ()) for name in self.mentioned}
         found: dict[str, Class] = {}
@@ -194,19 +199,23 @@ class Outline:
 
     @cached_property
     def decorated(self) -> dict[Function, dict[str, str]]:
-        """Its operators and flows that are functions, each with the options of its decorator."""
+        """The file's functions that have a DIDA decorator, each with that decorator's options."""
         constants = constants_in(self.tree.body)
         functions = (node for node in _definitions(self.tree.body) if isinstance(node, Function))
         return {node: options for node in functions if (options := options_of(node, self.imported, constants))}
 
     @cached_property
     def failure_hooks(self) -> set[str]:
-        """The source text of each `on_failure` that the decorators of its operators have."""
+        """The source text of each `on_failure=` argument in the file's operator decorators."""
         return self._given_as("on_failure")
 
     @cached_property
     def is_imported_ahead(self) -> bool:
-        """True if its text names an option that matters before any run, or to schedulers that ask for no import."""
+        """True if the file must be imported before any run, because a decorator sets an option such as `queue` or
+        `rate`.
+
+        These options matter before a run exists, or to schedulers that never request an import.
+        """
         return bool(self._given_as("queue", "priority", "rate", "on_failure", "sensitive"))
 
     def _given_as(self, *options: str) -> set[str]:
@@ -215,7 +224,7 @@ class Outline:
 
     @cached_property
     def bindings(self) -> dict[str, list[ast.ClassDef | Function | ast.expr]]:
-        """What its top level defines or assigns under each name."""
+        """The file's top-level definitions and assigned values, by name."""
         found: dict[str, list[ast.ClassDef | Function | ast.expr]] = {}
         for node in _top_level(self.tree.body):
             match node:
@@ -233,13 +242,13 @@ class Outline:
 
     @cached_property
     def undecorated(self) -> list[str]:
-        """Its public functions that are no operators."""
+        """The names of the file's public functions that have no DIDA decorator."""
         functions = (node for node in self.tree.body if isinstance(node, Function) and node.name[0] != "_")
         return [node.name for node in functions if node not in self.decorated]
 
     @cached_property
     def imported(self) -> dict[str, tuple[int, str, str]]:
-        """Imported name to (level, module, name in it); for a module the last is empty."""
+        """Maps each imported name to (relative level, module, attribute). The attribute is "" for `import module`."""
         found = {}
         for node in ast.walk(self.tree):
             if isinstance(node, ast.ImportFrom):
@@ -255,8 +264,11 @@ class Outline:
 def neighbourly(
     text: Text, tree: ast.Module, owns: Callable[[str], bool]
 ) -> tuple[ast.Module, frozenset[Parts], frozenset[str]]:
-    """Return the file with absolute imports of modules that the folder `owns` made relative; the modules of the
-    folder that it may import (attributes of such modules included); and the names that it imports from elsewhere."""
+    """Rewrite a file's absolute imports of sibling modules as relative imports. `owns` says which names are siblings.
+
+    Return the new tree, the folder's modules that it may import (including attributes of those), and the top-level
+    names that it imports from elsewhere.
+    """
     rewriting = _Neighbours(text, owns, wrapped_by(text, tree))
     tree = rewriting.visit(tree)
     return tree, frozenset(rewriting.needs), frozenset(rewriting.elsewhere)
@@ -274,9 +286,9 @@ def installed_spec(module: Parts) -> ModuleSpec | None:
 
 
 def wrapped_by(text: Text, tree: ast.Module) -> str:
-    """Return `operators.X` if the file X imports that name and means another module by it; otherwise nothing.
+    """Return "operators.X" if the file X imports a different, installed module of that name, or else "".
 
-    That is so if Python finds such a module, unless it imports itself too: then it is a version of the same file.
+    An installed module that also imports its own name is taken for another version of the same file.
     """
     name = ".".join((PACKAGE, *text.module))
     if text.package or PACKAGE.encode() not in text.content or not _imports(tree, name):
@@ -364,7 +376,7 @@ class _Neighbours(ast.NodeTransformer):
         return [node]
 
     def _from_package(self, alias: ast.alias) -> ast.ImportFrom:
-        """Return the statement for `from operators import NAME`: a module, or a name in the top `__init__.py`."""
+        """Rewrite `from operators import NAME`, where NAME is a module or is defined in the folder's `__init__.py`."""
         is_module = alias.name != "*" and self._is_in_package(f"{PACKAGE}.{alias.name}")
         if self._has("__init__"):
             top = Outline("", Text.read(str(self._root / "__init__.py"), ("__init__",), False))
@@ -375,7 +387,7 @@ class _Neighbours(ast.NodeTransformer):
         return ast.ImportFrom(None, [alias], self._to_the_top) if is_module else ast.ImportFrom(PACKAGE, [alias], 0)
 
     def _is_in_package(self, module: str) -> bool:
-        """Return True for `operators.X` if the folder has X and no `operators` of its own."""
+        """Return True if `module` is `operators.X`, and the folder has X but no module named `operators`."""
         top, *path = module.split(".")
         if top != PACKAGE or self._has(PACKAGE):
             return False
@@ -403,7 +415,7 @@ class _Neighbours(ast.NodeTransformer):
 
 
 def class_of(node: ast.ClassDef) -> Class:
-    """Return what the definition of a class shows."""
+    """Summarize a class definition: its bases, `engine` and `isolation`, and whether it has `process_record`."""
     methods = (each.name for each in node.body if isinstance(each, ast.FunctionDef | ast.AsyncFunctionDef))
     texts = {}
     for each in node.body:

@@ -14,7 +14,9 @@ MAX_PROBLEM = 500
 
 
 def spec_of(target: Target) -> TaskSpec:
-    """Return the spec of a class or a function. If its options are invalid, that is incomplete and says why."""
+    """Return the spec of an operator class or function. With invalid options, the spec is incomplete
+    and has the error.
+    """
     spec = NO_OPTIONS
     if isinstance(target, Definition):
         spec = replace(target.spec, is_sql_step=target.sql is not None)
@@ -28,5 +30,5 @@ def spec_of(target: Target) -> TaskSpec:
 
 
 def with_problem(spec: TaskSpec, problem: str) -> TaskSpec:
-    """Return a spec whose durable runs wait until its code is repaired."""
+    """Return a copy of `spec` that is marked incomplete with `problem`, so that durable runs wait for a fix."""
     return replace(spec, is_complete=False, problem=bounded(problem, MAX_PROBLEM))

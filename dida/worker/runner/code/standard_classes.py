@@ -18,7 +18,10 @@ _COMMON_BASES: tuple[Any, ...] = (ABC, ABCMeta, Generic, Protocol, type(Protocol
 
 
 def restore_standard_classes() -> None:
-    """Move the declarations of standard classes into the table, where later uses of `@implementer` find them too."""
+    """Move zope.interface's attributes from standard library classes into its table for built-in types.
+
+    Later uses of `@implementer` find them there too.
+    """
     for base in _COMMON_BASES:
         implementedBy(base)  # a part of Twisted that is imported later would otherwise mark it
     _restore_subclasses(object)

@@ -16,7 +16,10 @@ from tempfile import gettempdir, mkdtemp
 from threading import Thread
 
 PREFIX = "dida-locked-"
-"""Not `dida-worker-`, under which a `dida worker` of release 0.6 keeps its certificate without a lock."""
+"""The name prefix of locked temporary folders.
+
+It differs from `dida-worker-`, under which a `dida worker` of release 0.6 stores its certificate without a lock.
+"""
 _UNLOCKED = "dida-new-"
 _own: list[str] = []
 _locks: list[int] = []
@@ -44,7 +47,10 @@ def locked_folder() -> str:
 
 
 def _close_locks() -> None:
-    """Close each only once: in a child's child, their numbers may stand for the operator's own files."""
+    """Close the inherited folder locks in a forked child.
+
+    They are also forgotten, because in a grandchild the same descriptors may be the operator's own files.
+    """
     while _locks:
         os.close(_locks.pop())
 
@@ -58,7 +64,7 @@ def _remove_at_exit(folder: str, owner: int) -> None:
 
 
 def remove(folder: str) -> None:
-    """Remove a folder, whatever an operator has made in it."""
+    """Remove a folder recursively, even a very deeply nested one. Errors are ignored."""
     for _ in range(10):  # each time some hundred levels are gone
         with suppress(RecursionError, OSError):
             rmtree(folder)

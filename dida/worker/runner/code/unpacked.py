@@ -1,4 +1,4 @@
-"""The files of operators that an engine's process was sent: on its disk, and among its modules, while they are used."""
+"""Caches on disk the operator files that are sent to an engine's process, and evicts unused ones and their modules."""
 
 from __future__ import annotations
 
@@ -16,14 +16,17 @@ from dida.worker.runner.code import packages
 from dida.worker.runner.code.temporary import own_folder
 
 BY_VALUE = "__main__"
-"""Part of the directory's path, and so of its modules' names, which other machines cannot import. Dask sends a task
-graph with cloudpickle, and so by value, only if its plain pickle has this word (`distributed.protocol.pickle`)."""
+"""A word in the cache directory's name, and so in its modules' names, that makes Dask pickle them by value.
+
+Other machines cannot import those modules. Dask uses cloudpickle for a task graph only if its plain pickle contains
+this word (`distributed.protocol.pickle`).
+"""
 MAX_KEPT = 20
-"""The most sets of files that are kept when no step uses them: an operator that was edited has a new one."""
+"""How many unused sets of files stay cached. Each edit of an operator creates a new set."""
 
 
 def write_files(folder: str, files: Mapping[str, bytes]) -> None:
-    """Write those of the files that are not there. Scripts and programs become executable. Raises OSError."""
+    """Write the files that do not exist yet in `folder`. Scripts and programs become executable. Raises OSError."""
     for name, content in files.items():
         path = os.path.join(folder, name)
         if not os.path.exists(path):
@@ -35,13 +38,15 @@ def write_files(folder: str, files: Mapping[str, bytes]) -> None:
 
 
 class Unpacked:
-    """The sets of files of one process. Equal ones are in the same folder, so that they are imported once."""
+    """A process's on-disk cache of sets of operator files. Identical sets share a folder, so that they are imported
+    once.
+    """
 
     def __init__(self) -> None:
         self._lock = Lock()
         self._place = ""
         self._users: dict[str, int] = {}
-        """Folder to the number of steps that use it; the one used last is the last."""
+        """The number of steps that use each folder, with the least recently used folder first."""
 
     @contextmanager
     def folder(self, files: Mapping[str, bytes]) -> Iterator[str]:
@@ -57,7 +62,9 @@ class Unpacked:
                 self._forget_old()
 
     def _written(self, files: Mapping[str, bytes]) -> str:
-        """Write those that are not there: a cleaner of temporary files may have taken some."""
+        """Return the folder for these files, and write any that are missing. A cleaner of temporary files may have
+        removed some.
+        """
         if not os.path.isdir(self._place):
             self._place = mkdtemp(prefix=BY_VALUE, dir=own_folder())
         folder = os.path.join(self._place, sha256(msgspec.json.encode(sorted(files.items()))).hexdigest())

@@ -1,6 +1,6 @@
-"""Notices that an application's files have changed, in one system call where the kernel has inotify.
+"""Detects changes to an application's files. With inotify, a check costs one system call.
 
-Elsewhere a thread scans the files. The caller checks only those that were saved last, as they change most often.
+Elsewhere a thread scans the files, and the caller checks only the most recently saved ones, which change most often.
 """
 
 from __future__ import annotations
@@ -17,12 +17,14 @@ from dida.protocols.clock import monotonic
 from dida.worker.runner.code.sources import Stamp, stamp_of
 
 MAX_DIRECTORIES = 5000
-"""The most directories that are watched, the nearest ones."""
+"""The maximum number of directories that are watched. The shallowest come first."""
 RECENT_FILES = 32
 """The number of files that every call of `changed` checks without inotify."""
 MIN_PAUSE, MAX_PAUSE = 0.5, 2.0
 PAUSE_FACTOR = 20
-"""The thread pauses this many times as long as its last scan took, within those bounds in seconds."""
+"""The polling thread sleeps this many times as long as its last scan took, within `MIN_PAUSE` and
+`MAX_PAUSE` seconds.
+"""
 _EVENTS = 0x4 | 0x8 | 0x40 | 0x80 | 0x100 | 0x200 | 0x400 | 0x800
 """inotify(7): ATTRIB, CLOSE_WRITE, MOVED_FROM, MOVED_TO, CREATE, DELETE, DELETE_SELF and MOVE_SELF."""
 _IS_DIRECTORY = 0x40000000
@@ -38,7 +40,7 @@ def _stamp(path: str) -> Stamp | None:
 
 
 class Watch:
-    """The Python files under some roots, and some other `files`. Only `snapshot` may be called from other threads."""
+    """Watches the Python files under `roots`, and the extra `files`, for changes. Only `snapshot` is thread-safe."""
 
     def __init__(self, roots: Sequence[str], files: Sequence[str]) -> None:
         self._roots = roots
@@ -47,7 +49,7 @@ class Watch:
         self._inotify = _libc.inotify_init1(os.O_NONBLOCK | os.O_CLOEXEC) if hasattr(_libc, "inotify_init1") else -1
         self._complete = self._inotify >= 0
         self.suspect = False
-        """Set it to have the next `changed` look at every file."""
+        """If True, the next call of `changed` rescans every file."""
         self.stamps: dict[str, Stamp] = {}
         self._recent: list[str] = []
         self._is_polling = False

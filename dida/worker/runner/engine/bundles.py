@@ -1,4 +1,4 @@
-"""The code of an application or a deployment on its way to an engine."""
+"""Packs the code of an application or a deployment for download by Dask or Ray processes."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from dida.protocols.wire.bundles import has_requirements, pack, parts_of, versio
 
 
 class CodeVersion(msgspec.Struct, frozen=True):
-    """An application or a deployment, whose bundle the engine's process downloads from the step's worker."""
+    """Describes a code bundle that an engine's process must download from the step's worker."""
 
     version: str
     parts: int
@@ -20,7 +20,9 @@ class CodeVersion(msgspec.Struct, frozen=True):
 
 
 class EngineBundle:
-    """A version's files as a worker offers them to engines. Blocks; raises BadRequest."""
+    """One code version's files, packed and split into parts for download. The constructor blocks, and raises
+    BadRequest.
+    """
 
     def __init__(self, files: Mapping[str, bytes], import_timeout: float, install_timeout: float) -> None:
         self.parts = parts_of(bundle := pack(files))

@@ -38,27 +38,29 @@ PROTOCOL = 2
 POLL_INTERVAL = 0.5
 """The seconds between two requests of a step that makes no storage call. They carry what it has printed."""
 MAX_BATCH = 2**20
-"""The bytes of messages beyond which a request takes no further one."""
+"""The size in bytes at which no more messages are added to a request."""
 
 
 class Home(msgspec.Struct, frozen=True, kw_only=True):
-    """The worker that a step belongs to."""
+    """The address and credentials with which an engine's process connects back to a step's worker."""
 
     id: str
     address: str
     ticket: str
-    """It allows the storage calls of one step until that has ended, or only a look whether the worker is there."""
+    """A secret that authorizes one step's storage calls until it finishes. A probe's ticket allows only a version
+    check.
+    """
     authority: str = ""
-    """The certificate of the authority that has signed the worker's own. It is empty without TLS."""
+    """The CA certificate that verifies the worker's TLS certificate, or "" without TLS."""
     cluster: str = ""
 
     def connect(self) -> Connection:
-        """Connect to it. Raises DidaError."""
+        """Connect to the worker. Raises DidaError."""
         return Connection(Address.parse(self.address), Access.by(self.authority, self.cluster))
 
 
 class Envelope(msgspec.Struct, frozen=True, kw_only=True):
-    """The part of a task that can be read whichever release has written it."""
+    """The fields of a `Task` that every release can decode, so that a version mismatch can be reported."""
 
     home: Home
     versions: str = ""
@@ -66,7 +68,7 @@ class Envelope(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Task(Envelope, frozen=True, kw_only=True):
-    """One step."""
+    """The payload that a worker submits to Dask or Ray to have one step executed."""
 
     files: Mapping[str, bytes]
     """The operator's file and those that it may import, by their names in the folder."""
@@ -76,17 +78,21 @@ class Task(Envelope, frozen=True, kw_only=True):
     code: CodeVersion | None = None
     """The application or the deployment, which takes the place of `files`."""
     step: Mapping[str, float] = msgspec.field(default_factory=lambda: {"deadline": SPARE})
-    """Without this, a process with protocol 1 could not read the task, and so would not report its versions."""
+    """A compatibility field. Without it, a process with protocol 1 could not decode the task and report
+    its versions.
+    """
 
 
 def versions() -> str:
-    """Return what must be the same on both sides."""
+    """Return the Python, DIDA and protocol versions, which must match between a worker and an engine's process."""
     major, minor, _ = platform.python_version_tuple()
     return f"Python {major}.{minor} and DIDA {__version__} (engine protocol {PROTOCOL})"
 
 
 class EngineChannel:
-    """The connection of one step to its worker. Its end is the end of the attempt. Raises DidaError."""
+    """The connection from a step on an engine to its worker. Closing it ends the attempt. The constructor raises
+    DidaError.
+    """
 
     def __init__(self, task: Task) -> None:
         self._ticket = task.home.ticket
@@ -108,14 +114,14 @@ class EngineChannel:
         expect_ok(self._ask(preparing=True))
 
     def begin(self, receive: Callable[[m.Message], None]) -> bool:
-        """Return True if this process is to execute the step. `receive` then gets the worker's messages."""
+        """Claim the step, and return True if this process may execute it. `receive` then gets the worker's messages."""
         if isinstance(self._ask(begin=versions()), Error):
             return False
         self._receive = receive
         return True
 
     def send(self, message: m.Message) -> None:
-        """Send a storage call or the outcome now, and anything else with the next request."""
+        """Send a storage call, emitted items or the outcome at once. Queue any other message for the next request."""
         if not self._is_closed or isinstance(message, m.Call):
             self._outbox.append(message)
         if isinstance(message, m.Call | m.Done | m.Emitted):
@@ -124,7 +130,7 @@ class EngineChannel:
                     self._exchange()
 
     def soon(self, flush: Callable[[], None]) -> None:
-        """See `dida.worker.runner.messages.Channel`."""
+        """Have `flush` called shortly in a background thread, or at once if no thread can start."""
         _flusher.soon(flush)
 
     def poll(self) -> None:
@@ -150,7 +156,9 @@ class EngineChannel:
             self._receive(each)
 
     def _take_batch(self) -> list[m.Message]:
-        """Return the next messages. Each storage call goes last, because the reply waits for its result."""
+        """Dequeue the messages for one request. A storage call ends the batch, because the reply waits
+        for its result.
+        """
         batch: list[m.Message] = []
         size = 0
         while self._outbox and size < MAX_BATCH and not (batch and isinstance(batch[-1], m.Call)):
@@ -180,7 +188,9 @@ _flusher = Flusher()
 
 
 def start_polling() -> None:
-    """Poll for all steps of this process from now on. A child that a step forks keeps none of their connections."""
+    """Start the thread that polls the workers of this process's steps. Make forked children close the steps'
+    connections.
+    """
     Thread(target=_poll, daemon=True).start()
     os.register_at_fork(after_in_child=_close_all)
 

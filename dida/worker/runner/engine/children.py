@@ -38,14 +38,14 @@ from dida.worker.runner.process.crashes import MAX_DUMP, failed_import, import_d
 from dida.worker.runner.process.interpreter import python_command
 
 MAX_RUNNERS = 8
-"""The most children of one process. Steps of a further version wait until one is idle."""
+"""The maximum number of child processes per engine process. Steps of a further version wait until one is idle."""
 ROOM_TIMEOUT = 60.0
-"""Seconds after which they fail."""
+"""The seconds for which a step waits for one of the `MAX_RUNNERS` children to become idle, before it fails."""
 IDLE_TIMEOUT = 60.0
 """Seconds after which an unused child is closed."""
 TICK = 0.25
 DONE = b"done\n"
-"""The child's last line about a step."""
+"""The line that a child sends to its parent when it has finished a step."""
 
 
 class ChildLaunch(msgspec.Struct, frozen=True):
@@ -58,7 +58,7 @@ class ChildLaunch(msgspec.Struct, frozen=True):
 
 
 class NotStarted(Exception):
-    """The text says why a step could not begin."""
+    """A step could not be started in a child process. The message says why."""
 
 
 def unpacked(version: str, files: Mapping[str, bytes]) -> CodeSource:
@@ -74,7 +74,7 @@ def unpacked(version: str, files: Mapping[str, bytes]) -> CodeSource:
 
 
 class _Runner:
-    """One child, from before its code is downloaded."""
+    """Manages the child process for one code version: download, installation, start, use and cleanup."""
 
     def __init__(self, code: CodeVersion, starter: ThreadPoolExecutor) -> None:
         self.users = 0
@@ -90,18 +90,20 @@ class _Runner:
         self._loaded = False
 
     def is_lost(self) -> bool:
-        """Return True if it cannot take further steps."""
+        """Return True if the child has failed to start, has exited, or has lost its files."""
         if not (self._loaded and self._child and self._source):
             return bool(self.problem)
         has_environment = self._environment is None or self._environment.exists()
         return self._child[0].poll() is not None or not (has_environment and os.path.isdir(self._source.directory))
 
     def is_idle(self) -> bool:
-        """Return True if closing it would interrupt nothing."""
+        """Return True if no step is using the child and no installation is running."""
         return not (self.users or (self._environment is not None and self._environment.is_installing()))
 
     def advance(self, download: Callable[[], bytes]) -> bool:
-        """Prepare it a little further, and return True once it takes steps. Raises NotStarted and DidaError."""
+        """Do the next stage of preparing the child, and return True once it accepts steps. Raises NotStarted and
+        DidaError.
+        """
         if not self._loaded and self._lock.acquire(timeout=TICK):
             try:
                 if not (self._loaded or self.problem):
@@ -151,7 +153,7 @@ class _Runner:
     def _await_import(
         self, source: CodeSource, process: subprocess.Popen[bytes], control: socket.socket, dump: IO[bytes]
     ) -> None:
-        """The child sends an empty line, or else why it cannot load the code."""
+        """Wait briefly for the result of the child's import: an empty line on success, or else the error."""
         with suppress(TimeoutError):
             if said := control.recv(65536):
                 control.settimeout(CLOSE_TIMEOUT)
@@ -165,7 +167,7 @@ class _Runner:
             self.problem = slow_import(source.app, self._code.import_timeout)
 
     def execute(self, task: str) -> None:
-        """Return when the child has ended a step. Raises NotStarted if the child has ended first."""
+        """Send a step to the child, and block until it finishes. Raises NotStarted if the child exits first."""
         assert self._child is not None
         mine, theirs = socket.socketpair()
         with mine, mine.makefile("rb") as lines, suppress(OSError):
@@ -180,7 +182,7 @@ class _Runner:
         raise NotStarted("its process has ended")
 
     def close(self) -> None:
-        """End the child, after it has closed its resources, and remove its files."""
+        """Give the child time to close its resources, and then kill it and remove its files."""
         if self._child is not None:
             process, control, dump = self._child
             control.close()
@@ -197,21 +199,21 @@ class _Runner:
 
 
 class EngineRunners:
-    """The children of this process. Any thread may call `execute`."""
+    """The child processes of an engine's process, one per code version. Any thread may call `execute`."""
 
     def __init__(self) -> None:
         self._lock = Lock()
         self._runners: dict[tuple[str, str], _Runner] = {}
         self._retired: list[_Runner] = []
-        """They are closed when their steps have ended."""
+        """The children that get no new steps, and are closed when their current ones finish."""
         self._starter = ThreadPoolExecutor(1, "dida-runners")
-        """A child ends with the thread that has started it, and this one lives as long as the process."""
+        """The long-lived thread that starts all children, because a child dies with the thread that started it."""
         Thread(target=self._close_idle, daemon=True).start()
 
     def execute(self, code: CodeVersion, task: str, download: Callable[[], bytes], wait: Callable[[], None]) -> None:
-        """Have the version's child execute a task. Raises NotStarted, and the DidaError of either function.
+        """Execute a task in the version's child. Raises NotStarted, or any DidaError from `download` or `wait`.
 
-        `wait` is called now and then until the child is ready.
+        `wait` is called periodically until the child is ready.
         """
         with self._runner_for(code, wait) as runner:
             while not runner.advance(download):

@@ -1,4 +1,4 @@
-"""Leaves the logging of an engine's other tasks as it was.
+"""Keeps DIDA's log level from affecting other programs' tasks in the same Dask or Ray process.
 
 Python prints a record that has no handler with `logging.lastResort`. DIDA lowers that handler's level for its steps,
 but a Dask worker also runs other programs' tasks.
@@ -34,7 +34,7 @@ class _LastResort(logging.Handler):
 
 @contextmanager
 def log_level_for_steps_only() -> Iterator[None]:
-    """Confine to steps the level that the block gives to `logging.lastResort`."""
+    """Make any level that the `with` block sets on `logging.lastResort` apply only inside steps."""
     handler = logging.lastResort
     replacement = None if handler is None else _LastResort(handler, handler.level)
     yield

@@ -1,6 +1,6 @@
-"""A step in a process of an engine, which calls `execute` there with a text that the step's worker has made.
+"""Executes a step inside a Dask or Ray process. The engine calls `execute` with a task that the worker has serialized.
 
-The text has the attempt's `Start`, the operator's files, and the worker's address. The process connects to the worker,
+The task has the attempt's `Start`, the operator's files, and the worker's address. The process connects to the worker,
 which has the connections to the storage and the ids of the run's updates. So a storage call from here is like any other
 of the run, and it is refused once the worker has given the step up.
 
@@ -46,7 +46,7 @@ from dida.worker.runner.programs import watch_programs
 
 
 def look(text: str) -> str:
-    """Return why this process can't execute steps for the worker that the text describes; empty if it can."""
+    """Probe the worker in `text`, a JSON `Home`. Return why this process cannot execute its steps, or "" if it can."""
     home = decoding.decode(text, type=Home)
     try:
         reply = _introduce(home)
@@ -136,19 +136,21 @@ def _execute_in_child(task: Task, code: CodeVersion, text: str) -> None:
 
 
 class _OwnVersion:
-    """The version that this process has imported itself. Ray runs one task at a time in it."""
+    """The one code version that a Ray process imports directly, without a child process. Ray runs one task at a time
+    there.
+    """
 
     def __init__(self) -> None:
         self._version = ""
         self._code: Code | None = None
 
     def claim(self, version: str) -> bool:
-        """Return True unless the process has another version."""
+        """Reserve this process for `version`. Return False if it is already reserved for another."""
         self._version = self._version or version
         return self._version == version
 
     def execute(self, task: Task, code: CodeVersion) -> None:
-        """Execute a step of that version. Raises DidaError."""
+        """Execute a step in this process, first downloading and importing the code if needed. Raises DidaError."""
         prepare()
         if self._code is not None and os.path.isdir(self._code.path):
             execute_here(task, partial(self._find, task, self._code))
@@ -191,9 +193,9 @@ _creating = Lock()
 
 
 def prepare() -> None:
-    """Let what operators print go to their steps, and let them spread their functions over the cluster.
+    """Set this process up for steps, once: capture their output, start polling, and pickle operator files by value.
 
-    Those functions travel by value, because the other processes do not have the files.
+    Functions in subtasks must be sent by value, because the other processes do not have the files.
     """
     with _creating:
         _prepare()
