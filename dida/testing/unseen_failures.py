@@ -13,7 +13,7 @@ from dida.scheduler.runs.runs import Runs
 
 
 class UnseenFailures:
-    """Watches the replies that a test gets."""
+    """Tracks the replies that a test receives, to find the failed runs that it never looked at."""
 
     def __init__(self, runs: Runs) -> None:
         self._runs = runs
@@ -21,7 +21,7 @@ class UnseenFailures:
         self._seen_result_keys: set[str] = set()
 
     def on_reply(self, request: Request, reply: Reply) -> None:
-        """Take note of the runs whose end a reply shows."""
+        """Mark as seen the runs whose outcome a reply shows."""
         if not isinstance(reply, Ok):
             return
         match request:
@@ -33,7 +33,7 @@ class UnseenFailures:
                 self._seen_result_keys.update(reply.object["results"])
 
     def descriptions(self) -> list[str]:
-        """Return a line for each, oldest first. Expected errors and the calls of workflows are left out."""
+        """Return a line for each unseen failed run, oldest first. Expected errors and workflows' calls are left out."""
         listing: dict[str, Any] = self._runs.listing(ListRuns(phase="failed", expected=False), None)
         unseen = [run for run in reversed(listing["runs"]) if not self._is_seen(run)]
         return [f"run {run['run']} failed: {run['reason']}" for run in unseen]

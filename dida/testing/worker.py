@@ -35,12 +35,12 @@ from dida.worker.runner.printing import Printed
 from dida.worker.server.run_storage import LiveCalls, RunStorage
 
 STOPS_WITHIN = 10.0
-"""The seconds within which a worker that was paused must have stopped."""
+"""The seconds within which a paused zombie worker must stop after it is fenced and resumed."""
 MAX_ATTEMPTS = 10_000
-"""The most attempts at a step that waits on its worker. The test cannot act between them, so more would not help."""
+"""The most attempts at a step that retries on its worker. The test cannot act between them, so more would not help."""
 
 Meanwhile = Callable[[MemoryStorage], object] | None
-"""What other clients do between the crash and the next execution."""
+"""An optional callback that changes the storage between a crash and the next execution, as other clients might."""
 
 
 @frozen
@@ -57,7 +57,7 @@ class Crash:
     call: int | None = None
     update: int | None = None
     event: int | None = None
-    """Of a flow, from 1; only `every_crash` sets it."""
+    """For a flow, the number (from 1) of the turn before which the crash happens. Only `every_crash` sets it."""
     sql_commit: int | None = None
     """The worker dies just after the run's SQL commit of that number, from 1."""
 
@@ -67,11 +67,13 @@ class Crash:
 
 
 class _Died(BaseException):
-    """The worker dies. The operator cannot catch this exception as an Exception."""
+    """Simulates the death of a worker. It is a BaseException, so that `except Exception` does not catch it."""
 
 
 class Surroundings:
-    """What the workers of a test need from outside. `now` is their clock, and `wall` gives the time of day."""
+    """The hooks through which a test's workers reach their environment. `now` is their clock, and `wall` the time of
+    day.
+    """
 
     def __init__(self, now: Callable[[], float], wall: Callable[[], float]) -> None:
         self.now = now
@@ -82,19 +84,21 @@ class Surroundings:
         raise NotImplementedError
 
     def live(self, request: Execute) -> LiveCalls | None:
-        """Return where an attempt's items and its records of `once` go, if its run has such a place."""
+        """Return the handler of an attempt's `emit` and `once` calls, or None if its run does not support them."""
         raise NotImplementedError
 
     def keep_defaults(self, request: Execute, text: str) -> str:
-        """Return the defaults that were first generated for the step's input."""
+        """Record `text` as the step's generated argument defaults unless it has some already, and return the recorded
+        ones.
+        """
         raise NotImplementedError
 
     def printed(self, request: Execute) -> Printed:
-        """Return where the step's output goes."""
+        """Return the collector of what the step prints."""
         return Printed()
 
     def report(self, message: Request) -> None:
-        """Take a report for the scheduler."""
+        """Deliver a worker's report to the scheduler."""
         raise NotImplementedError
 
     def dies_after_sql_commit(self) -> bool:
@@ -102,12 +106,12 @@ class Surroundings:
         return False
 
     def take_turn(self, turn: Turn) -> Mapping[str, Any] | None:
-        """Return the members of the reply to a flow's turn, or None if the turn is left to the scheduler."""
+        """Run a flow's turn and return the fields of its reply, or return None to leave the turn to the scheduler."""
         return None
 
 
 class LocalWorkers:
-    """Executes the steps of one run."""
+    """Executes the steps of one run in the test's process, optionally simulating a worker's crash."""
 
     def __init__(
         self,
@@ -120,13 +124,13 @@ class LocalWorkers:
         self.calls: dict[int, int] = {}
         """For each step, the number of storage calls in its last attempt."""
         self.failure: StepFailed | None = None
-        """How the latest attempt has failed, if it has."""
+        """The failure of the latest attempt, or None if it did not fail."""
         self.error: BaseException | None = None
-        """The operator's own exception in that attempt."""
+        """The exception that the operator raised in the latest attempt, if any."""
         self.origin: BaseException | None = None
-        """See `InTest.origin`."""
+        """The task's original exception in the latest attempt. It differs from `error` if a framework converted it."""
         self.request: Execute | None = None
-        """That of the latest attempt, or of the latest step that had no need of one."""
+        """The request of the latest attempt, or of the latest step if that needed no attempt."""
         self._storage = storage
         self._client = MemoryClient(storage)
         self._surroundings = surroundings
@@ -151,7 +155,7 @@ class LocalWorkers:
         return await self._attempt(attempt, self._surroundings.printed(request))
 
     async def _step(self, request: Execute) -> Execute | None:
-        """Run one step's machine, and return the request that it hands on."""
+        """Run one step's state machine, and return the request that it hands to the next worker, if any."""
         around, id = self._surroundings, request.assignment.worker
         state = WorkerState(id, f"{id}.test", around.now, Outcomes(), Timing(choose_after=inf))
         state.on_execute(request)
@@ -250,7 +254,9 @@ class LocalWorkers:
                 raise deaths[0]
 
     def _attempt_with_pause(self, effect: effects.Attempt, printed: Printed, crash: Crash) -> Outcome:
-        """Execute the attempt in a thread, which stands still from the moment of the crash until it is fenced."""
+        """Execute the attempt as a zombie: in a thread that blocks at the crash point until a newer execution has
+        fenced it.
+        """
         news: SimpleQueue[Outcome | BaseException] = SimpleQueue()
         resumed = Event()
 
@@ -296,7 +302,7 @@ class LocalWorkers:
 def _countdown(
     crash: Crash, on_crash: Callable[[], _Died | None], deaths: list[_Died]
 ) -> Callable[[m.Call], BaseException | None]:
-    """Return a function that is told of each storage call, and calls `on_crash` after the one that the crash names."""
+    """Return a hook that counts storage calls, and calls `on_crash` after the one that `crash` specifies."""
     left = crash.call or crash.update or 0
     counted: Sequence[type[Request]] = (Update,) if crash.update else (Update, Read)
 

@@ -1,4 +1,4 @@
-"""Clients that come back to ended runs while those are packed: they submit them again, read them, and delete them."""
+"""Simulated clients that resubmit, read and delete finished runs while the ledger compresses them into packs."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ from dida.testing.simulator.results import COLLIDING
 from dida.testing.simulator.runs import SimulatedRuns
 
 INTERVAL = 0.25
-"""The seconds between two visits."""
+"""The seconds between two visits by a client to a finished run."""
 PAGE = 7
 DELETED_SHARE = 0.3
 """The share of the visits that delete their run, if they may."""
 
 
 class EndedClients:
-    """It raises AssertionError."""
+    """Revisits finished runs at random, and raises AssertionError if a reply is wrong."""
 
     def __init__(self, world: SimulatedRuns, submit: Submit, audit: Audit, rng: Random) -> None:
         self._world = world
@@ -39,10 +39,10 @@ class EndedClients:
         self._finished: dict[str, Job] = {}
         """The successful runs whose calls have all ended."""
         self._trees: dict[str, dict[str, Any]] = {}
-        """The first reply for each of them."""
+        """The first reply to a `Tree` request for each finished run. Later replies must equal it."""
 
     def begin(self) -> None:
-        """Start runs whose keys have the same hash, and begin to visit."""
+        """In a plan with packs, submit runs whose idempotency keys have the same hash, and start visiting runs."""
         if not self._world.plan.packs:
             return
         for name in self._rng.sample(COLLIDING, 4):
@@ -52,7 +52,10 @@ class EndedClients:
         self._visit_one()
 
     def with_key(self, request: Run) -> Run:
-        """Return a durable submission as it is sent. Only an idempotency key is safe to repeat once its run is gone."""
+        """Return the submission to send, perhaps with its id marked as an idempotency key.
+
+        Only a submission with such a key is safe to repeat once its run is gone.
+        """
         plan = self._world.plan
         if not (plan.packs and request.id):
             return request
@@ -60,7 +63,10 @@ class EndedClients:
         return self._requests.setdefault(request.id, replace(request, retry=is_keyed))
 
     def on_commit(self) -> None:
-        """Read the tree of a flow as soon as it is final, which is nearly always before it is packed."""
+        """Record the runs that have succeeded, and read the call tree of each flow as soon as it is final.
+
+        That is nearly always before the flow is packed.
+        """
         if not self._world.plan.packs:
             return
         jobs = self._audit.jobs
@@ -111,7 +117,10 @@ class EndedClients:
             assert tree == first, f"the tree of {job.id} was {first}, and is {tree}"
 
     def _list(self, cursor: str, found: list[str], expected: list[Job], term: int) -> None:
-        """Page through a queue's runs. Each kept one must be listed once, unless a new leader lacks the cursor."""
+        """Page through the default queue, and check that each of its `expected` runs is listed once, unless removed.
+
+        The check is skipped if the leader has changed, since the new one lacks the cursor.
+        """
 
         def listed(reply: Ok) -> None:
             found.extend(each["run"] for each in reply.object["runs"])

@@ -6,17 +6,17 @@ import heapq
 from collections.abc import Callable
 
 LOOK = 0.01
-"""Seconds of virtual time between two checks whether a run has reached its end."""
+"""The seconds of virtual time between two checks of the `done` condition in `Events.run`."""
 MAX_EVENTS = 400_000
-"""Events of one run of a cluster; a cluster that comes to rest has some twenty thousand."""
+"""The most events that one cluster may process in a simulation. A healthy one needs about twenty thousand."""
 
 
 class Storm(Exception):
-    """The nodes keep each other busy for ever."""
+    """Raised when a simulation exceeds `MAX_EVENTS`, because the nodes keep each other busy for ever."""
 
 
 class Events:
-    """The events to come, and a clock that jumps from one to the next."""
+    """A queue of scheduled events, with a virtual clock that jumps from one to the next."""
 
     def __init__(self) -> None:
         self.now = 0.0
@@ -26,14 +26,14 @@ class Events:
         self._number = 0
 
     def at(self, delay: float, event: Callable[[], None]) -> None:
-        """Have `event` happen after `delay` seconds."""
+        """Schedule `event` to be called after `delay` seconds."""
         self._number += 1
         heapq.heappush(self._heap, (self.now + delay, self._number, event))
 
     def run(self, until: float, done: Callable[[], bool] = lambda: False) -> bool:
-        """Let events happen up to the time `until`, or until `done`; return True if it is done.
+        """Process events up to the time `until`, or until `done()` holds, and return whether it holds.
 
-        Storm after `MAX_EVENTS` events.
+        Raises Storm after `MAX_EVENTS` events.
         """
         look, heap, pop = self.now, self._heap, heapq.heappop
         while heap and heap[0][0] <= until:

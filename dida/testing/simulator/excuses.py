@@ -79,7 +79,7 @@ OF_CHECKPOINTS: Excuses = {
     ),
     "Recovered.copied": Excuse("it counts only beside a copy", lambda life: life.copied if life.copy else ""),
 }
-"""How a start from a checkpoint may differ from the replay of the whole log."""
+"""The fields in which a state restored from a checkpoint may differ from one replayed from the whole log."""
 
 OF_SNAPSHOTS: Excuses = {
     **_OF_ANY_COPY,
@@ -99,7 +99,7 @@ OF_SNAPSHOTS: Excuses = {
         *("Tombstones.highest_deleted", "Tombstones.highest_deleted_row"),
     ),
 }
-"""How the receiver of a whole snapshot may differ from its giver."""
+"""The fields in which a node that has loaded a full snapshot may differ from the node that sent it."""
 
 OF_PARTIAL_SNAPSHOTS: Excuses = {
     **OF_SNAPSHOTS,
@@ -109,4 +109,4 @@ OF_PARTIAL_SNAPSHOTS: Excuses = {
         *("Store._keys", "Store.bytes", "Store.deleted", "Store.ledger_rows", "Store.ledger_tombstones"),
     ),
 }
-"""How a node that returns with its disk, and gets only the changed records, may differ from its giver."""
+"""The fields in which a node may differ from its snapshot's sender if it was sent only the changed records."""

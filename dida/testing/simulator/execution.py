@@ -48,15 +48,15 @@ from dida.worker.core.effects import NotDeterministic, Outcome, StepFailed, Step
 from dida.worker.core.step import StepMachine
 
 WAITS = (0.0, 0.3, 1.5, 5.0)
-"""The seconds that steps ask for with `Retry`. The longest wait outlasts a leader."""
+"""The delays in seconds that simulated steps request with `Retry`. The longest outlasts a leader."""
 RETRY_EVERY = 25
-"""One in so many storage calls is preceded by a `Retry`, in a simulation that has durable runs."""
+"""About one in this many storage calls is preceded by a `Retry`, in a simulation with durable runs."""
 LONG_BACKOFF = 1.2
-"""The backoff of every other durable step, in seconds."""
+"""The retry backoff in seconds that about half of the durable runs use."""
 
 
 class Execution:
-    """One step on one worker."""
+    """Drives the real `StepMachine` for one step on a simulated worker."""
 
     def __init__(self, runs: SimulatedRuns, worker: Process, request: Execute) -> None:
         self.runs = runs
@@ -66,7 +66,7 @@ class Execution:
         self.work = StepMachine(runs.states[worker.name], request, 0.0, str).run()
         self.mine: list[Done] = []
         self.until = -1
-        """Number of the last update that is known: what was delivered after it must be asked for again."""
+        """The number of the last call known to be an update. Later calls must not be answered from the journal."""
         log = runs._logs.get((request.meta.run, request.epoch), [])
         self.log = [done for done in log if done.number < request.next * MAX_CALLS]
 
@@ -104,7 +104,7 @@ class Execution:
     # --- effects --------------------------------------------------------------------------------
 
     def resume(self, given: Any = None) -> None:
-        """Give the machine the result of its last effect, and perform the next one."""
+        """Send the `StepMachine` the result of its last effect, and perform the next effect."""
         runs = self.runs
         try:
             effect = self.work.throw(given) if isinstance(given, Exception) else self.work.send(given)
@@ -157,7 +157,10 @@ class Execution:
         self._ask(self.runs.shard_of(key), ask, read, errors.NO_SUCH_RECORD, avoid=replica, secures=meta.run)
 
     def _log_of_journal(self, shards: list[Fenced]) -> list[Done]:
-        """Return the calls of the steps before, as the journal has them: a lost write may have been made again."""
+        """Return the storage calls of the run's earlier steps, with the versions that the journal records.
+
+        A version differs from the original if a lost write was repeated.
+        """
         steps: dict[int, list[Done]] = {}  # each as a whole: a later execution may have made fewer calls
         for _, log in sorted(self.runs._finished.get(self.request.meta.run, []), key=lambda each: each[0]):
             steps.update((step, list(calls)) for step, calls in groupby(log, lambda done: done.number // MAX_CALLS))
@@ -214,7 +217,7 @@ class Execution:
             self._really(made, verb, key, rest)
 
     def _asks_for_retry(self) -> bool:
-        """Now and then, end the attempt as `dida.Retry` does. Return True if it has ended."""
+        """Occasionally abort the attempt as if it had raised `dida.Retry`, and return True if so."""
         step = self.request.assignment
         draw = crc(self.request.meta.run, str(step.attempt), str(self.history.calls))
         if draw % RETRY_EVERY or not self.runs.plan.durable or step.operator in ATOMIC:
@@ -396,7 +399,7 @@ class Execution:
 
 
 def _records(log: list[Done]) -> tuple[Access, ...]:
-    """Return what a step has read and written, as its report has it."""
+    """Convert a step's calls into the `Access` entries with which it reports its reads and writes."""
     how = {"w": "written", "c": "updated"}
     return tuple(
         Access(
@@ -408,7 +411,7 @@ def _records(log: list[Done]) -> tuple[Access, ...]:
 
 
 def _as_made(done: Done, version: Version | None) -> Done:
-    """Return an update with its version: a lost write was made again, later than the calls that follow it."""
+    """Return a call with the version that the journal records, which differs if a lost write was repeated later."""
     if done.value is not None or version in (None, done.version):
         return done
     return attrs.evolve(done, version=version)

@@ -14,31 +14,39 @@ from dida.testing.simulator.node import Node, name_of
 from dida.testing.simulator.plan import NEVER, SOON, Armed, Plan
 
 DEAD_FOR = (0.0, 0.03, 0.2, 1.0, 3.0)
-"""Times until a crashed node is started again, in seconds; 0: before any other node noticed."""
+"""The possible delays in seconds before a crashed node restarts. With 0, it is back before any node notices."""
 DOWN_FOR = (0.01, 0.03, 0.2)
-"""Times until a node that has shut down is started again, in seconds."""
+"""The possible delays in seconds before a node restarts after a graceful shutdown."""
 DRAIN = 100.0
-"""Time that such a node waits for others to take over, in seconds: longer than a simulation."""
+"""The most seconds that a stopping node waits for others to take over. It is longer than a simulation."""
 SHORT_DRAIN = 15.0
-"""The same where the wait may have to run out, since the other members are leaving, gone or too few for a majority."""
+"""The drain timeout in seconds where it may have to expire, because the other members are leaving, gone or too few for
+a majority.
+"""
 STRANDING_DRAIN = 2.0
-"""The same where the only other node is paused."""
+"""The drain timeout in seconds when the only node that stays is paused."""
 PAUSED_FOR = (0.1, 0.3, 0.7, 2.0, 3.5)
-"""Times of a pause, in seconds: shorter and longer than the lease."""
+"""The possible lengths of a node's pause in seconds, some shorter and some longer than its lease."""
 FULL_FOR = (0.05, 0.5, 2.0)
-"""Times until there is room again on a disk, in seconds."""
+"""The possible times in seconds for which a disk stays full."""
 SLOW_SYNCS = (0.15, 0.4)
 """The seconds by which a slow disk delays each sync."""
 TURNING = ("install.send", "level.answered", "flush.receive")
-"""Where members change sides: before the new view is sent, before it is made, when the old one is stopped."""
+"""The failpoints in a view change at which a member may move to the other side of a partition.
+
+They lie before the new view is sent, before it is made, and where the old one is stopped.
+"""
 LONG_SILENCE = 0.5
-"""Time within which no two heartbeats are dropped where sides must not part, in seconds."""
+"""The least seconds between two dropped heartbeats in a plan without partitions, so that the group stays whole."""
 SHORT_CLOG = 0.2
-"""Time that links may stop without making a suspect, in seconds: the most where sides must not part."""
+"""The most seconds for which links stall in a plan without partitions. It is too short to make a node suspect."""
 
 
 class Faults:
-    """The faults of one run, as its plan and its dice choose them. All nodes but one may be down, never the last."""
+    """Injects the plan's faults into one group of storage nodes, at random times.
+
+    Crashes and pauses of single nodes spare the last node that serves.
+    """
 
     def __init__(self, cluster: Cluster, plan: Plan, rng: Random) -> None:
         self.cluster = cluster
@@ -52,14 +60,14 @@ class Faults:
         """The URLs on each side of a partition whose members may change sides."""
         self._silent_until = 0.0
         self._turns = 0
-        """How many of them still will."""
+        """How many more members may change sides during the current partition."""
         for armed in plan.armed:
             self._armed.setdefault(armed.name, []).append(armed)
         cluster.failpoint = self._failpoint
         self._then: dict[str, Callable[[], None]] = {}
-        """Node that is shutting down to what follows when it is started again."""
+        """For each node that is shutting down, the callback to call once it has restarted."""
         self._halting: dict[str, Node] = {}
-        """Nodes of which all others wait for the end, by name, while all shut down."""
+        """During a shutdown of all nodes, those that have yet to exit, by name. All restart after the last one."""
 
     def begin(self) -> None:
         self.active = True
@@ -83,7 +91,7 @@ class Faults:
             self._strand()
 
     def end(self) -> None:
-        """End all faults: the links work and all nodes run, from now on."""
+        """Stop all faults, and restart the nodes that are down."""
         self.calm_down()
         for node in self.cluster.nodes.values():
             if node.replica is None:
@@ -123,7 +131,7 @@ class Faults:
         self._pause(self._any_node())
 
     def _black_out(self) -> None:
-        """All nodes die at once. With the power goes what their disks had not synced, or a part of that."""
+        """Crash all nodes at once, except perhaps one. Half of the time, the disks may also lose unsynced entries."""
         self.happened["blackouts"] += 1
         cluster, power = self.cluster, self.rng.random() < 0.5
         lost = self._any_node()
@@ -145,14 +153,14 @@ class Faults:
             cluster.at(self.rng.uniform(0.3, 2.5), self._join)
 
     def _start_later(self, node: Node) -> None:
-        """Start a node that has ended with all others; they come in any order, and some perhaps much later."""
+        """Schedule a node's restart after all nodes went down. They return in any order, some perhaps much later."""
         seconds = self.rng.choice((0.0, 0.1, 0.5, SOON)) * self.rng.random()
         if self.plan.away > SOON and self.rng.random() < 0.5:
             seconds = self.plan.away * self.rng.uniform(0.5, 1.0)
         self.cluster.at(seconds, lambda: self.cluster.start(node) if node.replica is None else None)
 
     def _is_copied(self, node: Node) -> bool:
-        """Return True if the others go on without the node's disk, after a loss of power, too."""
+        """Return True if the other nodes can continue without this node's disk, even after a power loss."""
         newest = self.cluster.newest_view()
         others = [n for n in self.cluster.nodes.values() if n is not node and newest and newest.life_of(n.folder)]
         return self._dispensable(node) and all(n.has_entered(newest.name) for n in others if newest is not None)
@@ -178,28 +186,28 @@ class Faults:
         cluster, epoch, seconds = self.cluster, node.epoch, self.rng.choice(PAUSED_FOR)
         cluster.pause(node)
         cluster.at(seconds, lambda: cluster.resume(node) if node.epoch == epoch else None)
-        # who was removed meanwhile must hear of it, for nobody sends it heartbeats any more
+        # Drop no heartbeats for a while: a node removed during its pause learns that only from its own.
         self._silent_until = max(self._silent_until, cluster.now + seconds + 2 * LONG_SILENCE)
         return True
 
     def _fill(self) -> None:
-        """Let the disk of a node be full for a while; perhaps those of all."""
+        """Fill the disk of a random node for a while. Repeated calls may fill all disks at once."""
         node = self._any_node()
         self.happened["full disks"] += 1
         self.cluster.fill(node, True)
         self.cluster.at(self.rng.choice(FULL_FOR), lambda: self.cluster.fill(node, False))
 
     def _slow_down(self) -> None:
-        """Make the disk of a node slow, or quick again. It may happen to all."""
+        """Toggle the disk of a random node between slow and fast. All disks may be slow at once."""
         node = self._any_node()
         node.slowness = 0.0 if node.slowness else self.rng.choice(SLOW_SYNCS)
         self.happened["slow disks"] += bool(node.slowness)
         self.cluster.say(f"the syncs of {node.name} take {node.slowness} s longer")
 
     def _dispensable(self, node: Node) -> bool:
-        """Return True if the state goes on without the node.
+        """Return True if the group can keep serving without this node.
 
-        Another member of the newest view must go on with it; in majority mode, enough of them.
+        That takes another serving member of the newest view or, in majority mode, a quorum of them.
         """
         newest = self.cluster.newest_view()
         if newest is None:
@@ -222,10 +230,9 @@ class Faults:
     # --- planned stops --------------------------------------------------------------------------
 
     def _stop(self) -> None:
-        """Shut down one node, or some at once, or all one after the other, each when the one before has just been
-        restarted.
+        """Gracefully stop one node or several at once, or begin a rolling restart of all.
 
-        Another may crash at the same moment: then the view changes at once, before much was sent.
+        Another node may crash at the same moment, which changes the view before much was handed over.
         """
         nodes = list(self.cluster.nodes.values())
         self.rng.shuffle(nodes)
@@ -242,7 +249,7 @@ class Faults:
             self._roll(nodes)
 
     def _stop_one(self, node: Node, then: Callable[[], None] = lambda: None) -> bool:
-        """Shut a node down, if another one stays; return True if so. It is started again when it has ended."""
+        """Gracefully stop a node if another one stays, and return True if so. It restarts after it has exited."""
         if node.replica is None or node.replica.context.leaves or not self._stays_without(node):
             return False
         self.happened["stops"] += 1
@@ -251,9 +258,10 @@ class Faults:
         return True
 
     def _stays_without(self, node: Node) -> bool:
-        """Return True if another node goes on with the state.
+        """Return True if another node would preserve the group's state if this one stopped.
 
-        Where no node can be cut off, it may be one that is about to join, or a part of a majority that others join.
+        In a plan without partitions or pauses, a node that is about to join is enough, and so is a part of a majority
+        that others will join.
         """
         if self._dispensable(node):
             return True
@@ -312,10 +320,10 @@ class Faults:
             self.cluster.stop(node, self._drain)
 
     def _would_fork(self, node: Node) -> bool:
-        """Return True if a node that the newest view lacks could go on alone after this one, and the plan forbids it.
+        """Return True if stopping this node could let a paused or excluded node continue alone, against the plan.
 
-        Under `available`, a paused node cannot tell whether the others crashed, or first went on without it.
-        Plans with `strand` play that schedule, and require the loss to be reported.
+        Under `available`, a paused node cannot tell whether the others crashed, or first went on without it. Plans with
+        `strand` play that schedule, and require the loss to be reported.
         """
         newest = self.cluster.newest_view()
         if self.plan.majority or self.plan.forks or newest is None or self._dispensable(node):
@@ -327,16 +335,19 @@ class Faults:
 
     @property
     def _drain(self) -> float:
-        """While servers are being removed, the only member that stays may be one that cannot take over."""
+        """The drain timeout in seconds for a stopping node.
+
+        It is short where no member may be able to take over: in a majority of two, or while servers are being removed.
+        """
         return SHORT_DRAIN if self._needs_both or self.plan.resizes else DRAIN
 
     @property
     def _needs_both(self) -> bool:
-        """In a majority of two, the member that stays cannot change the view alone, and so never takes over."""
+        """True for two nodes in majority mode, where neither can change the view alone or take over from the other."""
         return self.plan.majority and len(self.cluster.nodes) == 2
 
     def left(self, node: Node) -> None:
-        """Start a node again that has shut down."""
+        """Schedule the restart of a node that has shut down. If all are shutting down, wait for the last one."""
         if node.name in self._halting:
             del self._halting[node.name]
             if not self._halting:
@@ -381,7 +392,7 @@ class Faults:
                     self.cluster.cut[(b, a)] = True
 
     def _part(self) -> None:
-        """Make a partition into two sides, of which members change to the other one while a view is being installed."""
+        """Partition the nodes into two sides, between which members may move during view changes."""
         cluster, rng = self.cluster, self.rng
         if cluster.cut or len(cluster.nodes) == 1:
             return
@@ -401,7 +412,9 @@ class Faults:
         self._cut_off(one, other)
 
     def _turn(self, node: Node) -> None:
-        """Move a member of the node's side to the other: messages on their way to it do not arrive."""
+        """Move another member from this node's side of the partition to the other side, cutting off
+        messages in flight.
+        """
         one, other = self._sides if node.url in self._sides[0] else reversed(self._sides)
         if len(one) > 1:
             self._turns -= 1

@@ -13,7 +13,7 @@ from dida.testing.simulator.scenario import Simulation
 
 
 class Fingerprint:
-    """Covers the trace, and also what it leaves out: heartbeats, their replies and the entries on disk."""
+    """A running hash of a simulation's trace, and of the heartbeats, replies and disk entries that the trace omits."""
 
     def __init__(self) -> None:
         self._hash = blake2b(digest_size=8)

@@ -14,7 +14,7 @@ from dida.functions.flows.errors import StepFailed
 from dida.scheduler.ledger.store.rows import DONE, FAILED, Job
 
 SIGNALS = "abc"
-"""The values that are sent to a listener, one after the other."""
+"""The values that are sent as signals to the `listener` flow, one character at a time."""
 RELAYED = ("flaky", "looks", "transfer", "two")
 
 
@@ -25,12 +25,12 @@ async def _book(flow: Flow, operator: str) -> str:
 
 
 async def race(flow: Flow, input: str) -> str:
-    """Return the tag of the winner; the loser must be undone."""
+    """Race two undoable calls and a timer, and return the winner's tag, if any. The losing calls must be undone."""
     return str(await flow.first(_book(flow, "own"), _book(flow, "transfer"), flow.sleep(0.3)))
 
 
 async def saga(flow: Flow, input: str) -> str:
-    """Return the tags of the calls that stand, or fail."""
+    """Make several undoable calls, then either fail at random or return the tags of the calls that were not undone."""
     tags = await flow.gather(flow.call("flaky"), _book(flow.options(queue="slow"), "transfer"), flow.call("race", ""))
     await flow.sleep(0.5)
     tags.append(await _book(flow.options(deadline=1), "two"))
@@ -52,7 +52,7 @@ async def listener(flow: Flow, heard: str) -> str:
 
 
 async def relay(flow: Flow, input: str) -> str:
-    """Call steps in a row, some of them racing a timer. Each call shows what the flow has seen before it."""
+    """Call five steps in sequence, some racing a timer. Their inputs depend on the flow's clock, which tests replay."""
     for number in range(5):
         call = flow.call(flow.random.choice(RELAYED), f"{number} {flow.now().timestamp()}")
         input += str(await (flow.first(flow.sleep(0.02), call) if number % 2 else call))[:4]
@@ -62,7 +62,9 @@ async def relay(flow: Flow, input: str) -> str:
 
 
 async def cashier(flow: Flow, input: str) -> str:
-    """Call atomic steps in a row, which run ahead, and now and then something that must wait for their commit."""
+    """Call atomic steps in sequence, which the worker executes speculatively. Now and then, await a timer or a plain
+    step, which must wait for their commit.
+    """
     for number in range(12):
         if number % 4 == 3:
             await (flow.call("looks") if flow.random.random() < 0.5 else flow.sleep(0.05))
@@ -71,7 +73,9 @@ async def cashier(flow: Flow, input: str) -> str:
 
 
 async def talker(flow: Flow, input: str) -> list[str]:
-    """Answer requests, and emit between steps that emit too. Return the items that should count."""
+    """Answer three requests, emitting stream items between steps that also emit. Return the items that readers should
+    see.
+    """
     items, total, failure = [], 0, None
     for _ in range(3):
         request = await flow.request("add", int)
@@ -91,12 +95,12 @@ FLOWS = {each.__name__: FlowDefinition(each, {}) for each in (race, saga, listen
 
 
 def root_of(job: Job, jobs: Mapping[str, Job]) -> Job:
-    """Return the run that a client started."""
+    """Return the top-level run, started by a client, from which a job descends."""
     return root_of(jobs[job.parent], jobs) if job.parent else job
 
 
 def judge_flows(jobs: Mapping[str, Job]) -> Iterator[str]:
-    """Yield what is wrong with the signals and the compensations."""
+    """Yield a message for each call that was not compensated correctly, and each listener that misheard its signals."""
     booked = Counter(job.input for job in jobs.values() if job.undo and job.phase == DONE)
     undone = Counter(job.input for job in jobs.values() if job.undoing)
     for job in jobs.values():

@@ -21,7 +21,7 @@ from dida.worker.core.state import WorkerState
 
 
 class Workers(Protocol):
-    """What the followers use of `dida.testing.simulator.runs`."""
+    """The part of `SimulatedRuns` that `Followers` needs."""
 
     states: dict[str, WorkerState]
 
@@ -31,7 +31,10 @@ class Workers(Protocol):
 
 
 class Followers:
-    """The outcomes and flows that each life of a worker keeps: so few flows that many turns replay."""
+    """The step outcomes and the flow sessions that each simulated worker process holds in memory.
+
+    Each caches only two flows, so that many turns must replay.
+    """
 
     def __init__(self, world: Workers) -> None:
         self._world = world
@@ -39,12 +42,14 @@ class Followers:
         self._sessions: dict[str, Sessions] = defaultdict(partial(Sessions, 2))
 
     def keep(self, worker: Process, report: Report, log: Sequence[Done]) -> None:
-        """Keep an outcome for the next leader."""
+        """Store a report of a run's success or failure, so that it can be sent again to the next leader."""
         if isinstance(report.message, Ended | Failed):
             self._outcomes[worker.incarnation][report.message.run] = report, log
 
     def take(self, worker: Process, turn: Turn) -> dict[str, Any] | None:
-        """Run a turn; None if the worker has not got its session."""
+        """Run one turn of a flow, and return the reply's fields. Return None if it needs a session that the worker
+        lacks.
+        """
         sessions = self._sessions[worker.incarnation]
         replay = sessions.take(turn)
         while sessions.evicted:
@@ -58,7 +63,7 @@ class Followers:
         return members
 
     def follow(self, worker: Process, leader: ReportTo, then: Callable[[Reply], None] = lambda reply: None) -> Reply:
-        """Report to a scheduler that introduces itself, as a worker does. `then` is called when it has all reports."""
+        """Send a worker's reports to a scheduler that has introduced itself. Call `then` once all are acknowledged."""
         acknowledged = count()
 
         def told() -> None:

@@ -1,5 +1,4 @@
-"""What clients did, and which replies they received: the input of the checkers, from the simulator or from real
-processes."""
+"""The history of clients' operations and replies that the checkers read, from the simulator or real processes."""
 
 from __future__ import annotations
 
@@ -12,14 +11,17 @@ from dida.base.versions import Version
 from dida.storage.replication.records.operations import COMPARING
 
 OK, NO, UNKNOWN, FAILED, LOST = "ok", "no", "unknown", "failed", "lost"
-"""How an operation ended: applied or answered; compared unequal, or nothing to compare with; may or may not have
-happened; certainly did not happen; refused because of a lost update."""
+"""The outcomes of an operation.
+
+OK: applied or answered. NO: the comparison failed, or there was no record. UNKNOWN: it may have happened. FAILED: it
+certainly did not. LOST: refused because of a lost update.
+"""
 
 FOREVER = float("inf")
 
 
 class Shown(NamedTuple):
-    """A version of a key and its value, as a reply shows it."""
+    """A key, version and value that a reply has revealed to a client."""
 
     key: str
     version: Version
@@ -28,10 +30,10 @@ class Shown(NamedTuple):
 
 @define(eq=False)
 class Event:
-    """One operation of one session. Times are of one clock for the whole history.
+    """One operation of a client session, with its outcome. All events of a history use the same clock.
 
-    `value` is what was written, or what was read (with `version`); for an updateif that was refused, `seen` and
-    `version` are what it was compared with. `returned` is infinite while it is not known.
+    `value` is the value written, or the one read at `version`. For a refused `updateif`, `seen` and `version` are what
+    it was compared with. `returned` is infinite while it is unknown.
     """
 
     session: str
@@ -42,30 +44,30 @@ class Event:
     old: str | None = None
     latest: bool = False
     everywhere: bool = False
-    """True for a write that is answered when all living members have it."""
+    """True for a write that is acknowledged only when all living members have it."""
     returned: float = FOREVER
     outcome: str = UNKNOWN
     version: Version | None = None
     seen: str | None = None
     wanted: Version | None = None
-    """The version that a read asked for; or the one, with the value `old`, that is to be replaced or deleted."""
+    """The version that a read asked for, or the version (with the value `old`) that is to be replaced or deleted."""
     node: str = ""
     view: str = ""
     """The view of the node that answered, if known."""
 
     @property
     def changes(self) -> bool:
-        """True if it is an operation that writes."""
+        """True if the operation is any kind of write."""
         return self.verb != "read"
 
     @property
     def ordered(self) -> bool:
-        """True if it belongs to the total order of its key: a compare and swap, or a read of the latest value."""
+        """True for a compare-and-swap or a read of the latest value, which are totally ordered for each key."""
         return self.verb in COMPARING or self.latest
 
     @property
     def shown(self) -> Shown | None:
-        """What the reply shows, if it shows something."""
+        """The key, version and value that the reply revealed, or None if it revealed none."""
         value = self.seen if self.outcome == NO else self.value
         if self.outcome not in (OK, NO) or self.version is None or value is None:
             return None
@@ -84,7 +86,7 @@ History = list[Event]
 
 
 def by_key(history: Iterable[Event]) -> dict[str, History]:
-    """Return the history of each key, by time of invocation."""
+    """Group the events by key, each group sorted by time of invocation."""
     keys: dict[str, History] = {}
     for event in sorted(history, key=lambda e: e.invoked):
         keys.setdefault(event.key, []).append(event)

@@ -26,7 +26,7 @@ Update = tuple[str, str | None]
 
 @define
 class LastCopies:
-    """What the nodes of one cluster have saved, and what has ended with them."""
+    """Accounts for the updates that a cluster no longer serves: saved to a file, or lost with their last holder."""
 
     config: Config
     nodes: tuple[Node, ...]
@@ -34,10 +34,10 @@ class LastCopies:
     in_orphans: set[Update] = Factory(set)
     _ended: set[Update] = Factory(set)
     _replaced_below: dict[str, Version] = Factory(dict)
-    """For each key, the version below which such a copy had already dropped older ones to make room."""
+    """For each key, the version below which a saved or lost copy had already evicted versions (`max_versions`)."""
 
     def on_saved(self, output: Discarded | GivenUp) -> None:
-        """Note what a node writes into a file."""
+        """Record the updates that a node saves to a backup or orphan file before it drops them."""
         if isinstance(output, Discarded):
             self.in_backups.update(updates_of(output.state))
             self._note_replaced(output.state)
@@ -52,7 +52,7 @@ class LastCopies:
             self._note_oldest(key, found)
 
     def on_ending(self, node: Node) -> None:
-        """Note what only the memory of a process has, just before that process ends."""
+        """Record the updates that exist only in the memory of a diskless node whose process is about to exit."""
         assert node.replica is not None
         if node.replica.context.disk is not None:
             return
@@ -67,7 +67,9 @@ class LastCopies:
                 self._note_replaced(state)
 
     def accounts_for(self, update: Update, version: Version | None = None) -> bool:
-        """Return True if an update that is no longer served was saved, or has ended with its last holder."""
+        """Return True if a missing update was saved to a file, lost with its last holder, or evicted by
+        newer versions.
+        """
         if update in self.in_backups or update in self.in_orphans or update in self._ended:
             return True
         if version is not None and version < self._replaced_below.get(update[0], version):
@@ -75,7 +77,9 @@ class LastCopies:
         return any(update in _updates_in(_records_of(node.forgotten)) for node in self.nodes)
 
     def _states_of(self, node: Node) -> list[ReplicaState]:
-        """Return a node's own state, if it has one. A snapshot becomes its own only when it enters the view."""
+        """Return a list of the node's state in memory or on disk, if any. A snapshot counts only once the node is in a
+        view.
+        """
         replica = node.replica
         if replica is None:
             return [replay(node.disk, self.config, Member("", 0, "", ""), 0.0).state] if node.disk else []

@@ -22,16 +22,20 @@ from dida.testing.simulator.undisputed import has_one_view
 from dida.testing.simulator.verdict import answers
 
 TIMEOUTS = 30
-"""The ping timeouts, beyond the start deadline, within which the storage must serve in a settled view."""
+"""The number of ping timeouts, after the start deadline, within which the storage must serve in a stable view."""
 SETTLED_ROUNDS = 2
-"""The rounds of requests in a row that must be served without a new view."""
+"""How many consecutive rounds of probe requests must be served without a view change."""
 BROKEN_FOR = (0.1, 1.0, 2.5, 3.5)
+"""The possible times in seconds for which a flapping link stays broken."""
 WORKING_FOR = (0.02, 0.2, 1.0)
-"""The seconds for which a link that comes and goes stays as it is."""
+"""The possible times in seconds for which a flapping link works before it breaks again."""
 
 
 class LastingLinks:
-    """The broken links of one group. In a plan without any, it checks that no node believes in one."""
+    """Breaks links between the storage nodes of one group, and checks that the group still serves.
+
+    In a plan without broken links, it checks that no node reports one.
+    """
 
     def __init__(self, faults: Faults, outages: Outages, rng: Random) -> None:
         self.probes = Probes(faults.cluster)
@@ -68,7 +72,10 @@ class LastingLinks:
             self._cluster.at(self._rng.choice(WORKING_FOR), self._break)
 
     def watch(self, node: Node) -> None:
-        """Count the seed if the rule fires. Raises AssertionError if only pauses, crashes or slowness can be why."""
+        """Count the seed in the statistics if the node excludes a member because of a broken link.
+
+        Raises AssertionError if the node believes in a broken link although the plan breaks none.
+        """
         if node.replica is None:
             return
         if node.replica.context.cut_off:
@@ -78,7 +85,9 @@ class LastingLinks:
             assert not node.replica.detection.reach.broken, f"{node.name} reports a link that is not broken"
 
     def check_progress(self) -> list[str]:
-        """Return a finding if the storage does not serve, and then repair the links. All nodes must be running."""
+        """Probe the storage, return a finding if it could serve but does not, and repair the links. All nodes must be
+        running.
+        """
         cluster = self._cluster
         cluster.run(cluster.now + max(WORKING_FOR))
         deadline = cluster.now + cluster.config.start_deadline + TIMEOUTS * cluster.config.ping_timeout
@@ -99,7 +108,9 @@ class LastingLinks:
         return wrong
 
     def _take_members_away(self, keys: list[str]) -> None:
-        """Crash the members that an excluded node reaches, and go on writing until it could have begun a view."""
+        """Crash the members that an excluded node can reach, keep writing until it could have started its own view, and
+        restart them.
+        """
         cluster = self._cluster
         members = [node for node in cluster.nodes.values() if answers(cluster, node)]
         outsiders = [node for node in cluster.nodes.values() if node not in members]
@@ -121,12 +132,14 @@ class LastingLinks:
             cluster.start(node)
 
     def judge(self, store: Store) -> list[str]:
-        """Return a finding if the final records lack a write from before the members were taken away."""
+        """Return a finding if the final store lacks a write acknowledged just before `_take_members_away` crashed
+        members.
+        """
         lost = [key for key in self._safe_keys if store.newest(key) is None]
         return [f"written while only one view served, and gone: {', '.join(lost)}"] if lost else []
 
     def _can_serve(self) -> bool:
-        """Return True if some nodes that all reach each other may go on by the rules of membership."""
+        """Return True if the membership rules allow some fully connected set of nodes to serve."""
         nodes = [node for node in self._cluster.nodes.values() if node.replica is not None]
         groups = (group for size in range(len(nodes), 0, -1) for group in combinations(nodes, size))
         connected = (group for group in groups if self._cluster.links.are_connected(node.url for node in group))

@@ -1,7 +1,8 @@
-"""Tasks that fill every thread, and then wait for a mail in a queue that has a limit or keys.
+"""Simulated tasks ("orders") that occupy every thread, then await a "mail" task in a concurrency-limited queue.
 
-Each of them first sends a mail that nobody awaits. Those take the queue's slots or keys, and lack a thread. So unless a
-waiter lends its slot to them, the simulation finds runs that never end. Only these steps compete for threads.
+Each order first sends a mail that nobody awaits. Those mails take the queue's slots or keys, but get no thread. So
+unless a waiting order lends them its slot, the simulation finds runs that never end. Only these steps compete for
+threads.
 """
 
 from __future__ import annotations
@@ -28,14 +29,14 @@ from dida.testing.simulator.scheduler import RUN_DEADLINE
 
 INTERVAL = 0.25
 ORDER, MAIL = "order", "mail"
-"""The inputs of the two kinds of run."""
+"""The inputs that mark a run as an order, which waits, or as a mail, which is waited for."""
 
 Program = Generator[tuple[str, ...], Any, None]
 
 
 @define(eq=False)
 class _Step:
-    """An execution on its worker. One that a crash has ended is no longer `seen`."""
+    """A step's use of a thread on its worker. `seen` is its last sign of life, which goes stale after a crash."""
 
     seen: float
     is_borrower: bool
@@ -44,16 +45,16 @@ class _Step:
 
 
 class LimitedWaits:
-    """Sends the orders, and executes them and their mails."""
+    """Submits the order tasks, and simulates the execution of the orders and of the mail tasks that they await."""
 
     def __init__(self, world: SimulatedRuns, submit: Submit, audit: Audit) -> None:
         self._world = world
         self._submit = submit
         self._audit = audit
         self._runs: dict[str, str] = {}
-        """The run of each client's id; empty until it is acknowledged."""
+        """The run id for each client-chosen id, or "" until the submission is acknowledged."""
         self._steps: defaultdict[str, list[_Step]] = defaultdict(list)
-        """By worker."""
+        """The steps on each worker, by the worker's name."""
         self._queue = ""
 
     def begin(self) -> None:
@@ -71,7 +72,9 @@ class LimitedWaits:
             self._submit(run, lambda reply: self._runs.update({id: reply.words[0]}), 0.0)
 
     def attempt(self, request: Execute) -> Generator[tuple[str, ...], Any, str]:
-        """Get a thread, and then send and await a mail, or be one."""
+        """Simulate one attempt: wait for a thread, then, if the run is an order, send two mails and
+        await the second.
+        """
         assert request.parent is not None
         job = self._audit.jobs[request.parent.run]
         step = _Step(self._world.cluster.now, is_borrower=bool(request.parent.lender))
@@ -93,7 +96,10 @@ class LimitedWaits:
         return "done"
 
     def _take_thread(self, worker: str, step: _Step) -> bool:
-        """A borrower may exceed the limit by the threads that are idle in a wait, as on a real worker."""
+        """Give the step a thread if one is free, and return True if so.
+
+        As on a real worker, a step with a borrowed slot may exceed the limit by the number of waiting threads.
+        """
         since = self._world.cluster.now - 2 * INTERVAL
         self._steps[worker] = [each for each in self._steps[worker] if each.seen >= since or each is step]
         busy = [each for each in self._steps[worker] if each.has_thread]
@@ -106,7 +112,9 @@ class LimitedWaits:
         return job is not None and job.phase in ENDED
 
     def _report(self, request: Execute, step: _Step, awaited: str, is_over: Callable[[], bool]) -> Program:
-        """Send the snapshots that a worker sends for a step that lacks a thread, or waits for a run."""
+        """Send the scheduler `Holding` reports until `is_over()`, as a worker does for a step that awaits a thread or a
+        run.
+        """
         worker, id = self._world.workers[request.assignment.worker], request.meta.run
 
         def on_reply(reply: object) -> None:

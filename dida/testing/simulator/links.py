@@ -10,27 +10,29 @@ from attrs import Factory, define
 Pair = tuple[str, str]
 
 TWO_WAY = ("drop", "refuse")
-"""All bytes between the nodes are held, or all their connections to each other are refused."""
+"""The symmetric link faults: all bytes between two nodes are held, or all their connections are refused."""
 ONE_WAY = ("lose>", "drop>", "refuse>")
-"""All bytes from the first node to the second are held. Or only its own connections hang, or are refused."""
+"""The one-way link faults. `lose>` holds all bytes from the first node to the second. With `drop>` and `refuse>`, only
+the connections that the first node opens hang or are refused.
+"""
 
 
 @define
 class BrokenLinks:
-    """Directed pairs of URLs. What a link holds arrives once it is repaired, as with TCP."""
+    """The broken links, as (source, target) pairs. Held messages arrive after the repair, as with TCP."""
 
     losing: set[Pair] = Factory(set)
-    """No byte passes in this direction."""
+    """The (source, target) pairs for which no byte passes in that direction."""
     hanging: set[Pair] = Factory(set)
-    """No byte passes on the connections that the first node makes."""
+    """The (source, target) pairs for which no byte passes either way on connections that the source opens."""
     refusing: set[Pair] = Factory(set)
     ever_refused: set[str] = Factory(set)
-    """The living nodes whose ports have seemed closed, which is taken for their death."""
+    """The nodes to which a link has ever refused connections, so that others may have taken them for dead."""
     held: list[Callable[[], None]] = Factory(list)
     is_any_broken: bool = False
 
     def damage(self, kind: str, one: str, other: str) -> list[Pair]:
-        """Break a link, and return the connections that are reset by that."""
+        """Break a link with a fault of the given kind, and return the connections that this resets."""
         self.is_any_broken = True
         pairs = [(one, other), (other, one)] if kind in TWO_WAY else [(one, other)]
         if kind.startswith("refuse"):

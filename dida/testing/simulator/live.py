@@ -21,13 +21,17 @@ Submit = Callable[[Request, Callable[[Ok], None], float], None]
 
 
 class LiveClients:
-    """`submit` repeats a request after a delay until it is answered, and passes on the `ok`, or an empty one."""
+    """Simulated clients that read streams, send requests to flows, submit debounced runs and wake waiting steps.
+
+    `submit` sends a request after a delay, repeats it until it is answered, and passes on the `Ok`, which is empty
+    after an error.
+    """
 
     def __init__(self, world: SimulatedRuns, submit: Submit, is_committed: Callable[[str], bool]) -> None:
         self._is_committed = is_committed
         self._world, self._submit, self._rng = world, submit, world.rng
         self._read: dict[str, list[Items]] = {}
-        """By run, what its reader has got."""
+        """The stream items that the reader of each run has received."""
         self._edited = False
 
     def begin(self) -> None:
@@ -59,7 +63,7 @@ class LiveClients:
         self._submit(ReadStream(run, after, wait=0.4), read, 0.0)
 
     def _ask(self, run: str, number: int) -> None:
-        """Each request adds one, so its reply is its number, however often it is sent."""
+        """Send a flow its `number`-th request to add one, and check that the total equals `number` despite resends."""
 
         def answered(reply: Ok) -> None:
             assert reply.words in ((), (str(number),)), f"request {number} to {run} was answered {reply.words}"
@@ -69,7 +73,7 @@ class LiveClients:
         self._submit(AskFlow(run, "add", "1", id=str(number), wait=0.4), answered, self._rng.choice((0.0, 0.5)))
 
     def _edit(self, number: int, delay: float) -> None:
-        """Submit the next input, and then a late copy of the one before it."""
+        """Submit a debounced run with the input `number`, followed by a late duplicate of the previous submission."""
 
         def request(number: int) -> Run:
             return build(Run, input=str(number), operator=("looks",), id=f"edit{number}", unique="u", debounce=0.3)
@@ -91,7 +95,9 @@ class LiveClients:
     # --- the verdict ----------------------------------------------------------------------------
 
     def judge(self, table: Table, jobs: Mapping[str, Job]) -> Iterator[str]:
-        """Yield what is wrong, given the committed rows and all jobs."""
+        """Yield a message for each error in the streams or the debounced runs, given the committed rows
+        and all jobs.
+        """
         for run, read in self._read.items():
             if run not in table[Job]:
                 continue  # its pack was dropped
@@ -109,7 +115,7 @@ class LiveClients:
 
 
 def _wrong_items(stream: list[Items], expected: list[str]) -> str:
-    """Compare the items that are not superseded with those that the flow's result accounts for."""
+    """Return a message if the stream's items, without the superseded ones, differ from `expected`, or else ""."""
     void = {offset for it in stream for first, last in it.superseded for offset in range(first, last + 1)}
     found = [json.loads(text) for it in stream for at, text in enumerate(it.values, it.offset) if at not in void]
     return "" if found == expected else f"has emitted {found}, and its result accounts for {expected}"

@@ -7,11 +7,14 @@ from dida.scheduler.ledger.store.table import Table
 from dida.testing.simulator.stored import Batch, StoredRows
 
 KEPT_WITH_A_SUCCESS = ("Segment", "Chunk", "Published", "RequestReply")
-"""The kinds of rows that a successful run keeps for as long as it is kept."""
+"""The kinds of row that must stay in the ledger for as long as their successful run does."""
 
 
 class Losses:
-    """`limit` is that of the packed runs, or 0 if none is ever dropped. Its methods raise AssertionError."""
+    """Raises AssertionError if a row disappears from the ledger without a reason.
+
+    `limit` is the number of packed runs that the ledger retains, or 0 if it never drops any.
+    """
 
     def __init__(self, stored: StoredRows, limit: int) -> None:
         self.deleting: set[str] = set()
@@ -21,14 +24,14 @@ class Losses:
         self._stored = stored
         self._limit = limit
         self._jobs: dict[str, Job] = {}
-        """Those that are in the ledger."""
+        """The jobs that are now in the ledger, by id."""
         self._gone: set[str] = set()
         self._numbers: dict[int, str] = {}
         self._runs: dict[str, str] = {}
-        """The run that each client id has started. No simulation lasts as long as a key holds."""
+        """The run that each client-chosen id has started. No idempotency key expires within a simulation."""
 
     def on_commit(self, batch: Batch, written: Table, wall: float) -> None:
-        """Check a batch. `wall` is its leader's time of day."""
+        """Check the rows that a committed batch writes and removes. `wall` is the leader's wall-clock time."""
         for key in batch.removed:
             tag, run, *_ = key.split("/")
             is_kept = run in self._jobs and self._jobs[run].phase == DONE and f"Job/{run}" not in batch.removed
@@ -58,7 +61,10 @@ class Losses:
             assert result.id in self.forgetting or 0 < result.until <= wall, f"the result {result.id} has disappeared"
 
     def _is_surplus(self, job: Job) -> bool:
-        """Outermost runs and calls have a limit each, and only successes count."""
+        """Return True if a successful run may be dropped because the ledger has more than `limit` of them.
+
+        Top-level runs and the calls of flows are counted separately.
+        """
         alike = sum(each.phase == DONE and bool(each.parent) == bool(job.parent) for each in self._jobs.values())
         return job.phase == DONE and 0 < self._limit < alike
 
@@ -67,7 +73,10 @@ class Losses:
         return run in self._gone or bool(self._limit and self._jobs[run].phase == DONE)
 
     def check_deleted(self, run: str) -> None:
-        """Check a run whose deletion is acknowledged. The calls of a call that was dropped cannot be found."""
+        """Check that a run and its calls have left the ledger, after its deletion was acknowledged.
+
+        Calls whose parent call was dropped earlier may remain, since the deletion cannot find them.
+        """
         for job in self._jobs.values():
             is_orphan = job.parent == run or (job.parent in self._gone and not self._limit)
             assert job.id != run and not is_orphan, f"{job.id} is still stored after the deletion of {run}"

@@ -8,7 +8,7 @@ from dida.testing.simulator.operators import ANY_TASK, GPU_TASK, LIVE, POOL_TASK
 
 PROCESSES = 1
 THREADS = 3
-"""Of each worker."""
+"""The number of threads of each simulated worker."""
 POOLED = (*list(PROGRAMS)[:1], *list(LIVE)[:1], POOL_TASK, RATED_TASK)
 """The operators whose steps wait at the scheduler for one of a worker's PROCESSES."""
 WORKER_LABELS = {"w1": ("gpu",), "w2": ("gpu", "eu"), "w3": ("eu",)}
@@ -16,16 +16,16 @@ OPERATOR_LABELS = {GPU_TASK: "gpu"}
 QUEUE_LABELS = {"local": "eu"}
 OPERATOR_RATES = {RATED_TASK: 3.0}
 RESERVED_WORKER, RESERVED_QUEUE = "w3", "checkout"
-"""That queue exists only in a plan that reserves the worker."""
+"""The worker that a plan with `reserved` sets aside, and its queue, which exists only in such a plan."""
 NESTED_QUEUE = "nested"
-"""Its tasks wait for others in the same queue."""
+"""The queue whose tasks wait for other tasks in the same queue."""
 LIMITED_MAIL, KEYED_MAIL = "limited-mail", "keyed-mail"
-"""Others of those tasks wait for runs in these."""
+"""The queues with a total and a per-key concurrency limit, whose runs some tasks of `NESTED_QUEUE` await."""
 TASKS = (POOL_TASK, GPU_TASK, ANY_TASK, RATED_TASK)
 
 
 class Place(NamedTuple):
-    """A kind of place for a step. Steps that need the same kind compete for it."""
+    """A kind of worker slot. Steps that need the same kind compete for it."""
 
     labels: tuple[str, ...] = ()
     is_process: bool = False
@@ -37,6 +37,6 @@ ANY_THREAD = Place()
 
 
 def place_for(operator: str, queue: str) -> Place:
-    """Return the kind of place that an operator needs in a queue."""
+    """Return the kind of worker slot that an operator's steps need in the given queue."""
     labels = filter(None, (OPERATOR_LABELS.get(operator), QUEUE_LABELS.get(queue)))
     return Place(tuple(labels), operator in POOLED, operator in OPERATOR_RATES, queue == RESERVED_QUEUE)

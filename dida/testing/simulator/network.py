@@ -55,8 +55,7 @@ from dida.testing.simulator.node import FIRST_PORT, Node, incarnation_name, name
 from dida.testing.simulator.transfers import Transfers
 
 MEAN_TURN = 0.001
-"""Mean time that a node spends on arriving messages before it sends what it has gathered, in seconds of virtual
-time."""
+"""The mean virtual seconds for which a node processes incoming messages before it flushes its outgoing ones."""
 REFUSAL_TIME = 0.2
 """The seconds until a message fails on a link that refuses connections, since it waits for the next attempt."""
 VERB = {kind: verb_of(kind) for kind in PEER}
@@ -65,22 +64,24 @@ _VOCABULARY = vocabulary(*PEER)
 
 @frozen(kw_only=True)
 class Network:
-    """How the network behaves; times in seconds, shares from 0 to 1."""
+    """The settings of the simulated network and disks. Times are in seconds, and shares range from 0 to 1."""
 
     least_delay: float = 0.0005
     mean_delay: float = 0.002
     reset: float = 0.0
-    """Share of messages whose connection is reset instead."""
+    """The share of messages that cause a connection reset instead of being delivered."""
     late: float = 0.0
-    """Share of messages that take up to 0.3 s longer (and all behind them): less than makes a suspect."""
+    """The share of messages that take up to 0.3 s longer, delaying those behind them. That is too short to make a node
+    suspect.
+    """
     stale: float = 0.0
-    """Share of the messages under way on a reset connection that are still read, later."""
+    """The share of the requests in flight on a reset connection that are still delivered, late."""
     sync: float = 0.002
-    """Mean time that a disk takes."""
+    """The mean seconds that a disk takes to sync."""
     lazy: bool = False
-    """True if nothing waits for the disks but what must, as with `--sync MS`."""
+    """True if nodes wait for a disk sync only for the entries that require one, as with `--sync MS`."""
     wire: bool = False
-    """True if messages travel as lines (replies always do)."""
+    """True if messages between nodes are encoded and decoded in transit. Replies always are."""
 
 
 @frozen(eq=False)
@@ -97,12 +98,12 @@ def _replay_whole_log(node: Node, config: Config, me: Member, now: float) -> Rec
 
 
 class Cluster(Events):
-    """Replicas, the network between them, and the events to come."""
+    """One simulated group of storage nodes, with the network between them and the event queue."""
 
     def __init__(
         self, rng: Random, replicas: int, config: Config, network: Network, shard: int = 0, shards: int = 1
     ) -> None:
-        """The nodes of one of so many shards, of `replicas` nodes each."""
+        """Create the `replicas` nodes of the shard number `shard`, out of `shards` in all."""
         super().__init__()
         self.rng = rng
         self.config = config
@@ -115,24 +116,26 @@ class Cluster(Events):
         self.nodes = {str(a.address): Node(a.replica, str(a.address), 1000 * rng.random()) for a in mine}
         self.last_copies = LastCopies(config, tuple(self.nodes.values()))
         self.failpoint: Callable[[str, Node], str | None] | None = None
-        """Called at every failpoint for its action, if any; it kills and pauses nodes on its own."""
+        """Called at every failpoint, and returns the action to take, if any. The hook itself kills or
+        pauses the node.
+        """
         self.on_request: Callable[[Any, Request], None] = lambda token, request: None
         """Called when a node reads a client's request."""
         self.on_reply: Callable[[Any, Reply, Node], None] = lambda token, reply, node: None
         self.on_output: Callable[[Node, Output], None] | None = None
         """Called for each output of a node, just before it takes effect."""
         self.transfers: Transfers | None = None
-        """Compares each snapshot with its giver, if it is set before the nodes start."""
+        """Checks each snapshot against its sender's state. It must be set before the nodes start."""
         self.recover: Callable[[Node, Config, Member, float], Recovered] = _replay_whole_log
         """Returns what a starting node reads from its disk."""
         self.on_start: Callable[[Node], None] = lambda node: None
         self.on_crash: Callable[[Node], None] = lambda node: None
         self.on_left: Callable[[Node, bool], None] = lambda node, kept: None
-        """Called when a node has shut down; with whether it reports that others have its state."""
+        """Called when a node has shut down gracefully, with True if it reports that others have its state."""
         self.on_removed: Callable[[Node], None] = lambda node: None
         """Called when a node has found out that it was removed while it was alive."""
         self.check: Callable[[Node], None] = lambda node: None
-        """Called after each tick of a node: a test's invariants."""
+        """A hook that checks a test's invariants after each tick of a node."""
         self.on_fenced: Callable[[Fence, Node], None] = lambda fence, node: None
         """Called when a node confirms a fence."""
         self._fences: dict[Any, Fence] = {}
@@ -141,23 +144,23 @@ class Cluster(Events):
         self.disks = False
         """True if the nodes have disks."""
         self.cut: dict[tuple[str, str], bool] = {}
-        """Directed pairs of urls between which nothing passes now."""
+        """The (source, target) pairs of URLs between which a partition now blocks messages."""
         self.links = BrokenLinks()
-        """Unlike `cut`, these may stay broken for long, and in more ways."""
+        """The broken links. Unlike partitions (`cut`), they can last long and fail in several ways."""
         self.cut_at = float("-inf")
-        """When something did not pass between two nodes for the last time."""
+        """The last time at which a partition or a broken link was seen."""
         self.views: dict[str, str] = {}
-        """Name of each view that began to that of the view which it changes."""
+        """Maps the name of each installed view to the name of its predecessor."""
         self.served: View | None = None
-        """The view in which a node could answer last."""
+        """The latest view in which a node was able to answer clients."""
         self.ended: dict[str, float] = {}
-        """Incarnations that have ended, and since when."""
+        """The time at which each finished incarnation ended, by its name."""
         self.has_crashed = False
         self.discarded = 0
-        """Updates that nodes which have ended since reported as discarded."""
+        """The number of discarded updates reported by processes that have since exited."""
         self.messages = 0
         self.fast = 0
-        """Requests of clients that the fast path has served."""
+        """The number of client requests that the fast path has served."""
         self._arrives: dict[tuple[str, str, str], float] = {}
         self._epoch: dict[tuple[str, str], int] = {}
         self._asks: dict[int, _Ask] = {}
@@ -167,7 +170,7 @@ class Cluster(Events):
     # --- processes -------------------------------------------------------------------------
 
     def start(self, node: Node) -> None:
-        """Start a process at the node's place: a new incarnation."""
+        """Start a new process, and so a new incarnation, on the node."""
         node.epoch += 1
         node.paused = False
         node.backlog = deque()
@@ -202,7 +205,7 @@ class Cluster(Events):
         self._at_node(node, node.epoch, lambda replica: replica.on_stop(drain, self.time(node)))
 
     def _left(self, node: Node, left: Left) -> None:
-        """End the process: it has done what it could."""
+        """Terminate the process of a node that has completed its graceful shutdown."""
         self.say(f"{node.name} LEAVES: {left.text}")
         self.on_left(node, left.kept)
         self._end(node)
@@ -229,7 +232,7 @@ class Cluster(Events):
             node.pauses += 1
 
     def resume(self, node: Node) -> None:
-        """Resume the process (SIGCONT): it takes what came meanwhile; its timers may be first."""
+        """Resume a paused process (SIGCONT), which handles its backlog of inputs. Its timer may fire first."""
         if not node.paused:
             return
         self.say(f"{node.name} GOES ON")
@@ -252,7 +255,7 @@ class Cluster(Events):
             self._break(self.nodes[source], self.nodes[target])
 
     def newest_view(self) -> View | None:
-        """Return the view of a living node to which all others give way; None if there is none."""
+        """Return the highest-ranking view among the running nodes, or None if none has a view."""
         views = [n.replica.context.view for n in self.nodes.values() if n.replica is not None]
         return max((view for view in views if view is not None), key=lambda view: view.rank, default=None)
 
@@ -294,9 +297,9 @@ class Cluster(Events):
     # --- messages -------------------------------------------------------------------------------
 
     def ask(self, url: str, request: Request, token: Any, plain: bool = False) -> None:
-        """Let a client's request arrive at the node; its reply comes to `on_reply`, or never.
+        """Deliver a client's request to a node. The reply, if any, goes to `on_reply`.
 
-        `plain`: it is `read KEY` or `write KEY VALUE` and nothing else, which takes the fast path if that can serve it.
+        `plain` marks a bare `read KEY` or `write KEY VALUE`, which takes the fast path if possible.
         """
         if isinstance(request, Fence):
             self._fences[token] = request
@@ -310,7 +313,9 @@ class Cluster(Events):
         self._at_node(node, node.epoch, take)
 
     def _take_fast(self, replica: Replica, request: Request, token: Any, now: float) -> list[Output] | None:
-        """Return what the fast path makes of a plain request, as a node's does; None if it cannot serve it."""
+        """Serve a plain read or write by the fast path, as a real node does. Return the outputs, or
+        None if it cannot.
+        """
         outputs: list[Output] = []
         if isinstance(request, Read):
             found = replica.requests.plain_read(request.key, now)
@@ -374,7 +379,7 @@ class Cluster(Events):
                     self.say(f"{node.name} NOTE {output.text}")
 
     def _persist(self, node: Node, persist: Persist) -> None:
-        """Write entries; they are synced a little later, those before them at the latest then."""
+        """Append entries to the node's disk, and schedule a sync that also covers all earlier entries."""
         node.write(persist.entries)
         count, epoch = len(node.disk), node.epoch
         if any(isinstance(entry, SYNCED_AT_ONCE) for entry in persist.entries):
@@ -397,12 +402,14 @@ class Cluster(Events):
         self.at(sync_at - self.now, synced)
 
     def _flush(self, node: Node, epoch: int) -> None:
-        """Let the node send what it has gathered, after everything else that has arrived by then."""
+        """Schedule the sending of the node's batched messages, after a short delay in which more input can arrive."""
         delay = self.rng.expovariate(1 / MEAN_TURN)
         self.at(delay, lambda: self._at_node(node, epoch, lambda replica: replica.flush(self.time(node))))
 
     def _hit(self, verb: str, step: str, node: Node, then: Callable[[str | None], None]) -> None:
-        """Go on with `then`, given the action of a failpoint; not if the node dies, later if it is paused."""
+        """Trigger a failpoint, and call `then` with its action. The call is skipped if the node dies, and deferred if
+        it pauses.
+        """
         action = self.failpoint(f"{verb}.{step}", node) if self.failpoint is not None else None
         if action is None:
             then(None)
@@ -419,7 +426,7 @@ class Cluster(Events):
         return delay + 0.3 * self.rng.random() if self.rng.random() < self.network.late else delay
 
     def _carry(self, kind: str, source: str, target: str, event: Callable[[], None]) -> None:
-        """Deliver in order on this direction of the connection; late when there is a partition."""
+        """Schedule a message's delivery, in FIFO order for its direction of the connection. A partition delays it."""
         place = (kind, source, target)
         arrival = max(self.now + self._delay() + self.nodes[source].lag, self._arrives.get(place, 0.0))
         self._arrives[place] = arrival
@@ -440,7 +447,7 @@ class Cluster(Events):
         self.at(arrival - self.now, arrive)
 
     def _break(self, source: Node, target: Node) -> None:
-        """Reset the connection on which `source` asks `target`: its replies will not come."""
+        """Reset the connection from `source` to `target`, which fails the requests pending on it."""
         pair = (source.url, target.url)
         self._epoch[pair] = self._epoch.get(pair, 0) + 1
         self._arrives.pop(("ask", *pair), None)
@@ -454,7 +461,7 @@ class Cluster(Events):
             self.at(0.012, lambda: self._connect(source, epoch, target))
 
     def _connect(self, source: Node, epoch: int, target: Node) -> None:
-        """Try the connection again: a port that nobody listens on refuses it."""
+        """Simulate a reconnect, and tell `source` if the target's port refuses it."""
         pair = (source.url, target.url)
         is_closed = target.replica is None or pair in self.links.refusing
         if is_closed and not self.cut.get(pair) and not self.links.holds(pair, pair):
@@ -462,7 +469,7 @@ class Cluster(Events):
             self._at_node(source, epoch, lambda r: r.on_refused(target.url, at, self.time(source)))
 
     def _give_up(self, number: int) -> None:
-        """End the wait for a reply: its connection is gone, or its time is over."""
+        """Fail a pending request whose connection was reset or whose timeout has expired."""
         ask = self._asks.get(number)
         if ask is not None:
             self._at_node(ask.node, ask.epoch, lambda replica: self._take_answer(replica, number, None))
@@ -594,7 +601,7 @@ class Cluster(Events):
 
 
 class Beside(Cluster):
-    """A cluster of another shard, in the time of the first one."""
+    """The cluster of an additional shard, which shares the first cluster's clock and event queue."""
 
     def __init__(self, first: Cluster, rng: Random, replicas: int, shard: int, shards: int) -> None:
         super().__init__(rng, replicas, first.config, first.network, shard, shards)
@@ -616,6 +623,6 @@ class Beside(Cluster):
 
 
 def digest(replica: Replica) -> bytes:
-    """Return the replicated state as bytes: equal on all replicas when all is quiet."""
+    """Serialize a replica's records and ledger rows. The result is the same on all replicas once they are idle."""
     records, rows = (replica.state.store.page("", 10**9, ledger=ledger)[0] for ledger in (False, True))
     return msgspec.json.encode(records | {stored_key(key, ledger=True): row for key, row in rows.items()})

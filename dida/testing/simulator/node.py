@@ -1,4 +1,4 @@
-"""A place in a simulated cluster where a replica lives, one incarnation after the other."""
+"""A simulated storage machine, on which one replica process after another runs."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ FIRST_PORT = 5000
 
 @define(eq=False)
 class Node:
-    """One place: its process, if there is one, and what a simulation remembers of it."""
+    """A simulated storage machine: its current process, if any, its disk, and what the checks remember about it."""
 
     number: int
     url: str
     skew: float = 0.0
-    """What its clock showed in the beginning, in seconds."""
+    """The offset of the node's clock from virtual time, in seconds."""
     replica: Replica | None = None
-    """None while no process runs."""
+    """The running process's state machine, or None while the node is down."""
     epoch: int = 0
     """How many processes have been started here."""
     incarnation: str = ""
@@ -37,17 +37,17 @@ class Node:
     paused: bool = False
     pauses: int = 0
     backlog: deque[Callable[[], None]] = Factory(deque)
-    """What came while it was paused."""
+    """The inputs that arrived while the process was paused."""
     floors: dict[str, Version] = Factory(dict)
-    """Key to the oldest version of its full list, when last checked."""
+    """For each key that has `max_versions` versions, the oldest of them at the last check."""
     shown: Timestamp = Factory(dict)
-    """The updates that it had applied then."""
+    """The timestamp of the updates that the node had applied at the last check."""
     promised: tuple[int, str] = (0, "")
-    """The ballot that it has promised to follow, when last checked."""
+    """The ballot that the node had promised to follow at the last check."""
     since: float = 0.0
     """When its process was started."""
     disk: list[Entry] = Factory(list)
-    """The entries that were written here, if it has a disk."""
+    """The log entries on the node's disk, including unsynced ones."""
     write_ends: list[int] = Factory(list)
     """How many entries there were after each write. A segment of the log can end only there."""
     forgotten: list[Entry] = Factory(list)
@@ -57,19 +57,19 @@ class Node:
     lag: float = 0.0
     """The seconds by which all that it sends is delayed."""
     synced: int = 0
-    """How many of them would survive a loss of power."""
+    """The number of disk entries that are synced, and so would survive a power loss."""
     disks: int = 0
     """How many disks it has lost."""
     must: int = 0
-    """Up to there they are synced before anything goes on."""
+    """The number of disk entries that must be synced before the node proceeds, even with lazy syncing."""
     sync_at: float = 0.0
-    """When the last of them is synced."""
+    """The time at which the latest urgent sync completes. No later sync completes before it."""
     entered: dict[str, int] = Factory(dict)
-    """The views on its disk, by name, and the number of entries before each."""
+    """For each view recorded on the disk, by name, the index of its entry."""
     settled: bool = False
     """True if this incarnation has been in a view that all its members had entered."""
     named: tuple[StorageAddress, ...] | None = None
-    """Its `--storage` list, if that does not name all nodes."""
+    """The node's `--storage` list, or None if it lists all nodes."""
     is_diskless: bool = False
     """True if it has no disk although its cluster has disks."""
 
@@ -84,7 +84,7 @@ class Node:
 
     @property
     def bound(self) -> tuple[int, str]:
-        """The highest ballot that the disk promises to follow: it binds all later lives."""
+        """The highest ballot that the node has promised on disk to follow, which binds all later incarnations."""
         promises = (entry for entry in self.disk if isinstance(entry, Promised))
         return max(((entry.number, entry.leader) for entry in promises), default=(0, ""))
 
@@ -97,11 +97,11 @@ class Node:
         self.write_ends.append(len(self.disk))
 
     def has_entered(self, view: str) -> bool:
-        """Return True if the disk has the view of that name for certain."""
+        """Return True if the node's entry into the named view is synced to its disk."""
         return self.entered.get(view, self.synced) < self.synced
 
     def lose_power(self, rng: Random) -> None:
-        """Of what the disk has not synced only a part is there, or nothing."""
+        """Simulate a power loss: drop a random tail of the unsynced disk entries."""
         kept = rng.randint(self.synced, len(self.disk))
         self.forgotten += self.disk[kept:]
         del self.disk[kept:]
@@ -119,7 +119,7 @@ class Node:
         self.disks += 1
 
     def begin(self, incarnation: str) -> None:
-        """Begin a new incarnation, without a state."""
+        """Reset what the checks remember about the node, for a new incarnation."""
         self.incarnation = incarnation
         self.floors = {}
         self.shown = {}
@@ -128,10 +128,10 @@ class Node:
 
 
 def name_of(url: str) -> str:
-    """Return the name of the node at this place."""
+    """Return the name of the node with this URL, such as `s1`."""
     return f"s{Address.parse(url).port - FIRST_PORT}"
 
 
 def incarnation_name(node: Node) -> str:
-    """Return the name of the node's incarnation: never the same twice."""
+    """Return a unique name for the node's current process."""
     return f"{node.number}:{node.epoch}"

@@ -1,8 +1,8 @@
 """The operators of a simulation's runs: generators that yield their storage calls, and return their outputs.
 
-A call is `r` key, `w` key value, or `c` key old new. Its result is the value, None without a record; of `w` and `c`
-True, or what was found. They are the programs of the model of the rules, and some more: each is deterministic, but for
-`chance`, which asks for a number that is another one each time.
+A call is `("r", key)`, `("w", key, value)` or the compare-and-swap `("c", key, old, new)`. A read gives the value, or
+None without a record. An update gives True, or what it found instead. The operators are those of the model of the
+rules, and some more. They are deterministic unless they yield `CHANCE`, which gives a random number.
 """
 
 from __future__ import annotations
@@ -24,31 +24,31 @@ Program = Callable[[str, str], Generator[tuple[str, ...], Any, str]]
 
 @define
 class Done:
-    """A call of an execution, with its result."""
+    """A completed storage call of an execution, with its result."""
 
     number: int
     verb: str
     key: str
     version: Version | None
     value: str | None
-    """What it has read or found; None of an update."""
+    """The value that the call read or found, or None for a successful update."""
     free: bool = False
-    """True if it may have been executed at any time: a read of a version that the run had seen before."""
+    """True for a read of a version that the run had seen before, which may have been executed at any time."""
     asked: str = ""
-    """The new value, of an update."""
+    """The value that an update asked to write."""
 
 
 class Raised(Exception):
-    """An operator has failed."""
+    """The exception with which a simulated operator fails."""
 
 
 def crc(*values: str | None) -> int:
-    """Return a number that depends on values; None: there is no record."""
+    """Return a deterministic hash of the values. None stands for a missing record."""
     return zlib.crc32(" ".join(map(str, values)).encode())
 
 
 def odd(value: str | None) -> bool:
-    """Return a decision that depends on a value."""
+    """Return True if the value's hash is odd. Operators use this to branch on what they have read."""
     return crc(value) % 2 == 1
 
 
@@ -63,14 +63,14 @@ def stock(run: str, previous: str) -> Generator[tuple[str, ...], Any, str]:
 
 
 def branch(run: str, previous: str) -> Generator[tuple[str, ...], Any, str]:
-    """What it reads decides what it changes."""
+    """Read `a`, and write either `b` or `c` depending on its value."""
     a = yield "r", "a"
     yield "w", "b" if odd(a) else "c", f"{run}.b{crc(a):x}"
     return str(a)
 
 
 def two(run: str, previous: str) -> Generator[tuple[str, ...], Any, str]:
-    """Two updates, each computed from a read."""
+    """Make two writes, each computed from a preceding read."""
     b = yield "r", "b"
     yield "w", "a", f"{run}.t{crc(b):x}"
     c = yield "r", "c"
@@ -79,7 +79,7 @@ def two(run: str, previous: str) -> Generator[tuple[str, ...], Any, str]:
 
 
 def transfer(run: str, previous: str) -> Generator[tuple[str, ...], Any, str]:
-    """Take from one account, give to another."""
+    """Move one unit from account `x` to account `y`, with a compare-and-swap loop for each."""
     for key, by in (("x", -1), ("y", 1)):
         while True:
             if (n := (yield "r", key)) is None:
@@ -90,7 +90,7 @@ def transfer(run: str, previous: str) -> Generator[tuple[str, ...], Any, str]:
 
 
 def own(run: str, previous: str) -> Generator[tuple[str, ...], Any, str]:
-    """Read what it has written, and go on from that."""
+    """Write `a`, read it back, and compare-and-swap the value that was read."""
     yield "w", "a", f"{run}.o{crc(previous):x}"
     a = yield "r", "a"
     swapped = yield "c", "a", a, f"{a}'"
@@ -98,14 +98,14 @@ def own(run: str, previous: str) -> Generator[tuple[str, ...], Any, str]:
 
 
 def refused(run: str, previous: str) -> Generator[tuple[str, ...], Any, str]:
-    """What a refused compare-and-swap has found decides."""
+    """Try a compare-and-swap, and make a write that depends on whether it was refused and what it found."""
     swapped = yield "c", "d", "initial-d", f"{run}.r"
     yield "w", "b" if swapped is True else "c", f"{run}.s{swapped}"
     return str(swapped)
 
 
 def tail(run: str, previous: str) -> Generator[tuple[str, ...], Any, str]:
-    """A read after an update may lead to another one."""
+    """Write, then read, and write again only for some of the values read."""
     yield "w", "c", f"{run}.v{crc(previous):x}"
     a = yield "r", "a"
     if odd(a):
@@ -114,27 +114,27 @@ def tail(run: str, previous: str) -> Generator[tuple[str, ...], Any, str]:
 
 
 def looks(run: str, previous: str) -> Generator[tuple[str, ...], Any, str]:
-    """Only read: the next step acts on the output."""
+    """Read two keys without writing, and return their values for the next step to act on."""
     a = yield "r", "a"
     d = yield "r", "d"
     return f"{a}/{d}"
 
 
 def acts(run: str, previous: str) -> Generator[tuple[str, ...], Any, str]:
-    """Act on the output of the step before."""
+    """Write a key and a value that depend on the previous step's output."""
     yield "w", "b" if odd(previous) else "d", f"{run}.x{crc(previous):x}"
     return "acted"
 
 
 def create(run: str, previous: str) -> Generator[tuple[str, ...], Any, str]:
-    """An error is a result, too."""
+    """Read a key that may be missing, and make a write that depends on whether it exists."""
     n = yield "r", "missing"
     yield "w", "c" if n is None else "missing", f"{run}.y{n is None}"
     return str(n)
 
 
 def flaky(run: str, previous: str) -> Generator[tuple[str, ...], Any, str]:
-    """Fail until it reads what it likes: what it has done by then counts once."""
+    """Write, then fail for about half of the values of `a`. The write must count once despite the retries."""
     b = yield "r", "b"
     yield "w", "d", f"{run}.z{crc(b):x}"
     a = yield "r", "a"
@@ -144,7 +144,7 @@ def flaky(run: str, previous: str) -> Generator[tuple[str, ...], Any, str]:
 
 
 def chance(run: str, previous: str) -> Generator[tuple[str, ...], Any, str]:
-    """Executed again it asks for something else: then the run must fail."""
+    """Make writes that depend on a random number. If a re-execution makes different calls, the run must fail."""
     n = yield (CHANCE,)
     yield "w", "c", f"{run}.n{n}"
     a = yield "r", "a"
@@ -153,7 +153,7 @@ def chance(run: str, previous: str) -> Generator[tuple[str, ...], Any, str]:
 
 
 def deposit(run: str, previous: str) -> Generator[tuple[str, ...], Any, str]:
-    """Add one to a till, atomically. After a conflict it waits for its turn in the ledger."""
+    """Atomically add one to a shared counter. After a conflict, the step queues for that key in the ledger."""
     key = TILLS[crc(run.partition("~")[0]) % len(TILLS)]
     n = yield "r", key
     if (yield "c", key, n, str(int(n) + 1)) is not True:
@@ -164,13 +164,13 @@ def deposit(run: str, previous: str) -> Generator[tuple[str, ...], Any, str]:
 
 
 def move(run: str, previous: str) -> Generator[tuple[str, ...], Any, str]:
-    """See `dida.testing.simulator.atomic`."""
+    """Decline a bank transfer. The real transfer, which needs speculation, is in `dida.testing.simulator.atomic`."""
     yield from ()
     return "declined"
 
 
 def speaks(run: str, previous: str) -> Generator[tuple[str, ...], Any, str]:
-    """Emit inside `once` and after it, and fail now and then. The output lists the items that should count."""
+    """Emit stream items inside and after `once`, and sometimes fail. Return the items that readers should see."""
     if (answer := (yield ONCE, "answer")) is None:
         answer = f"answer {(yield (CHANCE,))}"
         yield EMIT, answer, "answer"
@@ -186,14 +186,14 @@ def speaks(run: str, previous: str) -> Generator[tuple[str, ...], Any, str]:
 
 
 def gated(run: str, previous: str) -> Generator[tuple[str, ...], Any, str]:
-    """Wait until a client has opened the gate."""
+    """Wait until a client has raised the record `GATE` to `OPEN`."""
     if int((yield "r", GATE)) < OPEN:
         yield WAIT, GATE
     return "passed"
 
 
 def late_task(run: str, previous: str, may_repeat: bool = True) -> Generator[tuple[str, ...], Any, str]:
-    """Decide between a callback and an errback, and only then act. Each read may take long."""
+    """Record with `once` whether to run a callback or an errback, and only then act on it. The reads add delays."""
     decision = yield ONCE, DECISION
     if decision is None:
         token = f"{(yield (CHANCE,))}.{(yield (CHANCE,))}"
@@ -209,12 +209,12 @@ def late_task(run: str, previous: str, may_repeat: bool = True) -> Generator[tup
 
 
 def early_task(run: str, previous: str) -> Generator[tuple[str, ...], Any, str]:
-    """Do the same, but take a second beginning for a loss."""
+    """Behave like `late_task`, but choose the errback if an earlier attempt began without deciding."""
     return late_task(run, previous, may_repeat=False)
 
 
 LIVE: dict[str, Program] = {each.__name__: each for each in (speaks, gated, late_task, early_task)}
-"""Only durable runs have these."""
+"""The operators that use `emit`, `once` or waits, by name. Only durable runs execute them."""
 EMIT, FLUSH, ONCE, WAIT = "emit", "flush", "once", "wait"
 ACT, CALLBACK, ERRBACK = "act", "callback", "errback"
 SLEEP = "sleep"
@@ -227,10 +227,10 @@ WAITER, STALLER = "waiter", "staller"
 POOL_TASK, GPU_TASK, ANY_TASK, RATED_TASK = "pool_task", "gpu_task", "any_task", "rated_task"
 """The operators of `dida.testing.simulator.tasks`."""
 REPORT, FINISH = "report", "finish"
-"""The calls that store a task's result: at once, and with its outcome."""
+"""The calls that store a task's result: REPORT immediately, and FINISH together with the step's outcome."""
 GATE, OPEN = "gate", 3
 ATOMIC: dict[str, Program] = {"deposit": deposit, "move": move}
-"""Only flows call these."""
+"""The atomic operators, by name. Only flows call them."""
 TILLS = ("till-0", "till-1")
 PROGRAMS: dict[str, Program] = {
     each.__name__: each

@@ -1,4 +1,4 @@
-"""Outages that take servers away whether or not the group needs them, and the check that the rest go on.
+"""Outages that take down any server, even one that the quorum needs, and the check that the rest serve if they can.
 
 The other faults spare a majority, and all nodes are back before the verdict. Here some stay away after the faults have
 ended. The rest must then serve within a bounded time whenever the rules of membership say that they can. `can_serve`
@@ -17,15 +17,15 @@ from dida.testing.simulator.node import Node
 from dida.testing.simulator.verdict import answers
 
 AWAY_FOR = (0.1, 1.0, 2.5, 4.0, 100.0)
-"""Seconds until a server is started again. The last one outlasts the faults."""
+"""The possible delays in seconds before a server restarts. The longest outlasts the fault phase."""
 DRAIN = 0.5
 """Seconds that a stopping server waits for another one to take its place."""
 TIMEOUTS = 16
-"""The ping timeouts, beyond the start deadline, within which the storage must serve."""
+"""The number of ping timeouts, after the start deadline, within which the storage must serve."""
 
 
 class Outages:
-    """The outages of one group whose nodes have disks and use `majority`."""
+    """Takes down random servers of a group that has disks and uses `majority`, and checks that it recovers."""
 
     def __init__(self, faults: Faults, rng: Random) -> None:
         self._faults = faults
@@ -36,13 +36,13 @@ class Outages:
         """The names of the servers that are shutting down for an outage."""
         self._views: dict[str, View] = {}
         self._proven: dict[str, int] = {}
-        """The folders that have been in a complete view, and the number of the first such view."""
+        """For each data folder, the number of the first complete view that included it."""
 
     def begin(self) -> None:
         self._faults.repeat(self._plan.outage, self._take_one_away)
 
     def watch(self, node: Node) -> None:
-        """Note the folders of a node's view once that is complete."""
+        """Record the data folders of the members of a node's view, once all of them have entered that view."""
         context = node.replica.context if node.replica is not None else None
         if context is not None and context.view is not None and context.complete:
             for member in context.view.members:
@@ -117,7 +117,9 @@ class Outages:
     # --- the rules ------------------------------------------------------------------------------
 
     def can_serve(self, running: Sequence[Node]) -> bool:
-        """Return True if the disks of these nodes allow them to go on from one of their last views."""
+        """Return True if, judging by their disks, these nodes form a quorum that may succeed one of
+        their last views.
+        """
         nodes = self._cluster.nodes.values()
         self._views = {e.view.name: e.view for node in nodes for e in node.disk if isinstance(e, Entered)}
         last = {node.folder: _last_view(node) for node in running}
@@ -133,7 +135,9 @@ class Outages:
         return False
 
     def _back_to_complete(self, view: View) -> list[View]:
-        """Return the view and its ancestors, back to one that was known to be complete; nothing if one is lost."""
+        """Return the view and its ancestors, back to one known to be complete. Return [] if an ancestor
+        is on no disk.
+        """
         chain = [view]
         while True:
             parent = self._views.get(view.previous)

@@ -1,7 +1,7 @@
-"""A periodic task beside a default queue that is stuck, and a queue whose rate is so slow that leaders store it.
+"""Checks that a periodic task is sent while the default queue is blocked.
 
-The default queue is freed only after the task has been sent a few times. So if the queue holds up the sending, the
-runs never end, and the simulation reports them.
+The default queue is freed only after the task has been sent a few times. So if the queue holds up the sending, the runs
+never end, and the simulation reports them. The workload also has a queue whose rate is so slow that leaders store it.
 """
 
 from __future__ import annotations
@@ -22,17 +22,17 @@ from dida.testing.simulator.runs import SimulatedRuns
 
 ENTRY = ChangeSchedule("set", "entry", operators=(SENDER,), every=1.0, overlap="allow", catch_up="all")
 SENDINGS = 3
-"""How often the task must be sent before the queue is freed."""
+"""How many times the periodic task must be sent before the default queue is unblocked."""
 RARE_RUNS = 2
 _CHANGES = {
     "full": (ChangeQueue("set", DEFAULT_QUEUE, concurrency=1), ChangeQueue("set", DEFAULT_QUEUE, concurrency=0)),
     "paused": (ChangeQueue("pause", DEFAULT_QUEUE), ChangeQueue("resume", DEFAULT_QUEUE)),
 }
-"""The requests that block the default queue, and that free it."""
+"""For each kind of obstacle, the request that blocks the default queue and the one that unblocks it."""
 
 
 class PeriodicClients:
-    """Blocks the default queue in the way that the plan says, and watches the sendings."""
+    """Blocks the default queue as the plan says, and unblocks it once the periodic task has been sent often enough."""
 
     def __init__(self, world: SimulatedRuns, submit: Submit, audit: Audit) -> None:
         self._world = world
@@ -79,14 +79,18 @@ class PeriodicClients:
             self._submit(_CHANGES[self._obstacle][1], lambda reply: None, 0.0)
 
     def attempt(self, operator: str) -> Generator[tuple[str, ...], Any, str]:
-        """Send the task, or keep the queue's only slot."""
+        """Simulate a step. The periodic sender returns quickly, and the blocker holds the queue's only slot until
+        freed.
+        """
         yield SLEEP, "0.02"
         while operator == BLOCKER and not self._is_freed:
             yield SLEEP, "0.25"
         return "done"
 
     def judge(self, jobs: Mapping[str, Job]) -> Iterator[str]:
-        """Yield what is wrong, given all jobs. The audit checks that each time has one run."""
+        """Yield a message for each scheduled run that did not succeed. `Audit` checks that each due
+        time has one run.
+        """
         for job in _sendings(jobs):
             if job.phase != DONE:
                 yield f"the periodic task was not sent by {job.id}, which is {job.phase}: {job.failure}"

@@ -17,12 +17,12 @@ def check_labels(worker: str, request: Execute, queue: str) -> None:
 
 
 def check_reservation(worker: str, run: str, queue: str) -> None:
-    """Raise AssertionError if the reserved worker has got a step or a turn of another queue, or a plain run."""
+    """Raise AssertionError if the reserved worker has received work from outside its queue, including a plain run."""
     assert worker != RESERVED_WORKER or queue == RESERVED_QUEUE, f"{run} is sent to {worker}, which is reserved"
 
 
 def check_pool(worker: str, request: Execute, runs: Runs) -> None:
-    """Raise AssertionError if a scheduler sends a step to a pool that it has filled with durable steps.
+    """Raise AssertionError if a scheduler sends a step to a process pool that it has already filled with durable steps.
 
     A worker may have more steps than that, since it finishes those which the scheduler has given up or never knew.
     """

@@ -21,19 +21,19 @@ from dida.testing.simulator.links import ONE_WAY, TWO_WAY
 from dida.testing.simulator.network import Network
 
 FULL = 8_000
-"""Bytes that some tens of updates take."""
+"""A memory limit in bytes that a few dozen updates reach."""
 NEVER = 100.0
-"""Mean time between two faults that are not to happen, in seconds."""
+"""The mean interval in seconds that turns a fault off."""
 SOON = 1.5
-"""Time in which all nodes are started again, in seconds: shorter than the start deadline."""
+"""The usual most seconds until all nodes restart after going down together. It is below the start deadline."""
 OBSTACLES = ("full", "paused", "reserved")
-"""The ways in which the default queue is stuck beside a periodic task."""
+"""The ways in which a plan with a periodic task can block the default queue."""
 RELEASES = ("same", "upgrade", "rollback")
 
 
 @frozen
 class Armed:
-    """A failpoint with an action: at its `at`-th hit in the first phase."""
+    """A failpoint that performs `action` the `at`-th time it is reached in the fault phase."""
 
     name: str
     at: int
@@ -50,7 +50,7 @@ class Armed:
 
 
 def _option(about: str, least: float = 1, most: float = 1_000_000) -> Any:
-    """Declare a field of the plan, with the help of its option and, for a number, its range."""
+    """Declare a `Plan` field with the help text of its command-line option and, for a number, its range."""
     return field(metadata={"about": about, "range": (least, most)})
 
 
@@ -60,8 +60,10 @@ def _fault(when: str) -> Any:
 
 @frozen(kw_only=True)
 class Plan:
-    """One simulation except for its dice. Times in seconds; shares from 0 to 1; of a fault, the mean time
-    between two."""
+    """All settings of one simulation, apart from its random choices.
+
+    Times are in seconds, and shares range from 0 to 1. A fault's field is the mean time between its occurrences.
+    """
 
     replicas: int = _option("number of storage nodes", 1, 99)
     membership: str = _option("membership mode: available or majority")
@@ -87,13 +89,13 @@ class Plan:
     crash: float = _fault("between crashes")
     pause: float = _fault("between pauses")
     clog: float = _fault("between clogs of links")
-    """Links of some nodes stop one by one, and work again in another order."""
+    """The mean seconds between clogs, in which some nodes' links stall one by one and recover in another order."""
     cut: float = _fault("between partitions")
     odd: float = _option("share of steps at which a message is dropped or duplicated", 0, 1)
     armed: tuple[Armed, ...] = _option("failpoints, such as prepare.send=kill@3,load.receive=pause@1, or none")
     all_to_all: int = _option("members of a view beyond which all exchange heartbeats with the lowest only", 1, 100)
     stop: float = _fault("between graceful shutdowns")
-    """Of one node, of some at once, or of all one after the other."""
+    """The mean seconds between graceful stops of one node, of several at once, or of all in a rolling restart."""
     max_memory: int = _option(
         "memory limit of a replica in bytes, beyond which writes are refused (0: no limit)", 0, 1e12
     )
@@ -103,28 +105,30 @@ class Plan:
     disks: bool = _option("whether the storage nodes have disks: yes or no")
     sync: float = _option("mean time of a disk for a sync, in seconds", 1e-6, 1)
     lazy: bool = _option("whether updates are synced after their replies, as with --sync MS: yes or no")
-    """A loss of power then takes updates with it."""
+    """True if updates are synced after their replies, so that a power loss can lose them."""
     power: float = _fault("between deaths of all storage nodes at once, half of them by a loss of power")
     spare: float = _option("share of these that one node survives, cut off from the others", 0, 1)
     halt: float = _fault("between graceful shutdowns of all storage nodes with disks")
-    """At once or one after the other; then all are started again."""
+    """The mean seconds between graceful shutdowns of all nodes, together or in sequence. All then restart."""
     strand: bool = _option("whether a paused node is removed, and resumes once all others have shut down: yes or no")
     away: float = _option("longest time until a node is started after all have ended, in seconds", 0, 3600)
-    """If it is longer than `SOON`, half of the nodes take at least half of it."""
+    """The longest restart delay after all nodes went down. Above `SOON`, half of the nodes take at least half of it."""
     full: float = _fault("until the disk of a node is full for a while")
     slow: float = _fault("until the disk of a node becomes slow, or quick again")
     deletes: bool = _option("some records are created, replaced and deleted, again and again: yes or no")
     rewrites: int = _option("number of records that are deleted, and written again by plain writes", 0, 1000)
     checkpoints: int = _option("most checkpoints from which a node with a disk starts (0: it replays its log)", 0, 100)
     tellers: int = _option("number of clients that run multi-key transactions", 0, 100)
-    """The first transaction switches the group to one coordinator."""
+    """The number of clients that run multi-key transactions. The first switches the group to one coordinator."""
     durable: int = _option("number of durable runs, with a leader and a standby, in place of --runs", 0, 1000)
-    """The leader and the standby die, pause and are cut off."""
+    """The number of durable runs. Their leading and standby schedulers die, pause and are cut off."""
     tasks: int = _option("number of tasks with labels, pools, results and revocations, with --durable", 0, 1000)
     resize: float = _fault("between requests to add or remove a server, in one group with majority and disks")
     servers: bool = _option("whether the nodes of one group with majority and disks form a cluster: yes or no")
     outage: float = _fault("between outages of any node, even a needed one, with majority and disks")
-    """Some of them last beyond the other faults, and the remaining nodes must then serve if they can."""
+    """The mean seconds between outages of any node. Some outlast the faults, and the rest must then
+    serve if they can.
+    """
     reserved: bool = _option("whether one worker is reserved for a queue of tasks: yes or no")
     periodic: str = _option("how the default queue is stuck beside a periodic task: full, paused, reserved or none")
     waiters: int = _option("number of tasks that wait for tasks, beside two that are stuck, with --durable", 0, 1000)
@@ -147,7 +151,7 @@ class Plan:
 
     @property
     def cluster(self) -> bool:
-        """True if the nodes are the listed servers of a cluster."""
+        """True if the nodes form a managed cluster, with a list of servers."""
         return (self.servers or self.resize < NEVER) and self.could_be_cluster
 
     @property
@@ -161,7 +165,7 @@ class Plan:
 
     @property
     def allows_runs(self) -> bool:
-        """False where two sides may go on, or where there may be no room for the records of runs."""
+        """True if the plan can include runs: the storage cannot fork, or run out of memory or disk space."""
         return not (self.forks or self.max_memory or self.full < NEVER)
 
     @property
@@ -170,7 +174,7 @@ class Plan:
 
     @property
     def steady(self) -> bool:
-        """True if no living node is ever silent for long: then none may be removed."""
+        """True if no fault silences a running node for long, so that no such node may be removed from the view."""
         if self.resizes or self.has_outages or self.links:
             return False
         pauses = self.strand or self.pause < NEVER or any(armed.action == "pause" for armed in self.armed)
@@ -178,8 +182,11 @@ class Plan:
 
     @property
     def only_blackouts(self) -> bool:
-        """True if nodes end all at once, or in order, and in no other way: then all take part in the next view, or what
-        the others lack is given to them before."""
+        """True if nodes have disks and only ever go down all together, by a crash or a graceful shutdown.
+
+        No acknowledged update may then be lost: all nodes take part in the next view, or have handed over what the
+        others lack.
+        """
         means = (self.crash, self.pause, self.clog, self.cut, self.stop, self.turn, self.full, self.slow)
         late = self.power < NEVER and self.away > SOON
         others = self.lazy or self.armed or self.spare or self.strand or late or self.resizes or self.has_outages
@@ -187,7 +194,7 @@ class Plan:
 
     @property
     def forks(self) -> bool:
-        """True if two sides may go on separately: then what is discarded only has to be reported."""
+        """True if the group may split into sides that diverge. Updates may then be discarded, if that is reported."""
         late = self.away > SOON or self.halt < NEVER  # those that have shut down wait for the last one to end
         forced = self.disks and self.power < NEVER and late  # they begin without those that are missing
         return ((self.partitions or self.links > 0 or forced or self.strand) and not self.majority) or self.lazy
@@ -266,13 +273,13 @@ class Plan:
             plan = evolve(plan, replicas=20)
         if not plan.forks and rng.random() < 0.1:
             plan = evolve(plan, max_memory=FULL)
-        # what a fork discards, and what is forgotten while a run goes on, no execution explains
+        # No runs if a fork may discard updates or sessions may expire: their checks could not explain the result.
         if plan.forks or plan.session_ttl < 100 or not rng.choice([0, 5]):
             return plan._with_disks(rng)
         return evolve(plan, runs=5, shards=2 if plan.replicas <= 5 and rng.random() < 0.4 else 1)._with_disks(rng)
 
     def with_checkpoints_and_rewrites(self, rng: Random) -> Plan:
-        """Return the plan with starts from checkpoints, and perhaps with records that are deleted and written again.
+        """Return a copy in which nodes start from checkpoints, and perhaps some records are deleted and rewritten.
 
         A tombstone is kept for as long as a session, so all plans whose sessions expire get such records.
         """
@@ -280,14 +287,17 @@ class Plan:
         return evolve(self, checkpoints=4, rewrites=30 if has_rewrites else 0)
 
     def with_stranding(self) -> Plan:
-        """Return a plan whose only fault strands a node. A crash would excuse a loss that nobody reports."""
+        """Return a copy whose only fault is a node that stays paused until all others have shut down.
+
+        Crashes are off, because they would excuse an unreported loss.
+        """
         plan = evolve(self, crash=NEVER, pause=NEVER, stop=NEVER, halt=NEVER, armed=(), odd=0.0)
         plan = evolve(plan, partitions=False, clog=NEVER, cut=NEVER, turn=NEVER, late=0.0, reset=0.0)
         plan = evolve(plan, disks=True, lazy=False, power=NEVER, full=NEVER, slow=NEVER, max_memory=0)
         return evolve(plan, strand=True, replicas=3, shards=1, runs=0, faults=15.0, max_versions=100_000)
 
     def with_lasting_links(self, rng: Random) -> Plan:
-        """Return the plan with links that stay broken, and without other reasons for which requests are refused."""
+        """Return a copy in which links between storage nodes stay broken, and nothing else makes requests fail."""
         plan = evolve(self, partitions=True, cut=NEVER, turn=NEVER, clog=NEVER, replicas=min(max(self.replicas, 3), 7))
         plan = evolve(plan, max_memory=0, max_waiting=10_000, write_concern=1, session_ttl=3600.0, shards=1, runs=0)
         return evolve(
@@ -309,7 +319,7 @@ class Plan:
         return evolve(plan, slow=1.5) if plan.disks and not plan.runs and rng.random() < 0.2 else plan
 
     def with_rare_options(self, rng: Random) -> Plan:
-        """Return the plan with values for the options that `draw` leaves alone. Each is drawn on its own."""
+        """Return a copy with independently drawn values for the options that `draw` does not vary."""
         plan = evolve(self, rare=True, plain=rng.choice([0.0, 0.3, 1.0]))
         if rng.random() < 0.2:
             plan = evolve(plan, replicas=2, write_concern=min(2, plan.write_concern))
@@ -328,7 +338,7 @@ class Plan:
         )
 
     def with_ledger(self) -> Plan:
-        """Return the plan with durable runs. Takeovers need a longer first phase, so all else is made smaller."""
+        """Return a copy with durable runs. Takeovers need a longer fault phase, so everything else is scaled down."""
         means = {
             name: min(NEVER, 2 * getattr(self, name))
             for name in ("crash", "pause", "clog", "cut", "stop", "turn", "power")
@@ -388,13 +398,15 @@ class Plan:
         )
 
     def options(self) -> str:
-        """Return the options of the command that describe all of it."""
+        """Return the command-line options that reproduce this plan."""
         return " ".join(
             f"--{name.replace('_', '-')} {_say(value)}" for name, value in attrs.asdict(self, recurse=False).items()
         )
 
     def but(self, given: Mapping[str, str]) -> Plan:
-        """Return the plan with some of its fields as the texts say; UserError if one is invalid."""
+        """Return a copy with the given fields overridden, parsed from option strings. Raises UserError if one is
+        invalid.
+        """
         return evolve(self, **{name: _parse(name, _TYPES[name], text) for name, text in given.items()})
 
 

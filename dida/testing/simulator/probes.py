@@ -13,13 +13,16 @@ from dida.testing.simulator.network import Cluster
 from dida.testing.simulator.node import Node
 
 PROBE = "probe"
-"""The first part of its tokens."""
+"""The prefix of the probes' request tokens and keys."""
 DEADLINE = 1.5
 ROUND = 2.0
 
 
 class Probes:
-    """It has a key at home on each member, and its owner passes it the replies."""
+    """A client that tests whether the storage serves reads, writes and compare-and-swaps.
+
+    It has one key homed on each member. Its owner must pass replies to `on_reply`.
+    """
 
     def __init__(self, cluster: Cluster) -> None:
         self.acknowledged: list[str] = []
@@ -32,11 +35,11 @@ class Probes:
 
     @property
     def has_forked(self) -> bool:
-        """True if two swaps of one value have succeeded."""
+        """True if two compare-and-swaps from the same value have both succeeded, which shows a split brain."""
         return any(times > 1 for times in self._swaps.values())
 
     def prepare(self, node: Node) -> None:
-        """Write its keys, through a node that serves."""
+        """Create one probe key homed on each member, by writing through `node`, which must be serving."""
         assert node.replica is not None
         keys = filter(self._cluster.holds, (f"{PROBE}{number}" for number in range(300)))
         homes = {node.replica.context.home(key).replica: key for key in keys}
@@ -45,17 +48,17 @@ class Probes:
             self.ask(node, Write(key, value, concern="all"))
 
     def ask(self, node: Node, request: Request, take: Callable[[Reply], None] = lambda reply: None) -> None:
-        """Send a request."""
+        """Send a request to a node, and call `take` with the reply."""
         token = (PROBE, next(self._numbers))
         self._takers[token] = take
         self._cluster.ask(node.url, request, token)
 
     def on_reply(self, token: Any, reply: Reply, node: Node) -> None:
-        """Take the reply to one of its requests."""
+        """Pass a node's reply to the callback of its request."""
         self._takers.pop(token)(reply)
 
     def round(self) -> bool:
-        """Ask every node, let ROUND seconds pass, and return True if a write, a read and each swap were served."""
+        """Probe every node for `ROUND` seconds. Return True if a write, a read and a swap of each key were served."""
         served: set[str] = set()
         for node in self._cluster.nodes.values():
             if node.replica is None:

@@ -10,12 +10,12 @@ from attrs import Factory, define
 from dida.protocols.wire.messages import Reply
 
 Later = Callable[[Callable[[Reply], None]], None]
-"""Stands for a reply that is not ready: it is called with what to do with that."""
+"""A deferred reply: a function that takes a callback, and calls it once the reply is ready."""
 
 
 @define(eq=False)
 class Process:
-    """A worker or a scheduler: what it does happens while it is alive, and later if it is paused."""
+    """A simulated worker or scheduler process, which can die, restart and pause. `life` counts its restarts."""
 
     name: str
     life: int = 0
@@ -31,7 +31,9 @@ class Process:
         return f"{self.name}.{self.life}"
 
     def do(self, life: int, work: Callable[[], None]) -> None:
-        """Do something as the process of that life."""
+        """Run `work` in the incarnation `life`: now, after the process resumes if it is paused, or never if it has
+        died.
+        """
         if not self.alive or life != self.life:
             return
         if self.paused:

@@ -1,7 +1,7 @@
-"""The check that work gets its turn: a queue with a due run is passed over only a few times by each other queue.
+"""The check that no queue starves: a queue with a due run is passed over only a few times for each other queue.
 
 It reads the committed rows, never the leader's memory. `dida.testing.simulator.audit` checks the order within a queue,
-so together they bound the wait of a due run in a queue without limits, counted in the places that others get.
+so together they bound the wait of a due run in a queue without limits, counted in the slots that others get.
 """
 
 from __future__ import annotations
@@ -13,20 +13,22 @@ from dida.scheduler.ledger.store.rows import QUEUED, RUNNING, Job, Queue
 from dida.testing.simulator.needs import THREADS, Place, place_for
 
 MAX_PASSES = 3
-"""The places that one queue may get while another waits for the same kind.
+"""The most worker slots that one queue may get while another waits for the same kind of slot.
 
-One is its turn. The others allow for a run that stands behind one with another need, and for a chain whose next step
-takes over the place of the last one before the leader has looked at a run that has just become due.
+One is its fair share. The others allow for a run that stands behind one with another need, and for a chain whose next
+step takes over the last one's slot before the leader has noticed a newly due run.
 """
 
 
 class Progress:
-    """Its methods raise AssertionError."""
+    """Raises AssertionError if a queue with a due run is passed over too often."""
 
     def __init__(self) -> None:
         self._term = 0
         self._passes: dict[tuple[str, Place], Counter[str]] = {}
-        """For each queue that waits for a kind of place, how many of them each other queue has got meanwhile."""
+        """For each queue and the kind of slot that it awaits, how many such slots each other queue has
+        got meanwhile.
+        """
 
     def on_commit(
         self,
@@ -35,7 +37,9 @@ class Progress:
         changed: Mapping[str, Job],
         queues: Mapping[str, Queue],
     ) -> None:
-        """Count the places that a batch gives out. `before` has all runs, and `changed` those in the batch."""
+        """Count the worker slots that a batch assigns. `before` has all jobs before the batch, and `changed` those in
+        it.
+        """
         if term != self._term:  # the order of turns is not stored, so a new leader begins a new round
             self._term = term
             self._passes.clear()
@@ -79,7 +83,7 @@ def _running(jobs: Iterable[Job]) -> Iterable[Job]:
 
 
 def _is_due(job: Job) -> bool:
-    """Leave out the runs that may be waiting for their time or for the run before them."""
+    """Return True for a queued run that has no start time and need not wait for a preceding run."""
     return job.phase == QUEUED and not (job.not_before or job.serial)
 
 

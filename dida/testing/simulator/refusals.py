@@ -51,7 +51,7 @@ class _Requests:
 
 
 class StorageRefusals:
-    """Watches all requests to one group of storage nodes. A change is a key with its new value."""
+    """Checks that a group of storage nodes stores no write that it has refused. A change is a key and its new value."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
@@ -60,7 +60,9 @@ class StorageRefusals:
         self._refused: dict[tuple[str, str], None] = {}
 
     def on_request(self, token: Any, request: Request) -> None:
-        """Note a request, after which a refused change may exist. Raises AssertionError if it exists already."""
+        """Record a request's writes as possible. Raises AssertionError if one is stored although it was
+        always refused.
+        """
         changes = list(_values_of(request))
         if changes:
             self._check(changes)
@@ -74,7 +76,7 @@ class StorageRefusals:
         self._refused.update(dict.fromkeys(filter(self._requests.is_refused, changes)))
 
     def check_all(self) -> None:
-        """Raise AssertionError if any change exists that is still refused."""
+        """Raise AssertionError if a node stores a value for which every request was refused."""
         self._check(self._refused)
 
     def _check(self, changes: Iterable[tuple[str, str]]) -> None:
@@ -97,9 +99,10 @@ def _values_of(request: Request) -> Iterator[tuple[str, str]]:
 
 
 class SchedulerRefusals:
-    """Watches the clients' requests to all schedulers, which are named by their URLs. It raises AssertionError.
+    """Raises AssertionError if a scheduler makes a change but tells the client that nothing was changed.
 
-    A change counts against the scheduler that made it first, so a retry at another one cannot excuse it.
+    Schedulers are named by their URLs. A change counts against the one that made it first, so a retry at another cannot
+    excuse it.
     """
 
     def __init__(self) -> None:
@@ -111,17 +114,19 @@ class SchedulerRefusals:
         self._requests.on_request((scheduler, change) for change in _changes_of(request))
 
     def on_reply(self, scheduler: str, request: Request, reply: Reply) -> None:
-        """Check the scheduler's reply."""
+        """Record a scheduler's reply, and check that it does not deny a change that this scheduler has made."""
         for change in _changes_of(request):
             self._requests.on_reply([(scheduler, change)], reply)
             self._check(change)
 
     def on_started(self, scheduler: str, client_id: str) -> None:
-        """Check a run that a scheduler has started."""
+        """Record that a scheduler has started a run, and check that it has not refused the submission."""
         self._on_made(scheduler, f"the run {client_id}")
 
     def on_commit(self, scheduler: str, rows: Table) -> None:
-        """Check the rows of a committed batch."""
+        """Check that the scheduler has not refused the runs, retries and revocations in a batch that it
+        has committed.
+        """
         for job in rows[Job].values():
             self.on_started(scheduler, job.client_id)
             self._on_made(scheduler, f"the retry {job.retry_id} of {job.id}")

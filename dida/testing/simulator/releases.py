@@ -17,11 +17,11 @@ from dida.testing.simulator.scheduler import Scheduler, World, needs_packs_forma
 OLD_FORMAT = PACKS_FORMAT - 1
 MARKER = "Format/ledger"
 ROLLED_BACK_FOR = (1.0, 6.0)
-"""The least and the most seconds."""
+"""The range of seconds for which a rolled-back scheduler runs the old release."""
 
 
 class Releases:
-    """Installs releases as the plan says, and checks what each leader stores. It raises AssertionError."""
+    """Upgrades or rolls back schedulers as planned. Raises AssertionError if a leader uses the wrong ledger format."""
 
     def __init__(self, world: World, rng: Random, kill: Callable[[Scheduler], None]) -> None:
         self._world = world
@@ -30,11 +30,11 @@ class Releases:
         self._kill = kill
         self._never_upgraded: set[str] = set()
         self._formats: dict[str, int] = {}
-        """The format that each leader's life knows."""
+        """The newest ledger format that each leader knows, by its incarnation."""
         self._has_marker = False
 
     def begin(self, schedulers: Sequence[Scheduler]) -> None:
-        """Call it before the schedulers start."""
+        """Schedule the plan's upgrades or rollback. Call this before the schedulers start."""
         rng, at, faults = self._rng, self._world.cluster.at, self._plan.faults
         if self._plan.releases == "upgrade":
             for scheduler in rng.sample(schedulers, rng.randint(1, len(schedulers))):
@@ -54,11 +54,13 @@ class Releases:
             self._kill(scheduler)
 
     def on_proposal(self, leader: Leader) -> None:
-        """Note the release of a leader, which may have changed by the time that its batch shows as committed."""
+        """Record a leader's format when it proposes a batch, since its release may change before the commit is seen."""
         self._formats.setdefault(leader.life, self._world.schedulers[leader.url].format)
 
     def on_commit(self, leader: Leader, writes: Mapping[str, str | None]) -> None:
-        """Check a committed batch."""
+        """Check that a committed batch uses the new format only after the marker row, and that no old leader writes
+        after it.
+        """
         if writes and self._formats[leader.life] < PACKS_FORMAT:
             assert not self._has_marker, f"{leader.url} knows only format {OLD_FORMAT}, and leads after the marker row"
         if MARKER in writes:

@@ -1,4 +1,4 @@
-"""Clients that store, replace, forget and read results while those are packed, and expect what they last wrote."""
+"""Simulated clients that write, delete and read task results while the ledger compresses them into packs."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ MAX_PAUSE = 2.5
 
 
 class ResultClients:
-    """Each key has one client, which waits for a reply before its next request. It raises AssertionError."""
+    """One sequential client for each result key. Raises AssertionError if a read does not match the last write."""
 
     def __init__(self, world: SimulatedRuns, submit: Submit, audit: Audit, rng: Random) -> None:
         self._world = world
@@ -30,10 +30,10 @@ class ResultClients:
         self._rng = rng
         self._values = count()
         self._expected = {f"result-{name}": PutResult(name) for name in COLLIDING}
-        """For each key, the last request that has counted."""
+        """For each key, the last write that took effect."""
 
     def begin(self) -> None:
-        """Start the clients."""
+        """Start the clients, if the plan has packs."""
         for key in self._expected if self._world.plan.packs else ():
             self._store(key, self._rng.choice((0.0, 0.0, 1.0)))
 
@@ -58,7 +58,10 @@ class ResultClients:
         self._submit(GetResults({key: 0}), partial(self._on_read, key, self._world.cluster.now + delay), delay)
 
     def _on_read(self, key: str, asked: float, reply: Ok) -> None:
-        """Close to a result's expiry both answers are right, since the leaders' clocks differ."""
+        """Check a read against the last write, and send the next request.
+
+        Close to a result's expiry, it may be present or absent, since the leaders' clocks differ.
+        """
         expected, found = self._expected[key].value, reply.object["results"].get(key, (0, None))[1]
         until = self._audit.results.get((key, expected or ""), 0.0)  # it may have expired before its commit
         may_have_expired = self._expected[key].ttl and until <= EPOCH + MAX_SKEW + self._world.cluster.now

@@ -15,15 +15,15 @@ from dida.protocols.wire.messages import Delete, Error, Reply, Request, Write
 from dida.testing.simulator.network import Cluster
 
 REWRITE = "rewrite"
-"""The first part of their tokens."""
+"""The first element of the rewriters' request tokens."""
 MEAN_PAUSE_SECONDS = 0.015
 DELETION_SHARE = 0.4
 DEPENDENT_SHARE = 0.8
-"""The share of the requests that name the updates which the clients have seen."""
+"""The share of the requests that causally depend on all updates that the clients have seen."""
 
 
 class Rewriters:
-    """All these clients. They share one timestamp, so that most writes depend on a write at another node."""
+    """Clients that write and delete random keys. They share one timestamp, so most writes depend on another node's."""
 
     def __init__(self, cluster: Cluster, keys: list[str], rng: Random) -> None:
         self._cluster = cluster

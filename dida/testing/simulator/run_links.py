@@ -24,14 +24,15 @@ SILENT_AFTER = 0.6
 CANNOT_REPORT_AFTER = ROUNDS * (ROUND_PAUSE + PING_TIMEOUT)
 """The seconds after which a worker tells a scheduler that it cannot connect to it."""
 ISOLATED_SHARE = 0.25
-"""The share of the plans with two schedulers in which one of them loses all workers."""
+"""The share of the plans with two schedulers in which one scheduler is cut off from all workers."""
 SETTLED_FOR = 15.0
+"""The seconds for which one leader's term must last at the end of a simulation."""
 MAX_LATE_TERMS = 3
-"""The seconds for which one term must last in the end, and the terms that may come before it."""
+"""The most periods of `SETTLED_FOR` seconds that the leadership gets to become stable."""
 
 
 class RunLinks:
-    """The broken links, between the names of nodes."""
+    """The broken network links of schedulers and workers, which are identified by their names."""
 
     def __init__(self, cluster: Cluster, plan: Plan) -> None:
         self._cluster = cluster
@@ -48,7 +49,9 @@ class RunLinks:
         self._cluster.at(rng.uniform(0.0, self._plan.faults / 2), lambda: self._break(rng, faults_end))
 
     def _choose(self, schedulers: Sequence[str], workers: Sequence[str], rng: Random) -> list[Pair]:
-        """Leave each scheduler either a worker for every label and queue, or none at all."""
+        """Choose the links to break, leaving each scheduler either a worker for every label and queue,
+        or no workers.
+        """
         if len(schedulers) > 1 and rng.random() < ISOLATED_SHARE:
             return list(product([rng.choice(schedulers)], workers))
 
@@ -88,13 +91,15 @@ class RunLinks:
         return self.refuses(source, target) or self.loses_request(source, target) or self.loses_reply(source, target)
 
     def reached(self, source: str, nodes: list[Node]) -> list[Node]:
-        """Return the storage nodes that a client asks first. It suspects the others."""
+        """Return the storage nodes whose links to `source` work. A real client suspects the others, and asks these
+        first.
+        """
         if not self._links.is_any_broken:
             return nodes
         return [node for node in nodes if not self.fails(source, node.name)]
 
     def lost_since(self, scheduler: str, worker: str) -> float | None:
-        """Return since when a scheduler does without a worker because of their link, if it does."""
+        """Return the time since which a scheduler considers a worker lost because of a broken link, or None."""
         if not self._links.is_any_broken:
             return None
         if self.refuses(scheduler, worker):
@@ -109,7 +114,9 @@ class RunLinks:
         return since if since <= self._cluster.now else None
 
     def check_leadership(self, terms: Callable[[], list[int]]) -> list[str]:
-        """Return a finding unless one scheduler keeps the lead. `terms` returns those of all that lead now."""
+        """Return a finding unless one scheduler stays the only leader. `terms` returns the terms of all current
+        leaders.
+        """
         for _ in range(MAX_LATE_TERMS):
             before = terms()
             self._cluster.run(self._cluster.now + SETTLED_FOR)

@@ -1,14 +1,14 @@
-"""Runs in a simulation: chains over the simulated storage, with a scheduler and workers that die and pause.
+"""Simulated runs: chains of operators over the simulated storage, with schedulers and workers that die and pause.
 
-The rules that keep the effects of a run to those of one execution are those of nodes: the scheduler's machine
-(`dida.scheduler.core`), the journal (`dida.protocols.wire.journal`), the steps of a worker (`dida.worker.core`). What
-lies between them, messages and operators, is played here: messages get lost, and are sent again; an operator is a
-generator that yields its storage calls. In the end the updates of each run must be those of the execution whose outcome
-was taken, and what that execution has read must lie between them.
+The code that limits a run's effects to those of one execution is real: the scheduler's machine (`dida.scheduler.core`),
+the journal (`dida.protocols.wire.journal`) and the worker's steps (`dida.worker.core`). Messages and operators are
+simulated: messages get lost and are sent again, and an operator is a generator that yields its storage calls. In the
+end, each run's updates must be those of the execution whose outcome was accepted, and that execution's reads must fit
+between them.
 
-With two shards each execution fences and writes both, which crash apart from each other.
+With two shards, each execution fences and writes both, and they crash independently.
 
-The module is long because processes, messages and outcomes act on each other in the middle of everything.
+The module is long because processes, messages and outcomes interact at every point.
 """
 
 from __future__ import annotations
@@ -62,9 +62,9 @@ WORKERS = 3
 TRY = 1.0
 """Time-out for one attempt of a storage call, in seconds."""
 PATIENCE = 6.0
-"""Time after which a storage call fails, in seconds."""
+"""The seconds after which a storage call that is still being retried may fail."""
 LOSS = 0.5
-"""Time after which the sender of a message that was lost gives up waiting, in seconds."""
+"""The seconds after which the sender of a lost message stops waiting for the reply."""
 AGAIN = 0.1
 """Pause before a message is sent again, in seconds."""
 STUCK = "was not confirmed within"
@@ -72,21 +72,21 @@ NO_ANSWER = (errors.UNAVAILABLE, errors.UNKNOWN_OUTCOME)
 
 
 def result_of(done: Done) -> str:
-    """Name an update by its value too: another life of a replica may give the version of a lost one again."""
+    """Return a call's version and value as one string. A restarted replica may reuse the version of a lost update."""
     return f"{done.version} {done.asked if done.value is None else done.value}"
 
 
 @define(eq=False)
 class Told:
-    """The outcome of a run that was taken, and the execution that it is of."""
+    """A run's outcome as a scheduler accepted it, with the storage calls of the execution that produced it."""
 
     state: str
     output: str
     log: list[Done]
     there: list[tuple[str, str]]
-    """The updates of the run that the storage had then: key and version."""
+    """The run's updates that the storage had when the outcome was accepted, as (key, version)."""
     by: str = ""
-    """The scheduler that has taken it."""
+    """The name of the scheduler that accepted the outcome."""
     was_leading: bool = True
 
 
@@ -113,19 +113,21 @@ class SimulatedRuns:
         slow_rng: Random | None = None,
         packing_rng: Random | None = None,
     ) -> None:
-        """`execute` starts a step on a worker. `slow_rng` decides which nodes are slow; `packing_rng` is for packs."""
+        """`execute` starts a step on a worker. `slow_rng` picks the slow nodes, and `packing_rng` drives tests of
+        packs.
+        """
         self.packing_rng = packing_rng or Random(0)
         self._execute = execute
         self.bank = bank
         self.clusters = clusters
         self.cluster = clusters[0]
-        """Whose clock this is."""
+        """The first shard's cluster, which owns the clock and the event queue."""
         self.plan = plan
         self.rng = rng
         self.wrong = wrong
         self.calm = False
         self.staged = False
-        """True while a rare situation is being played out, which other faults of processes would spoil."""
+        """True while a scripted scenario is in progress, which random kills and pauses would spoil."""
         self.unanswered = 0
         self.refusals = SchedulerRefusals()
         self.workers = {f"w{n}": Process(f"w{n}") for n in range(1, WORKERS + 1)}
@@ -135,25 +137,29 @@ class SimulatedRuns:
         self.slowness = Slowness(self, slow_rng or Random(0), self._pause)
         self.schedulers = {each.url: each for each in self._new_schedulers()}
         self.cut: set[tuple[str, str]] = set()
-        """Directed pairs of names between which nothing passes now."""
+        """The (source, target) pairs of process names between which messages are now blocked."""
         self.links = RunLinks(self.cluster, plan)
         self.told: dict[str, Told] = {}
         self._withheld: dict[str, set[tuple[str, str]]] = {}
         self._unwanted: set[str] = set()
         """Plain runs that a client cancels. A scheduler that forgets this may wait for one until its deadline."""
         self._cancelled: dict[str, float] = {}
-        """When a client heard that a run was cancelled and fenced. A scheduler that restarts forgets that."""
+        """The time at which each run's cancellation was confirmed and fenced. A scheduler's restart clears it."""
         self.secured: dict[str, set[tuple[str, str]]] = {}
-        """The updates of a run that were there when its writes were on two nodes: both may be lost after that."""
+        """For each run, the updates that existed once its writes were on two nodes. Both nodes may
+        still crash later.
+        """
         self._securing: dict[Any, str] = {}
-        """The requests whose replies say so."""
+        """The run for each pending request whose reply confirms that the run's writes are on two nodes, by token."""
         self.endings: dict[str, list[str]] = {}
-        """By run, the decisions that its attempts have acted on."""
+        """For each run, the decisions (callback or errback) that its attempts have acted on."""
         self.made_again: set[tuple[str, int]] = set()
-        """Runs and call numbers of lost writes that were made again, later than the calls that follow them."""
+        """The (run, call number) of each lost write that was repeated, and so happened after the calls
+        that follow it.
+        """
         self.started: dict[str, tuple[str, ...]] = {}
         self.executed: dict[tuple[str, int, str], list[tuple[float, float]]] = {}
-        """Run, call number and result to the times between which the storage has executed it."""
+        """For each (run, call number, result), the time intervals in which the storage executed that call."""
         self.pausing = plan.crash < NEVER or plan.pause < NEVER
         self._asks: dict[Any, Callable[[Reply], None]] = {}
         self._asked = 0
@@ -183,7 +189,7 @@ class SimulatedRuns:
         return not self._unwritten
 
     def begin(self) -> None:
-        """Start runs, and let processes die."""
+        """Start the schedulers, and schedule the runs, the interfering writes and the process faults."""
         for scheduler in self.schedulers.values():
             scheduler.start()
         for number in range(self._count):
@@ -195,11 +201,11 @@ class SimulatedRuns:
             self.cluster.at(self.rng.expovariate(1.5), self._strike)
 
     def break_links(self, rng: Random) -> None:
-        """Let some links of schedulers and workers break for good."""
+        """Schedule the permanent failure of some links of schedulers and workers."""
         self.links.begin([each.name for each in self.schedulers.values()], list(self.workers), rng)
 
     def settle(self) -> None:
-        """Everything is well from now on."""
+        """Stop injecting faults, and restart or resume every worker and scheduler."""
         self.calm = True
         for process in (*self.workers.values(), *self.schedulers.values()):
             if not process.alive:
@@ -212,7 +218,7 @@ class SimulatedRuns:
         return not self.unfinished()
 
     def end(self) -> None:
-        """Stop whatever would keep the storage from coming to rest."""
+        """A hook to stop background activity that would keep the storage from becoming idle."""
 
     def unfinished(self) -> list[str]:
         """Return the runs that have not ended."""
@@ -221,7 +227,7 @@ class SimulatedRuns:
         return plain + ["a client's request"] * self.unanswered
 
     def program(self, request: Execute) -> Generator[tuple[str, ...], Any, str]:
-        """Return the calls of an attempt at a request's step."""
+        """Return the generator that simulates one attempt at the request's step, by yielding its storage calls."""
         return (PROGRAMS | ATOMIC | LIVE)[request.assignment.operator](request.meta.run, request.previous_output)
 
     def thinking_time(self) -> float:
@@ -229,7 +235,7 @@ class SimulatedRuns:
         return 0.0
 
     def _start(self, number: int, programs: Sequence[str] = tuple(PROGRAMS)) -> None:
-        """A client starts a plain run, and now and then cancels it."""
+        """Submit a plain run of a random chain of operators, and occasionally cancel it."""
         names = tuple(self.rng.choice(programs) for _ in range(self.rng.randint(1, 3)))
         if "looks" in names:
             names = (*(name for name in names if name != "acts"), "acts")
@@ -244,7 +250,7 @@ class SimulatedRuns:
         self._submit(request, started)
 
     def _submit(self, request: Request, then: Callable[[Ok], None] = lambda reply: None, delay: float = 0.0) -> None:
-        """Repeat a request, to all schedulers that are no standby, until one answers it."""
+        """Send a client's request to every scheduler that is not a standby, and repeat it until one answers."""
         waiting = True
         self.unanswered += 1
 
@@ -308,7 +314,7 @@ class SimulatedRuns:
         return machine.requests.change(request) if machine.election.active else Ok()
 
     def _meddle(self) -> None:
-        """Another client changes a record that operators use."""
+        """Overwrite a random record that the operators use, as a concurrent client would."""
         key = self.rng.choice(["a", "b", "c", "d", "missing"])
         value = f"other.{self.rng.random():.6f}"
         if not self.calm:
@@ -385,7 +391,10 @@ class SimulatedRuns:
         then: Callable[[Reply | DidaError], None],
         timeout: float = 2 * LOSS,
     ) -> None:
-        """Send a request, which `arrive` answers. `then` gets the reply, or the reason why there is none."""
+        """Simulate a request between two processes, which may be delayed or lost.
+
+        `arrive` computes the reply at the target. `then` gets the reply, or a DidaError if none came.
+        """
         life, there, at, done = source.life, target.life, self.cluster.at, False
 
         def answer(reply: Reply | DidaError) -> None:
@@ -405,7 +414,9 @@ class SimulatedRuns:
             reply(take) if callable(reply := _reply(arrive)) else take(reply)
 
         def read() -> None:
-            """A connection's last messages come before its end, so none is read long after that was noticed."""
+            """Handle the request, unless its sender's death was noticed long ago: TCP delivers no data
+            after the close.
+            """
             noticed = target.broken_at.get(source.name, -1.0) if isinstance(target, Scheduler) else -1.0
             has_died = not source.alive or source.life != life
             if not (has_died and sent <= noticed < self.cluster.now - AROUND_A_DEATH):
@@ -426,7 +437,9 @@ class SimulatedRuns:
     def report(
         self, worker: Process, report: Report, log: Sequence[Done] = (), then: Callable[[], None] = lambda: None
     ) -> None:
-        """Report to the scheduler until it acknowledges; a scheduler that does not know the run adopts it first."""
+        """Send a worker's report until the scheduler acknowledges it. A scheduler that lacks the run
+        adopts it first.
+        """
         life, since = worker.life, self.cluster.now
 
         def arrive(scheduler: Scheduler) -> Reply | Later:
@@ -473,7 +486,7 @@ class SimulatedRuns:
         return self.schedulers[self.states[worker.name].leader.scheduler_of(request)]
 
     def take(self, scheduler: Scheduler, run: RunRecord, log: list[Done]) -> None:
-        """Note the outcome that the scheduler has taken."""
+        """Record the outcome of a run that a scheduler has accepted, and check it against any earlier one."""
         text = run.steps[-1].output if run.state == DONE else run.reason
         self.cluster.say(f"{run.id} {run.state.upper()} {text}")
         is_leading = scheduler.machine.election.state.certain
@@ -489,7 +502,7 @@ class SimulatedRuns:
             self._cancelled[run.id] = self.cluster.now
 
     def on_update(self, worker: Process, run: str, call: int, asked: float) -> None:
-        """Note that the storage has made an update which a run asked for at that time."""
+        """Record an update that a run requested at the time `asked`, and report it if the run was already cancelled."""
         if asked > self._cancelled.get(run, float("inf")):
             self.wrong.append(f"{run} has made an update after its cancellation was acknowledged")
         if run in self._withheld and not self.calm:  # the outcome is now wrong: let a new scheduler hear of it
@@ -498,7 +511,9 @@ class SimulatedRuns:
                 self._kill(scheduler, [0.05])
 
     def on_ledger(self, request: Request, reply: Reply | None) -> None:
-        """Note that a scheduler sends a request to the ledger, or has its reply."""
+        """A hook called when a scheduler sends a request to the ledger (`reply` is None), and when it
+        gets the reply.
+        """
 
     def updates_of(self, run: str) -> list[tuple[str, str]]:
         """Return the updates of a run that members of the newest views have, as key and version."""
@@ -513,7 +528,7 @@ class SimulatedRuns:
         return sorted(found)
 
     def forget(self, run: str) -> None:
-        """Let the storage forget the updates of a run that has ended, as a scheduler does; it may get lost."""
+        """Tell the storage to forget a finished run's journal, as a scheduler does. The request may get lost."""
         for cluster in self.clusters:
             for url in cluster.nodes:
                 cluster.at(0.25, partial(cluster.ask, url, Forget((run,)), ("run", 0)))
@@ -523,7 +538,7 @@ class SimulatedRuns:
         return self.cluster.shards.of_key(key)
 
     def store_of(self, key: str) -> Store:
-        """Return the records of a replica that has the key."""
+        """Return the store of a running replica in the key's shard."""
         nodes = self.clusters[self.shard_of(key)].nodes.values()
         return next(node.replica.state.store for node in nodes if node.replica is not None)
 
@@ -534,7 +549,10 @@ class SimulatedRuns:
         ask: Callable[[int, Callable[[], Request], Callable[[Reply], None]], None],
         found: tuple[Fenced, ...] = (),
     ) -> None:
-        """Fence a run in all shards, one after the other; `ask(shard, request, then)` asks one."""
+        """Fence a run in each shard in sequence, and call `then` with their replies or the first error.
+
+        `ask(shard, request, then)` sends one request.
+        """
 
         def fenced(reply: Reply) -> None:
             if isinstance(reply, Error):
@@ -565,7 +583,7 @@ class SimulatedRuns:
         """Note that a worker begins to execute a step."""
 
     def answer_turn(self, worker: Process, turn: Turn, then: Callable[[dict[str, Any] | None], None]) -> None:
-        """Run a flow's turn as a worker does, and pass on the members of its reply."""
+        """Run a flow's turn as a worker does, and call `then` with the fields of its reply."""
         then(self.followers.take(worker, turn))
 
     # --- the storage ----------------------------------------------------------------------------
@@ -583,9 +601,11 @@ class SimulatedRuns:
         secures: str = "",
         source: str = "",
     ) -> None:
-        """Ask storage nodes of a shard until one replies for good, or PATIENCE is over.
+        """Send a request to a shard's nodes until it succeeds or fails with one of `codes`, and call `then` with the
+        reply.
 
-        `secures`: the run whose writes two nodes have when the reply leaves. `source`: the process that asks.
+        While there are faults, a request with `codes` also fails after `PATIENCE` seconds. `secures` names the run
+        whose writes the reply confirms to be on two nodes. `source` is the process that asks.
         """
         if not alive():
             return
@@ -628,7 +648,7 @@ class SimulatedRuns:
         return self.rng.choice(nodes)
 
     def on_reply(self, token: Any, reply: Reply, node: Node) -> None:
-        """Take the reply of a storage node."""
+        """Deliver a storage node's reply to its requester after a delay, or occasionally lose it."""
         take = self._asks.get(token)
         if token in self._securing:
             run = self._securing.pop(token)
@@ -642,7 +662,9 @@ class SimulatedRuns:
     # --- the verdict ----------------------------------------------------------------------------
 
     def judge(self) -> list[str]:
-        """Return what is wrong: the updates of a run are not those of the execution whose outcome was taken."""
+        """Return a message for each run that failed without cause, or whose updates differ from its accepted
+        execution's.
+        """
         wrong = []
         for run, told in self.told.items():
             if told.state != DONE:
@@ -674,11 +696,11 @@ class SimulatedRuns:
         return wrong
 
     def _made_again(self, run: str, told: Told, others: set[tuple[str, str]]) -> list[tuple[str, str]]:
-        """Return those of a run's other updates that stand in for a lost write of the execution that was taken.
+        """Return the updates among `others` that only repeat a lost write of the run's accepted execution.
 
         A plain write is lost if both of its holders crash. Another execution then makes it again under a new version,
-        while the outcome names the first one. It counts once all the same, so each lost write excuses one update of
-        the same key, and of the same value unless that has been pushed out.
+        while the outcome names the first one. It counts once all the same, so each lost write excuses one update of the
+        same key, and of the same value unless that has been pushed out.
         """
         found: list[tuple[str, str]] = []
         for done in told.log:
@@ -694,7 +716,7 @@ class SimulatedRuns:
         return found
 
     def _not_as_asked(self, run: str, log: list[Done]) -> str:
-        """Return which update of an execution has written another value than it has asked for."""
+        """Return a message if an update stored a different value than the execution requested, or else ""."""
         for done in log:
             entry = self.store_of(done.key).find(done.key, done.version) if done.version is not None else None
             # another life of a replica may give the version of an update that was lost again
@@ -704,13 +726,13 @@ class SimulatedRuns:
         return ""
 
     def stored(self, run: str, made: list[tuple[str, str]]) -> list[tuple[str, str]]:
-        """Return the versions of a run in the store that its execution has not made."""
+        """Return the (key, version) of each update by the run that is in the store but not in `made`."""
         entries = [(key, e) for key in INITIAL for e in self.store_of(key).versions(key)]
         mine = [(key, e) for key, e in entries if e.id is not None and e.id.startswith(f"{run}:")]
         return [(key, str(e.version)) for key, e in mine if (key, str(e.version)) not in made]
 
     def _not_in_order(self, run: str, log: list[Done]) -> str:
-        """Return what cannot have happened in the order of the calls, each at a time when the storage executed it."""
+        """Return a message if the storage cannot have executed the logged calls in their order, or else ""."""
         at = 0.0
         for done in log:
             known = self.executed.get((run, done.number, result_of(done)), [])

@@ -1,9 +1,9 @@
 """One simulation: a cluster, clients with sessions, a phase with faults, a phase without, and the verdict.
 
-Everything derives from the seed. In the first phase nodes crash and restart or are paused, connections are reset,
-messages are late, dropped with their connection, or duplicated, links stop, the network is cut. In the second all is
-well: then every operation must be answered, further ones are done without a refusal, and all replicas must be equal
-with nothing left over. Between the two, some seeds demand service while nodes stay away or links stay broken.
+Everything derives from the seed. In the first phase, nodes crash, restart and pause, connections are reset, messages
+are delayed, dropped or duplicated, links stall, and the network is partitioned. In the second there are no faults:
+every operation must be answered, new ones must not be refused, and all replicas must be equal, with no pending work.
+Between the two, some seeds demand service while nodes stay down or links stay broken.
 """
 
 from __future__ import annotations
@@ -46,19 +46,19 @@ START_WITHIN = 10.0
 ANSWER_WITHIN = 30.0
 QUIET_WITHIN = 20.0
 END_WITHIN = 90.0
-"""Time limits without faults, in seconds of virtual time."""
+"""The virtual seconds within which all runs must finish once the faults have stopped."""
 RARE_SHARE = 0.25
 """The share of the seeds that draw the rare options."""
 STRANDED_SHARE = 0.15
-"""The share of the seeds that may fork which strand a node instead."""
+"""Among the seeds whose storage may fork, the share that use `Plan.with_stranding` instead of their faults."""
 STARVED_SHARE = 0.3
 """The share of the seeds with durable runs whose nodes are also slow."""
 WAITING_SHARE = 0.25
 """The share of the seeds with durable runs in which tasks wait for tasks."""
 PACKING_SHARE = 0.85
-"""The share of the seeds with durable runs that pack them."""
+"""Among the seeds with durable runs, the share that compress finished runs into packs."""
 STARTING_SHARE = 0.5
-"""The share of the seeds that also draw an order of starts and restarts."""
+"""The share of the seeds that also simulate a random order of node starts and restarts (`StartOrders`)."""
 LASTING_SHARE = 0.2
 """The share of the seeds in which links between storage nodes stay broken."""
 RUN_LINKS_SHARE = 0.2
@@ -77,19 +77,23 @@ def plan_of(seed: int, given: Mapping[str, str] | None = None) -> Plan:
         plan = plan.with_rare_options(rare)
     if given.keys() <= {"starved"}:
         plan = plan.with_checkpoints_and_rewrites(Random(f"{seed} rewriters"))
+
     strands = not given and plan.forks and Random(f"{seed} strand").random() < STRANDED_SHARE
     if strands or plan.but(given).strand:
         return plan.with_stranding().but(given)
+
     dice = Random(f"{seed} links")
     is_lasting = dice.random() < LASTING_SHARE and not given
     if is_lasting or plan.but(given).links:
         if plan.but(given).durable:  # a ledger cannot have two sides
             plan = evolve(plan.with_ledger(), membership="majority", lazy=False, full=NEVER)
         return plan.with_lasting_links(dice).but(given)
+
     if plan.could_be_cluster:
         dice = Random(f"{seed} resize")
         plan = evolve(plan, resize=dice.choice([0.2, 0.6, NEVER, NEVER]), servers=dice.random() < 0.7)
         plan = evolve(plan, outage=dice.choice([0.7, 1.5, NEVER]))
+
     free = plan.allows_runs and plan.session_ttl > 100 and not plan.runs and "runs" not in given
     durable = plan.but(given).durable if "durable" in given else free and rng.random() < 0.75
     if durable:
@@ -107,6 +111,7 @@ def plan_of(seed: int, given: Mapping[str, str] | None = None) -> Plan:
         is_starved = "durable" not in given and Random(f"{seed} starved").random() < STARVED_SHARE
         if plan.but(given).starved if "starved" in given else is_starved:
             plan = evolve(plan, starved=True, late=0.0)  # both together would exceed the storage's ping timeout
+
     dice = Random(f"{seed} run links")
     is_drawn = dice.random() < RUN_LINKS_SHARE and not given and not plan.starved
     if (is_drawn and (plan.runs or plan.durable)) or plan.but(given).run_links:
@@ -115,10 +120,10 @@ def plan_of(seed: int, given: Mapping[str, str] | None = None) -> Plan:
 
 
 class Simulation:
-    """A run of one seed."""
+    """The simulation of one seed, with its clusters, workloads, faults and checks."""
 
     durable_runs = DurableRuns
-    """The workload of a plan with durable runs."""
+    """The workload class for plans with durable runs."""
 
     def __init__(self, seed: int, trace: Callable[[str], None] | None = None, plan: Plan | None = None) -> None:
         self.plan = plan or plan_of(seed)
@@ -167,7 +172,7 @@ class Simulation:
             cluster.on_left = partial(self._left, cluster)
 
     def _look(self, cluster: Cluster, node: Node) -> None:
-        """Check after every other tick of a node: checks cost as much as what they check."""
+        """Check a node after its tick. The costly invariants are checked only about every other time."""
         if self.cluster.events % 2:
             invariants(cluster, node, cluster.links.ever_refused)
             self.bank.check(node)
@@ -178,7 +183,7 @@ class Simulation:
         self.links.watch(node)
 
     def _beat(self, node: Node, view: str) -> None:
-        """Check that the disk of a node has a view in which the node confirms a heartbeat."""
+        """Check that a node confirms a heartbeat only in a view that is synced to its disk."""
         if self.plan.disks:
             assert node.has_entered(view), (
                 f"{node.name} answers a heartbeat in view {view}, which its disk may not have"
@@ -216,7 +221,7 @@ class Simulation:
             self.faults[cluster.shard].left(node)
 
     def run(self) -> list[str]:
-        """Return what is wrong; an empty list if all promises were kept."""
+        """Run the simulation, and return a message for each violated guarantee."""
         gc.disable()  # a simulation ends soon, and nearly all its objects live as long
         try:
             self._run()
@@ -240,6 +245,7 @@ class Simulation:
         if not cluster.run(START_WITHIN, self._all_serve):
             self.wrong.append("the cluster did not start")
             return
+
         clients.prepare()
         self.runs.prepare()
         if self.plan.links:
@@ -249,6 +255,7 @@ class Simulation:
         ):
             self.wrong.append("the cluster did not come to rest at the start")
             return
+
         clients.begin()
         self.bank.begin()
         self.rewriters.begin()
@@ -265,6 +272,7 @@ class Simulation:
         if self.plan.links:
             self.links.begin()
         cluster.run(cluster.now + self.plan.faults)
+
         self.bank.stopping = True
         self.rewriters.stop()
         clients.stop()
@@ -288,6 +296,7 @@ class Simulation:
             views = {n.name: n.replica.context.view_name if n.replica else None for n in nodes}
             self.wrong.append(f"no common view: {views}")
             return
+
         self.runs.slowness.clear_storage_lags()
         clients.settle()
         cluster.run(cluster.now + ANSWER_WITHIN, lambda: clients.answered)
@@ -299,6 +308,7 @@ class Simulation:
         self.runs.end()
         clients.stop()
         cluster.run(cluster.now + QUIET_WITHIN, self._quiet)
+
         for refusals in self._refusals:
             refusals.check_all()
         self.wrong += Verdict(cluster, self.plan, clients).judge()
@@ -315,22 +325,22 @@ class Simulation:
         return all(_serve([node.replica for node in each.nodes.values()]) for each in self.clusters)
 
     def _quiet(self) -> bool:
-        """Return True if all nodes are in one view, and nothing is under way."""
+        """Return True if each group's nodes serve in one view, and have no pending work."""
         nodes = [node for each in self.clusters for node in each.nodes.values()]
         return self._all_serve() and not any(quiet(node.replica) for node in nodes if node.replica)
 
 
 def _serve(replicas: Sequence[Replica | None]) -> bool:
-    """Return True if all serve in one view."""
+    """Return True if all the replicas serve in the same view, and none is leaving."""
     views = {replica.context.view_name if replica is not None else "" for replica in replicas}
     return len(views) == 1 and all(r and r.context.serving and not r.context.leaves for r in replicas)
 
 
 def _has_heir(cluster: Cluster, node: Node) -> bool:
-    """Return True if another living member has all that this one has.
+    """Return True if another running member has every update that this node has.
 
-    Two that are shut down together end with each other. If a third one asks one of them to join before it has ended,
-    that one stays until the third has its state.
+    Two nodes that shut down together normally exit together. If a third asks one of them to join first, that one stays
+    until the third has its state.
     """
     assert node.replica is not None
     have = node.replica.state.log.have
@@ -340,6 +350,6 @@ def _has_heir(cluster: Cluster, node: Node) -> bool:
 
 
 def _place(problem: BaseException) -> str:
-    """Return where it was raised: the innermost lines."""
+    """Return the three innermost frames of an exception's traceback, as one line."""
     frames = traceback.extract_tb(problem.__traceback__)[-3:]
     return " < ".join(f"{f.filename.rpartition('/')[2]}:{f.lineno} {f.name}" for f in reversed(frames))

@@ -35,7 +35,7 @@ class Observation:
 
 
 def serializable(history: Sequence[Observation]) -> str | None:
-    """Return why no serial order explains the history; None if one does."""
+    """Return None if the history is strictly serializable, or else a message that says why not."""
     writers: dict[str, dict[Version, Observation]] = defaultdict(dict)
     for each in history:
         for key, version in each.writes.items():
@@ -69,7 +69,9 @@ def _conflicts(
 
 
 def _real_time(history: Sequence[Observation]) -> Iterator[tuple[object, object]]:
-    """Yield edges through a chain of the moments at which operations returned, so that their number stays linear."""
+    """Yield the edges that order operations in real time. They pass through the return times, so their number is
+    linear.
+    """
     moments = sorted({each.returned for each in history})
     yield from pairwise(moments)
     for each in history:

@@ -19,7 +19,7 @@ ATTEMPTS = 10
 
 
 class Admins:
-    """They also check the lists that nodes report, and raise AssertionError if one breaks a promise."""
+    """Simulated administrators who add and remove servers. Raises AssertionError if nodes report conflicting lists."""
 
     def __init__(self, faults: Faults, rng: Random) -> None:
         self._faults = faults
@@ -30,7 +30,7 @@ class Admins:
         self._newest = ServerList(tuple(self._nodes), tuple(self._nodes))
         self._reported = {self._newest.version: self._newest.names}
         self._copies = dict.fromkeys(self._nodes, self._newest)
-        """The list that each machine has, which may be stale."""
+        """Each machine's copy of the server list, which may be stale."""
         self._is_shrinking = True
         self._asked = 0
 
@@ -44,7 +44,7 @@ class Admins:
 
     @property
     def is_changing(self) -> bool:
-        """True while some node is still working on a change."""
+        """True while some node is still adding or removing a server."""
         replicas = [(node.replica, self._cluster.time(node)) for node in self._nodes.values() if node.replica]
         return any(each.context.leaver or each.membership.servers.is_due(now) for each, now in replicas)
 
@@ -77,7 +77,7 @@ class Admins:
             self._cluster.at(ASK_EVERY, lambda: self._ask(request, attempts - 1))
 
     def on_reply(self, token: object, reply: Reply, node: Node) -> None:
-        """Check a list that a node reports as committed, and give it to some of the machines."""
+        """Check the committed server list in a node's reply, and update the copies of that node and of joining ones."""
         if not isinstance(reply, Ok):
             return
         servers: ServerList = reply.object["servers"]

@@ -10,7 +10,7 @@ from dida.testing.simulator.needs import OPERATOR_RATES
 
 
 class Sharing:
-    """Its methods raise AssertionError."""
+    """Raises AssertionError if runs start faster than a rate limit allows, or out of order in a fair queue."""
 
     def __init__(self) -> None:
         self._term = 0
@@ -26,7 +26,7 @@ class Sharing:
         changed: Mapping[str, Job],
         queues: Mapping[str, Queue],
     ) -> None:
-        """Check the runs that a batch starts. `before` has all runs, and `changed` those in the batch."""
+        """Check the runs that a batch starts. `before` has all jobs before the batch, and `changed` those in it."""
         if term != self._term:  # the turns are not stored, so a new leader begins a new round
             self._term = term
             self._passes.clear()
@@ -57,7 +57,10 @@ class Sharing:
                     )
 
     def _check_turns(self, served: list[Job], waiting: list[Job]) -> None:
-        """All runs of a fair queue without a rate need the same place, so only their turns decide between them."""
+        """Check that no key of a fair queue is served twice, or at a lower priority, while another key waits.
+
+        All runs of a fair queue without a rate need the same kind of slot, so only the rotation decides between them.
+        """
         passed_over = set(map(_group, waiting)) - set(map(_group, served))
         self._passes = {group: self._passes.get(group, Counter()) for group in passed_over}
         for (queue, priority, key), passes in self._passes.items():
@@ -74,10 +77,10 @@ def _group(job: Job) -> tuple[str, int, str]:
 
 
 def _starts(old: Job | None, job: Job) -> bool:
-    """A retry that has waited in the ledger counts too."""
+    """Return True if a change of a job starts it running, including a retry that has waited in the ledger."""
     return job.phase == RUNNING and not job.settling and (old is None or old.phase != RUNNING)
 
 
 def _leaves_queue(old: Job | None, job: Job) -> bool:
-    """This includes a run that is revoked within the batch in which it starts."""
+    """Return True if a change starts a job for the first time, even if the same batch revokes it."""
     return bool(job.began) and (old is None or not old.began)

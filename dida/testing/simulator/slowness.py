@@ -22,19 +22,19 @@ from dida.testing.simulator.scheduler import World
 from dida.worker.core.effects import Report
 
 LAGS = (0.0, 0.0, 0.3, 0.8, 1.6)
-"""The seconds by which a worker's or a scheduler's requests are late. A request times out after one second."""
+"""The possible delays in seconds of a slow worker's or scheduler's requests. A request times out after one second."""
 STORAGE_LAGS = (0.0, 0.0, 0.03, 0.08)
 STALLS = (0.3, 0.8, 1.5)
 """The seconds for which a scheduler gets no CPU."""
 ABSENCE, ABSENT_SHARE = 95.0, 0.25
-"""The seconds for which all schedulers are away at the end, and the share of the simulations in which they are."""
+"""The seconds for which all schedulers are paused after the faults, and the share of simulations in which they are."""
 OUTAGE, OUTAGE_SHARE = 7.5, 0.15
-"""The seconds for which no request reaches the storage, which is longer than one waits, and the chance per step."""
+"""The length in seconds of a storage outage, which exceeds a caller's patience, and its probability for each step."""
 OUTAGE_ERRORS = (errors.UNAVAILABLE, errors.UNKNOWN_OUTCOME)
 MEAN_SPELL = 0.6
 """The mean seconds until another node changes its speed."""
 AROUND_A_DEATH = 2 * max(LAGS) + 0.5
-"""A step that begins this soon after a scheduler has noticed its worker's death may have been sent to the dead one."""
+"""The seconds after a worker's death is noticed in which a step that begins may have been sent to the dead process."""
 
 
 @define
@@ -52,7 +52,7 @@ class Slowness:
     def __init__(self, world: World, rng: Random, pause: Callable[[Process, float], None]) -> None:
         self.is_planned = world.plan.starved
         self.is_away = False
-        """True while no scheduler may go on, even if an earlier pause of it ends."""
+        """True while all schedulers must stay paused, even if an earlier pause expires."""
         self._outage_ends: float | None = None
         self._faults_end = float("-inf")
         self._world = world
@@ -64,7 +64,7 @@ class Slowness:
         """The latest execution of each durable step."""
 
     def begin(self) -> None:
-        """Make nodes slow and quick again until the faults end."""
+        """Start changing the speed of random nodes, until the faults end."""
         if self.is_planned:
             self._faults_end = self._world.cluster.now + self._world.plan.faults
             self._change()
@@ -83,7 +83,7 @@ class Slowness:
         world.cluster.at(rng.expovariate(1 / MEAN_SPELL), self._change)
 
     def clear_storage_lags(self) -> None:
-        """Make the storage nodes quick again, without waiting for the end of their spell."""
+        """Remove the delays of all storage nodes at once."""
         for node in self._nodes():
             node.lag = 0.0
 
@@ -91,7 +91,7 @@ class Slowness:
         return [node for cluster in self._world.clusters for node in cluster.nodes.values()]
 
     def end(self) -> None:
-        """Now and then, let all schedulers be away for longer than the default deadline of their steps."""
+        """Occasionally pause all schedulers for longer than the default deadline of their steps."""
         world = self._world
         has_steps = any(each.alive and each.table.children for each in world.schedulers.values())
         if self.is_planned and has_steps and self._rng.random() < ABSENT_SHARE:
@@ -103,7 +103,7 @@ class Slowness:
             self.is_away = False
 
     def reaches_storage(self, ends_step: bool) -> bool:
-        """Return False while the storage is away. That begins at most once, at the end of a durable step."""
+        """Return False during the simulated storage outage. It starts at most once, at the end of a durable step."""
         now = self._world.cluster.now
         may_begin = ends_step and self._outage_ends is None and now + OUTAGE < self._faults_end
         if may_begin and self._rng.random() < OUTAGE_SHARE:
@@ -133,7 +133,7 @@ class Slowness:
             last.has_succeeded |= (last.worker, last.request.epoch) == (worker, message.epoch)
 
     def on_begin(self, worker: Process, request: Execute, jobs: dict[str, Job]) -> None:
-        """Check that a durable step begins again only for a reason other than delay. Raises AssertionError."""
+        """Record that a durable step begins. Raises AssertionError if it is repeated only because a node was slow."""
         run, last = request.meta.run, self._executions.get(request.meta.run)
         if last is not None and request.epoch < last.request.epoch:
             return  # it is fenced already
@@ -151,7 +151,9 @@ class Slowness:
         )
 
     def _is_intact(self, execution: _Execution) -> bool:
-        """Return True if no scheduler had a reason to give an execution up."""
+        """Return True if an execution's worker is alive and it was not cancelled, so no scheduler had cause to abandon
+        it.
+        """
         worker, world = execution.worker, self._world
         is_alive = worker.alive and worker.life == execution.life
         is_alive &= worker.death_noticed_at < execution.began - AROUND_A_DEATH

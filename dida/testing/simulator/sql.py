@@ -29,7 +29,7 @@ DELAYS = (0.01, 0.01, 0.4, 1.5)
 
 
 class _TimedOut(BaseException):
-    """The worker has given an attempt up, so that none of its code reacts."""
+    """Simulates a worker abandoning an attempt. It is a BaseException, so that the step's code does not react."""
 
 
 @coroutine
@@ -38,7 +38,7 @@ def _perform(*call: str) -> Generator[tuple[str, ...], Any, Any]:
 
 
 class SqlSteps:
-    """Starts, cancels and retries such steps, and checks that exactly those which succeed have committed."""
+    """Starts, cancels and retries SQL steps, and checks that exactly the successful ones have committed."""
 
     def __init__(self, world: SimulatedRuns, submit: Submit, job_of: Callable[[str], Job]) -> None:
         self._world = world
@@ -66,7 +66,7 @@ class SqlSteps:
             self._submit(Retry(run, id="resume"), lambda reply: None, rng.uniform(0.5, 3))
 
     def judge(self, jobs: Mapping[str, Job]) -> Iterator[str]:
-        """Yield what is wrong, given all jobs."""
+        """Yield a message for each run whose SQL commits or receipt do not match its outcome."""
         yield from self._wrong
         for job in jobs.values():
             if job.operator != SQL_STEP:
@@ -108,7 +108,7 @@ class SqlSteps:
         return not self._world.calm and self._world.rng.random() < probability
 
     async def _reach(self, run: str) -> None:
-        """Wait as an INSERT does for the transaction that holds its key."""
+        """Simulate access to the database: fail at random, or wait as an INSERT does for the lock on the run's key."""
         if self._happens(0.15):
             raise ConnectionError("the database is down")
         while run in self._locked:

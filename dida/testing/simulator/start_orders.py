@@ -1,11 +1,11 @@
-"""Storage daemons that start, stop, crash and lose sight of each other in a drawn order, under `available`.
+"""Storage nodes that start, stop, crash and are partitioned in a random order, under `available`.
 
 Each node lists only some of the others, and may have a disk. A scheduler's heartbeats may reach every side. In the end
 all nodes run, and they must be one group, unless both sides report that they refuse each other.
 
 Clients usually write only to a node that has every earlier update, so the other sides have nothing of their own. No
-update may then be lost, and no loss reported. Otherwise there are several histories, and a loss must be reported.
-In every case, a node must save an update before it drops the last copy.
+update may then be lost, and no loss reported. Otherwise there are several histories, and a loss must be reported. In
+every case, a node must save an update before it drops the last copy.
 """
 
 from __future__ import annotations
@@ -26,14 +26,14 @@ from dida.testing.simulator.node import Node
 
 CONFIG = Config(ping_interval=0.2, ping_timeout=0.5, start_deadline=2.0, older_deadline=600.0)
 PAUSES = (0.0, 0.05, 0.5, 1.5, 3.5, 3.5)
-"""The seconds between two steps. The longest ones exceed the start deadline."""
+"""The possible delays in seconds between two random actions. The longest exceed the start deadline."""
 HEARTBEAT = 0.7
 SETTLE_WITHIN = 30.0
-"""Seconds in which the nodes must agree once all are running. It is far below the `older_deadline`."""
+"""The seconds within which the nodes must agree once all are running. It is far below `Config.older_deadline`."""
 
 
 class StartOrders:
-    """One drawn order of starts and stops, on a cluster of its own."""
+    """Runs a random sequence of starts, stops, writes and partitions on a separate cluster, and checks the result."""
 
     def __init__(self, seed: int, steps: int, trace: Callable[[str], None] | None = None) -> None:
         self._rng = rng = Random(f"{seed} start orders")
@@ -54,15 +54,15 @@ class StartOrders:
         self._acknowledged: dict[str, str | None] = {}
         """The value that each stored key must have, or None if it was deleted."""
         self._latest: dict[str, str | None] = {}
-        """The same, including the updates that may have ended with a node's memory."""
+        """The last acknowledged value of each key, even if it may have been lost with a diskless node."""
         self._replies: dict[int, Reply] = {}
         self._requests = 0
         self._may_discard = False
-        """True once two sides may each have updates of their own."""
+        """True once two sides may have diverged, so that discarding updates is allowed."""
         self._is_ending = False
 
     def run(self) -> list[str]:
-        """Return what is wrong."""
+        """Run the sequence, start all nodes, and return a message for each violated guarantee."""
         if self._has_scheduler:
             self._send_heartbeats()
         # Disks that begin apart refuse each other, which would end most orders at once.
@@ -91,7 +91,9 @@ class StartOrders:
     # --- steps ----------------------------------------------------------------------------------
 
     def _draw_member_lists(self) -> None:
-        """Give the nodes lists that only just connect them: of two neighbours, one knows the other."""
+        """Give the nodes minimal `--storage` lists: they form a random tree, and one end of each edge
+        lists the other.
+        """
         order = self._rng.sample(self._nodes, len(self._nodes))
         known: dict[Node, set[int]] = {node: set() for node in order}
         for place in range(1, len(order)):
@@ -124,7 +126,7 @@ class StartOrders:
             self._end(node)
 
     def _end(self, node: Node) -> None:
-        """Crash or stop a node. An update that only its memory may have is no longer expected."""
+        """Crash or stop a node, and stop expecting the updates that may have existed only in its memory."""
         if node.replica is None:
             return
         if self._rng.random() < 0.5:
@@ -240,7 +242,10 @@ class StartOrders:
         return [f"the last copies of {destroyed} were destroyed"] if destroyed else []
 
     def _judge_split(self) -> list[str]:
-        """Only groups that began apart, one of them with disks, may stay apart. Each of them must report that."""
+        """Return a finding for nodes that did not merge, unless they formed separate groups that all report it.
+
+        Groups may stay apart only if some node has a disk.
+        """
         reports: dict[str, bool] = {}
         for node in self._nodes:
             assert node.replica is not None

@@ -21,7 +21,7 @@ class Excuse:
 
     reason: str
     essence: Callable[[Any], Any] = lambda owner: None
-    """Takes the object that has the field, and returns what is compared in its place."""
+    """A function that takes the field's owner, and returns the value to compare instead of the field."""
 
 
 Excuses = Mapping[str, Excuse]
@@ -30,13 +30,13 @@ Excuses = Mapping[str, Excuse]
 
 @frozen
 class Fields:
-    """A deep copy of an object of the storage, by `Class.field`. It stays the same when that object changes."""
+    """A deep copy of a storage object's fields, keyed by `Class.field`."""
 
     values: dict[str, Any]
 
 
 def excuse_all(reason: str, *fields: str) -> dict[str, Excuse]:
-    """Return the excuses for fields that are not compared at all, for the same reason."""
+    """Return excuses that exempt all these fields from comparison, for one reason."""
     return dict.fromkeys(fields, Excuse(reason))
 
 

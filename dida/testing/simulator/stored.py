@@ -1,4 +1,4 @@
-"""The ledger's committed records, with the rows of its packs. It reads packs with its own code."""
+"""A model of the ledger's committed rows, including those compressed into packs, which it decodes independently."""
 
 from __future__ import annotations
 
@@ -31,19 +31,19 @@ _TAGS_IN_A_RUN = {
 
 @define
 class Batch:
-    """What a batch changes, by the key that each row has when it is loose. Packing a row changes nothing."""
+    """The rows that a committed batch writes and removes, by their unpacked keys. Packing a row is not a change."""
 
     written: dict[str, str] = Factory(dict)
     removed: dict[str, str] = Factory(dict)
-    """With the text that they had."""
+    """The last text of each removed row, by key."""
 
 
 class StoredRows:
-    """It raises AssertionError if a row is in two places, or changes as it is packed."""
+    """Tracks the ledger's rows. Raises AssertionError if a row is stored twice, or changes as it is packed."""
 
     def __init__(self) -> None:
         self.records: dict[str, str | None] = {}
-        """As the storage must have them."""
+        """The ledger's records as the storage must have them, with None for deleted ones."""
         self.rows: dict[str, str] = {}
         """All rows as if none were packed."""
         self._homes: dict[str, str] = {}
@@ -91,14 +91,16 @@ class StoredRows:
             yield key
 
     def _on_packed(self, key: str, text: str, batch: Batch) -> None:
-        """A result or a key may be packed by the batch that stores it. Other rows must be committed first."""
+        """Check that a packed row equals its committed version. Only a result or a key may be written straight into a
+        pack.
+        """
         if key not in self.rows or _members(key, self.rows[key]) != _members(key, text):
             assert key.startswith(("Result/", "Key/")), f"{key} was {self.rows.get(key)}, and is packed as {text}"
             batch.written[key] = text
 
 
 def _members(key: str, text: str) -> tuple[Any, ...]:
-    """Return a row's members. Two texts of one row may differ in the defaults that they leave out."""
+    """Parse a row into a tuple of its fields, for comparison. Two texts of one row may omit different defaults."""
     tag, _, id = key.partition("/")
     row = Table({key: text})[_KINDS[tag]][id]
     if isinstance(row, Job) and row.operator in ATOMIC:  # the leader learns their versions only from the commit

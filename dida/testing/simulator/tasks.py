@@ -45,7 +45,7 @@ class TaskClients:
         """The tasks whose revocation is acknowledged."""
         self._begun: set[str] = set()
         self._read: dict[str, str] = {}
-        """The last result that each reader has got."""
+        """The last result that each task's reader has received."""
         self._attempts = 0
         self._queues = (*QUEUES, RESERVED_QUEUE) if world.plan.reserved else QUEUES
 
@@ -65,7 +65,7 @@ class TaskClients:
 
     def _set(self, queue: ChangeQueue, delay: float = 0.0) -> None:
         def answered(reply: Ok) -> None:
-            if "etag" not in reply.object:  # as for a revocation
+            if "etag" not in reply.object:  # a new leader may refuse it at first, as in `_revoke`
                 self._set(queue, 0.1)
 
         self._submit(queue, answered, delay)
@@ -99,7 +99,7 @@ class TaskClients:
         self._submit(self._revocations[task], revoked, delay)
 
     def _follow(self, task: str, run: str, known: int) -> None:
-        """Read each new result of a task, until a request that was sent after its end is answered."""
+        """Poll a task's result and check each revision, until a read sent after the task finished is answered."""
         has_ended = self._audit.jobs[run].phase in ENDED
 
         def read(reply: Ok) -> None:
@@ -116,7 +116,7 @@ class TaskClients:
         self._submit(GetResults(known={task: known}, wait=0.4), read, 0.0)
 
     def attempt(self, request: Execute) -> Generator[tuple[str, ...], Any, str]:
-        """Record the beginning, work, report progress, and end with a result that names this attempt."""
+        """Simulate one attempt: record its start, sleep, report progress, and return a result that identifies it."""
         task = request.input
         self._attempts += 1
         token, was_revoked = str(self._attempts), task in self._revoked
@@ -129,7 +129,7 @@ class TaskClients:
         return f"success-{token}"
 
     def judge(self, jobs: Mapping[str, Job]) -> Iterator[str]:
-        """Yield what is wrong, given all jobs."""
+        """Yield a message for each task whose stored result is wrong, or that was cancelled without cause."""
         results = self._audit.table()[StoredResult]
         for job in jobs.values():
             if job.operators[0] not in TASKS:

@@ -20,7 +20,7 @@ from dida.testing.simulator.state_fields import Excuses, copy_fields, difference
 
 
 class _Given(NamedTuple):
-    """The giver's state at the moment when it took a snapshot."""
+    """A copy of the sender's state at the moment when it took a snapshot."""
 
     excuses: Excuses
     fields: Any
@@ -28,14 +28,14 @@ class _Given(NamedTuple):
 
 
 class Transfers:
-    """The snapshots of one simulation."""
+    """Compares the state of each node that has loaded a snapshot with that of the snapshot's sender."""
 
     def __init__(self, wrong: list[str]) -> None:
         self.count = 0
         """The number of snapshots that were compared."""
         self._wrong = wrong
         self._given: dict[tuple[str, int], _Given] = {}
-        """The snapshots that have not arrived yet, by their giver's incarnation and their number."""
+        """The snapshots that have not arrived yet, by their sender's incarnation and their number."""
 
     def observe(self, replica: Replica) -> None:
         """Copy a replica's state whenever it takes a snapshot. Call this before its first input."""
@@ -50,7 +50,7 @@ class Transfers:
         replica.joining.joiners.take_snapshot = take_snapshot
 
     def on_part(self, replica: Replica, part: Load) -> None:
-        """Compare the state of a replica that has just processed a part, if that has completed the snapshot."""
+        """If this part has completed a snapshot, report each field in which the replica differs from the sender."""
         request, name = replica.joining.request(), (part.sender, part.copy)
         if (request.giver, request.copy) != name or name not in self._given:
             return

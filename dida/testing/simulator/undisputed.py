@@ -13,7 +13,9 @@ from dida.testing.simulator.network import Cluster
 
 
 def has_one_view(cluster: Cluster) -> bool:
-    """Return True if all nodes are running, and each is either in the same view or knows that it is kept out."""
+    """Return True if all nodes are running and share one view, apart from those that know a broken link
+    excludes them.
+    """
     views = set()
     for node in cluster.nodes.values():
         if node.replica is None:
@@ -29,14 +31,17 @@ class UndisputedCommits:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._losses_before: dict[Shown, int] = {}
-        """For each commit, how often a node had lost its state until then."""
+        """For each commit, the value of `_state_losses` when it was acknowledged."""
 
     def on_acknowledged(self, commit: Shown) -> None:
         if has_one_view(self._cluster):
             self._losses_before[commit] = self._state_losses()
 
     def judge(self, lost: Collection[Shown]) -> list[str]:
-        """Return a finding for each lost commit. A node that has lost its state since may have begun another group."""
+        """Return a finding for each recorded commit that is in `lost`.
+
+        A commit is excused if a node has lost its state since, because that node may have started another group.
+        """
         losses = self._state_losses()
         wrong = (commit for commit, before in self._losses_before.items() if commit in lost and before == losses)
         return [f"committed while only one view served, and gone: {commit}" for commit in wrong]

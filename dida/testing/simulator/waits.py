@@ -1,7 +1,8 @@
-"""Tasks that wait for tasks, one of them in vain, and an atomic task that stalls while it has the turn on a record.
+"""Simulated tasks that wait for other tasks, including one that deadlocks and one that stalls on a contended record.
 
-The two stuck bodies return only when the leader's status names both, and every run that they do not hold up has ended.
-So if a loan, the expiry of a turn or a report is missing, the simulation finds runs that never end.
+The two stuck tasks return only when the leader's status names both, and every run that they do not hold up has ended.
+So if the leader fails to lend a slot, to expire a claim on a record or to report them, the simulation finds runs that
+never end.
 """
 
 from __future__ import annotations
@@ -26,12 +27,12 @@ from dida.testing.simulator.scheduler import RUN_DEADLINE
 from dida.worker.core.effects import StepFailed
 
 DEADLOCKED, STALLED = "deadlocked", "stalled"
-"""Two queues with a single slot."""
+"""The single-slot queues of the task that deadlocks and of the task that stalls."""
 INTERVAL = 0.25
 
 
 class WaitingClients:
-    """A waiter's input is the number of generations that follow it."""
+    """Submits and simulates tasks that wait for child tasks. A task's input is the depth of its descendants."""
 
     def __init__(self, world: SimulatedRuns, submit: Submit, audit: Audit) -> None:
         self._world = world
@@ -40,7 +41,7 @@ class WaitingClients:
         self._limited = LimitedWaits(world, submit, audit)
         self._is_freed = False
         self._runs: dict[str, str] = {}
-        """The run of each client's id; empty until it is acknowledged."""
+        """The run id for each client-chosen id, or "" until the submission is acknowledged."""
 
     def begin(self) -> None:
         """Create the queues, and send the tasks."""
@@ -81,7 +82,7 @@ class WaitingClients:
             self._world.cluster.at(2 * INTERVAL, self._watch)
 
     def attempt(self, request: Execute) -> Generator[tuple[str, ...], Any, str]:
-        """Send a child, and wait for it or stall."""
+        """Simulate one attempt, which submits a child task if it needs one, and then waits for it or stalls."""
         assert request.parent is not None
         job = self._audit.jobs[request.parent.run]
         if job.input in (ORDER, MAIL):
@@ -109,7 +110,7 @@ class WaitingClients:
     def _block(
         self, request: Execute, child: str, is_over: Callable[[], bool]
     ) -> Generator[tuple[str, ...], Any, None]:
-        """Send the snapshots that a worker sends for a long step."""
+        """Send the scheduler `Holding` reports until `is_over()`, as a worker does for a long step."""
         worker, step = self._world.workers[request.assignment.worker], request.meta.run
         while not is_over():
             awaited = self._runs.get(child)

@@ -1,4 +1,4 @@
-"""What must be true at the moment a reply leaves its node, seen by somebody who sees all replicas at once."""
+"""Checks each storage reply as it leaves its node, against the state of all replicas at that moment."""
 
 from __future__ import annotations
 
@@ -19,19 +19,21 @@ from dida.testing.simulator.undisputed import UndisputedCommits
 
 
 class Witness:
-    """Checks of single replies; what is wrong is reported at once."""
+    """Checks single replies against the state of all replicas, and passes each violation to `report`."""
 
     def __init__(self, cluster: Cluster, plan: Plan, report: Callable[[str], None]) -> None:
         self.cluster = cluster
         self.plan = plan
         self._report = report
         self.holders: dict[Shown, list[str]] = {}
-        """Acknowledged plain writes to the incarnations that had them when the acknowledgement left."""
+        """For each acknowledged plain write, the incarnations that had it when it was acknowledged, or took it over."""
         self.undisputed = UndisputedCommits(cluster)
         cluster.on_fenced = self.check_fenced
 
     def check_fenced(self, fence: Fence, node: Node) -> None:
-        """A fence is confirmed: all who serve in the node's view refuse the run's lower epochs."""
+        """Check that, once a fence is confirmed, all serving members of the node's view reject the
+        run's lower epochs.
+        """
         view = node.replica.context.view_name if node.replica is not None else ""
         for other in self.cluster.nodes.values() if not self.plan.forks else ():
             replica = other.replica
@@ -44,7 +46,7 @@ class Witness:
                     self._report(f"{fence.run} is fenced to {fence.epoch}, but {other.name} has not promised that")
 
     def check_in_force(self, event: Event, node: Node) -> None:
-        """A plain reply leaves: no node serves in a view from which its node was removed."""
+        """Check that a node which answers a plain request has not been removed from a newer view that is serving."""
         if node.url in self.cluster.links.ever_refused:
             return  # it may have been taken for dead, so the others need not have waited for its lease to end
         mine = node.replica.context.view if node.replica is not None else None
@@ -56,7 +58,7 @@ class Witness:
                 )
 
     def check_held(self, event: Event, value: str, version: Version, node: Node) -> None:
-        """A reply leaves that shows the newest value: all members have it."""
+        """Check that all serving members have the value that a reply shows as the latest."""
         newest = self.cluster.newest_view()
         view = node.replica.context.view_name if node.replica is not None else ""
         if newest is None or view != newest.name:
@@ -69,7 +71,7 @@ class Witness:
                 self._report(f"{event}: showed {value}, but {other.name} lacks it")
 
     def acknowledged(self, event: Event, value: str, version: Version, node: Node) -> None:
-        """An acknowledgement leaves: as many replicas have the update as its verb and its concern promise."""
+        """Check that an acknowledged update is on as many replicas as its verb and its write concern promise."""
         lacking = []
         holders = self._holders(event.key, value, version)
         view = node.replica.context.view_name if node.replica is not None else ""
@@ -94,10 +96,10 @@ class Witness:
             self.holders[Shown(event.key, version, value)] = holders
 
     def _check_everywhere(self, event: Event, value: str, version: Version, node: Node) -> None:
-        """Every member that is alive has the write, even if the view that takes the member in is still on its way.
+        """Check that every living member has a write with concern `all`, even one that has yet to install the view.
 
-        Any of them may be the only one that is left. That is not true of those which a newer view is without, if the
-        node is one of them and passes on a reply of that view, or with `majority`.
+        Any of them may be the only survivor. Members that a newer view excludes are exempt under `majority`, or if the
+        answering node is one of them and relays that view's reply.
         """
         view = node.replica.context.view if node.replica is not None else None
         newest = self.cluster.newest_view()
@@ -128,7 +130,7 @@ class Witness:
         return full or _is_on_its_way(state, value) or any(entry.value == value for entry in kept)
 
     def left(self, node: Node, kept: bool) -> None:
-        """A node leaves; with `kept`, in order: other nodes have all acknowledged writes that it had."""
+        """Check that a stopping node's acknowledged writes survive on other nodes, if it claims so with `kept`."""
         if not kept:
             return
         stopped = cache(partial(self._states_on_disk, node))
@@ -144,14 +146,16 @@ class Witness:
                 self._report(f"{node.name} left in order, and took with it {shown}")
 
     def _states_on_disk(self, node: Node) -> list[ReplicaState]:
-        """Return what the nodes that have stopped would recover, as `node` is about to stop."""
+        """Return the states that the already stopped nodes would recover from their disks. `node`
+        supplies the config.
+        """
         assert node.replica is not None
         config, me = node.replica.config, node.replica.context.me
         stopped = [other for other in self.cluster.nodes.values() if other.replica is None and other.disk]
         return [replay(other.disk, config, me, self.cluster.time(other)).state for other in stopped]
 
     def check_loss(self, event: Event, lost: Timestamp) -> None:
-        """A reply says that updates were lost: they were."""
+        """Check that the updates which a reply reports as lost really are lost."""
         newest = self.cluster.newest_view()
         if self.plan.forks or newest is None:
             return
@@ -164,6 +168,6 @@ class Witness:
 
 
 def _is_on_its_way(state: ReplicaState, value: str) -> bool:
-    """Return True if a replica holds the value back, or has prepared it: both survive with it."""
+    """Return True if a replica has the value in a held-back or prepared update, which it has not applied yet."""
     prepared = (each.record for each in state.prepared.by_key.values())
     return any(record.value == value for record in (*state.held.records.values(), *prepared))

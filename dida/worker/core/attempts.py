@@ -39,23 +39,23 @@ from dida.worker.core.outages import outlast_outage
 from dida.worker.core.state import WorkerState
 
 SETTLE_SECONDS = 15.0
-"""The least time for finding out whether an atomic step has committed."""
+"""The least time allowed for finding out whether an atomic step has committed."""
 FENCE_SECONDS = 10.0
-"""The time for one try at fencing the older executions of a durable step."""
+"""The timeout of one try at fencing the older executions of a durable step."""
 FREE_LOSSES = 2
-"""How often a step that loses its runner runs again without using its retries: once shared, and once alone."""
+"""How many times a step may lose its runner process without using a retry: once in a shared runner, and once alone."""
 LONG_PAUSE = 1.0
 """The seconds of backoff beyond which a durable step waits in the ledger, and not on its worker."""
 MAX_ERROR = 200
-"""The most characters of an error that the scheduler shows during a retry."""
+"""The most characters of an error message that the scheduler shows while a step awaits its retry."""
 PERMIT_TRIES = 600
-"""How often a worker asks for a permit, a second apart, while a scheduler refuses it. An absent one is awaited."""
+"""How many refusals a worker accepts when it asks for a rate-limit permit, once a second. Outages do not count."""
 PERMIT_HORIZON = 2.0
-"""Seconds ahead that a permit is reserved. Until then the worker asks every second, so a new rate applies to it."""
+"""How many seconds ahead a rate-limit permit may be reserved. Until then the worker polls, so a new rate applies."""
 
 
 def committed(history: History, request: Execute) -> Outcome | None:
-    """Return the outcome of an atomic step that has committed in an earlier execution: its body does not run again."""
+    """Return the outcome of an atomic step that an earlier execution has committed, or None if its body must run."""
     if (found := history.skip_committed()) is None:
         return None
     output, stop, records = found
@@ -64,7 +64,7 @@ def committed(history: History, request: Execute) -> Outcome | None:
 
 
 class StepMoved(Exception):
-    """The journal says that the run goes on at another step."""
+    """Raised when the run's journal shows that the run must resume at a different step, given by `request`."""
 
     def __init__(self, request: Execute) -> None:
         super().__init__(f"resumes at position {request.next}")
@@ -72,7 +72,7 @@ class StepMoved(Exception):
 
 
 class Attempts:
-    """The attempts at one step. `request` is always that of the latest one."""
+    """Runs the attempts at one step, with fencing and retries. `request` belongs to the latest attempt."""
 
     def __init__(self, worker: WorkerState, request: Execute, budget: Budget) -> None:
         self.request = request
@@ -128,7 +128,9 @@ class Attempts:
                     raise failed from None
 
     def _pause(self, failed: StepFailed) -> Work[None]:
-        """Wait for the next attempt. Raise the failure if there is none, or if the step is to wait in the ledger."""
+        """Wait until the next attempt is due. Raise `failed` if there is none, or if the step is to
+        wait in the ledger.
+        """
         budget = self._budget
         if is_conflict(failed.awaited):  # it is no failure, but the ledger must keep count of the earlier ones
             failed.postponement = Postponement(0.0, "", budget.failures, budget.runners_lost)
@@ -161,7 +163,7 @@ class Attempts:
             raise failed
 
     def _backoff(self, failed: StepFailed) -> float:
-        """Count a failure and return the seconds until its retry. Raise it if it gets none."""
+        """Count a failure, and return the seconds until its retry. Raise `failed` if it may not be retried."""
         budget = self._budget
         tries = budget.failures
         budget.runners_lost += isinstance(failed, RunnerLost)
@@ -176,7 +178,9 @@ class Attempts:
         return seconds
 
     def _requested(self, failed: StepFailed, seconds: float) -> float:
-        """Grant the wait that `Retry` asks for, which stops the default deadline, or raise the failure."""
+        """Return the delay that `Retry` requested, and suspend the default deadline. Raise `failed` if it is not
+        allowed.
+        """
         self._budget.set_exempt(True, self._worker.now())
         if not self.request.upgraded:
             failed.args = (f"{failed}, which {NEEDS_FORMAT}",)
@@ -189,7 +193,9 @@ class Attempts:
         raise failed
 
     def _returns_to_its_queue(self, failed: StepFailed) -> bool:
-        """Return True if a run's first step waits for its code. The run's deadline stands still meanwhile."""
+        """Return True if a durable run's first step failed to import its code. The run's deadline is suspended while it
+        waits.
+        """
         parent = self.request.parent
         return failed.wait_kind == WaitKind.IMPORT and parent is not None and not parent.position
 
@@ -217,7 +223,7 @@ class Attempts:
         raise StepFailed("was not retried: no scheduler was there to enforce its rate limit")
 
     def _fence(self, least: float = 0.0) -> Work[History]:
-        """Fence older executions, and return the step's calls as the journal has them."""
+        """Fence the run's older executions, and return the step's earlier storage calls from the journal."""
         budget, now = self._budget, self._worker.now
 
         def fence() -> Fence:

@@ -1,6 +1,7 @@
 """The time that a run has left while one of its steps is on a worker, and the timeout of each attempt.
 
-A timeout is wall-clock time, less the step's waits for DIDA: for the storage, the leader, a turn or an import.
+A timeout is wall-clock time, less the step's waits for DIDA: for the storage, the leader, a contended record or an
+import.
 
 A deadline that the client gave is fixed. The scheduler's default deadline is flexible: its clock stops during the same
 waits, while the step waits for a thread, and while it runs under a `timeout` or `retries` of its own, which bound it
@@ -24,9 +25,9 @@ from dida.protocols.wire.runs import CallInfo
 from dida.worker.core.awaited import AwaitedRuns
 
 SHORT = 1024
-"""Outputs of up to so many bytes always travel in lines."""
+"""The size in bytes up to which an output is always sent inline, and never through the blob store."""
 BRIEF_WAIT = 0.02
-"""The seconds at the start of each wait that count as the step's own, so that a loop of quick calls times out."""
+"""The seconds at the start of each wait that still count against the step, so that a loop of quick calls times out."""
 MIN_EXTENSION = 0.05
 """The shortest extension of a timeout, in seconds. It keeps a timer from spinning while its step waits."""
 
@@ -34,7 +35,7 @@ Awaited = Literal["the storage", "the leader", "a turn", "an import"]
 
 
 class Budget:
-    """The remaining time of one step's run. `now` is in seconds."""
+    """The time that a run has left during one step, and the step's status on its worker. `now` is in seconds."""
 
     def __init__(self, request: Execute, now: float) -> None:
         self.flexible = bool(request.flexible)
@@ -45,46 +46,52 @@ class Budget:
         self.allowance = 0.0
         """The operator's timeout, if that is longer than the time that the run has left. It is at most a day."""
         self.granted = request.left
-        """The time that was left when the operator last started."""
+        """The seconds that the run had left when the operator last started."""
         self.changed = False
-        """True once the scheduler has something to learn: the step was queued, or its clock was stopped."""
+        """True once the scheduler needs an update about the step, as when it was queued or its deadline
+        was suspended.
+        """
         self.stopping = False
-        """True once the step was asked to end: it gets no further attempt."""
+        """True once the step was asked to stop, after which it gets no further attempt."""
         self.progress: tuple[float, float | None] | None = None
         """The progress that the latest attempt has reported."""
         self.retry: tuple[int, str] | None = None
         """After a failed attempt: the number of the next one, and the error."""
         self.paused = False
-        """True while the step waits for that attempt."""
+        """True while the step waits on its worker for its next attempt."""
         self.failures = request.failures
         self.runners_lost = request.parent.runners_lost if request.parent else 0
-        """How often the step has lost its runner. From the first time on it gets a runner to itself."""
+        """How many times the step has lost its runner process. After the first, it gets a runner to itself."""
         self.ending = request.call.ending if request.call else None
-        """See `StepLink.ending`."""
+        """The kind and description of an earlier failure that the step's code could not observe (`StepLink.ending`)."""
         self.stack_at_timeout = ""
-        """Where an adapter's attempt was at its time limit. The next attempt reports that failure."""
+        """The stack trace of a framework adapter's attempt when it timed out. The next attempt reports that failure."""
         self.is_urgent = is_sending(request.assignment.operator)
-        """True if the step does not wait for the threads of other steps."""
+        """True if the step sends a periodic task, and so need not wait for a free thread."""
         self.is_borrower = bool(request.parent and request.parent.lender)
-        """True if the step may take the place of one that is waiting for other runs."""
+        """True if the step may borrow the slot of a step that is waiting for other runs."""
         self.awaited: AwaitedRuns | None = None
-        """Set once the current attempt has asked for another run."""
+        """The other runs that the current attempt is waiting for, or None if it has not asked for any."""
         self.assumed: AwaitedRuns | None = None
-        """The waits of other threads in the attempt's process, which need not hold it up."""
+        """The runs that other threads in the attempt's process are waiting for. These waits may not
+        block the attempt.
+        """
         self.lends_until = inf
-        """Once its worker is stopping, the time until which runs may start in its slot."""
+        """The time until which other runs may borrow the step's slot. It is infinite unless the worker is stopping."""
         self.is_hopeless = False
-        """True if the leader has said that the runs which it awaits cannot go on during that stop."""
+        """True if the leader has said that the runs which this step awaits cannot proceed while the
+        worker is stopping.
+        """
         self.is_repeatable = True
-        """False once the step has said that it must not begin again."""
+        """False once the step has declared that it must not be restarted."""
         self.defaults = ""
-        """Those that were generated for the step's input, once they are recorded."""
+        """The argument defaults that were generated for the step's input, or "" until they are recorded."""
         self._is_durable = request.parent is not None
         self._left = request.left
         self._since = now
         """When `_left` was measured, on the clock of `_time`."""
         self._waits: dict[object, tuple[float, Awaited]] = {}
-        """The waits that are going on, oldest first, each with its start."""
+        """The start time and subject of each current wait for DIDA, oldest first."""
         self._waited = 0.0
         self._counted_until = now
 
@@ -94,11 +101,11 @@ class Budget:
         return self._left if stopped else max(0.0, self._left - (self._time(now) - self._since))
 
     def _time(self, now: float) -> float:
-        """Return the time on the clock of the run's deadline."""
+        """Return the time by which the deadline is measured. For a flexible deadline, it excludes waits for DIDA."""
         return now - self.waited(now) if self.flexible else now
 
     def stamp(self, request: Execute, now: float) -> Execute:
-        """Return a request of this run with the time that is left now."""
+        """Return a copy of the request with `left` set to the run's remaining seconds."""
         return replace(request, left=self.left(now))
 
     def set_queued(self, queued: bool, now: float) -> None:
@@ -108,7 +115,9 @@ class Budget:
         self.changed |= queued
 
     def set_exempt(self, exempt: bool, now: float) -> None:
-        """Note that the operator's own limits begin or cease to apply. A fixed deadline applies regardless."""
+        """Suspend or resume a flexible deadline, as the operator's own limits start or stop applying. A fixed one
+        always runs.
+        """
         self._left, self._since = self.left(now), self._time(now)
         self.exempt, self.granted = exempt and self.flexible, self._left
         self.changed |= self.exempt
@@ -141,7 +150,7 @@ class Budget:
 
     @contextmanager
     def waiting(self, what: Awaited, now: Callable[[], float]) -> Iterator[None]:
-        """Count a block as a wait."""
+        """Return a context manager that counts its block as a wait for DIDA (see `begin_wait`)."""
         key = object()
         self.begin_wait(key, what, now())
         try:
@@ -173,7 +182,10 @@ class Budget:
 
 
 class Timeout:
-    """The timeout of an attempt that begins `now`. Its host sets a timer for `seconds`, then asks for an extension."""
+    """The timeout of an attempt that begins `now`, extended by the time that it spends waiting for DIDA.
+
+    The caller sets a timer for `seconds`, and calls `extension` when it fires.
+    """
 
     def __init__(self, budget: Budget, seconds: float, now: float) -> None:
         self._budget = budget
@@ -181,7 +193,7 @@ class Timeout:
         self._waited_before = budget.waited(now)
 
     def extension(self, now: float) -> float:
-        """Return the seconds after which to ask again, or 0 if the attempt has timed out."""
+        """Return the seconds by which to extend the timer, or 0 if the attempt has timed out."""
         budget = self._budget
         waited = budget.waited(now) - self._waited_before
         left = self._ends + waited - now
@@ -202,7 +214,7 @@ def link_arguments(request: Execute, is_live: bool) -> LinkArguments:
 
 
 def _room(request: Execute) -> int:
-    """Return the bytes that a step's output may take on its run's line; 0 if it cannot go to the blob store instead."""
+    """Return the most bytes of a step's output that may be sent inline, or 0 if the blob store is not available."""
     if request.blobs_paused or not request.blobs:
         return 0
     outputs = request.chain_bytes or sum(size_on_line(step.output) for step in request.chain[: request.next])

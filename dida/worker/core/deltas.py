@@ -13,13 +13,15 @@ from dida.errors import BadRequest
 from dida.protocols.wire.chains import Execute
 
 LONG_CHAIN = 8
-"""The most steps of a chain that is always sent whole."""
+"""The number of steps up to which a chain is always sent whole."""
 MAX_BYTES = 2**23
-"""The most that the remembered requests may take, as encoded."""
+"""The limit on the total encoded size of the chains that a worker caches."""
 
 
 class Deltas:
-    """The long chains that one worker has handed on."""
+    """A worker's cache of the long chains that it has handed on, so that later requests need carry only
+    the new steps.
+    """
 
     def __init__(self, long: int = LONG_CHAIN) -> None:
         self._long = long
@@ -27,7 +29,7 @@ class Deltas:
         self._bytes = 0
 
     def shorten(self, request: Execute, me: str) -> Execute:
-        """Remember a request that is being handed on, and return as little of it as its worker needs."""
+        """Cache a request that is being handed on, and return it without the steps that its recipient already knows."""
         if request.size <= self._long or request.ask:  # a journal may still rewrite the earlier steps
             return request
         self._take(request.meta.run)
@@ -42,7 +44,7 @@ class Deltas:
         return request
 
     def expand(self, short: Execute) -> Execute:
-        """Return the whole request. Raises BadRequest if the rest of it is not known here."""
+        """Rebuild a shortened request from the cached chain. Raises BadRequest if no matching chain is cached."""
         old = self._take(short.meta.run)
         if old is None or (old.life, old.epoch, old.next, old.size) != (
             short.life,

@@ -28,13 +28,13 @@ MAX_PAUSE = 3600.0
 
 
 class Fence(Struct, frozen=True):
-    """Fence the run's older executions. Gives each shard's reply (none without storage), or raises DidaError."""
+    """Effect: fence the run's older executions. Results in each shard's reply (none without storage), or DidaError."""
 
     request: Execute
 
 
 class Attempt(Struct, frozen=True):
-    """Call the operator once. Gives an Outcome, or raises StepFailed, StepLost or StepSuperseded."""
+    """Effect: call the operator once. Results in an Outcome, or raises StepFailed, StepLost or StepSuperseded."""
 
     request: Execute
     history: History
@@ -42,58 +42,65 @@ class Attempt(Struct, frozen=True):
 
 
 class Speculate(Struct, frozen=True):
-    """Call an atomic operator once, with its commit going into `buffer`. Like `Attempt`; raises StepTooSlow too."""
+    """Effect: call an atomic operator once, buffering its commit in `buffer`. Like `Attempt`, but may raise
+    StepTooSlow.
+    """
 
     request: Execute
     buffer: WriteBuffer
     seconds: float
     turn: Turn
-    """The turn that follows the step, as in `Parent`."""
+    """The request that resumes the calling workflow with the step's result, like `Parent.turn`."""
 
 
 class Secure(Struct, frozen=True):
-    """Copy the run's writes to a second storage node. Raises DidaError or StepLost."""
+    """Effect: copy the run's writes to a second storage node. Raises DidaError or StepLost."""
 
     request: Execute
     written: dict[int, str]
-    """Replica number to a key that was written there."""
+    """For each replica that the run wrote to, by number, one key that it wrote there."""
     seconds: float
 
 
 class Offer(Struct, frozen=True):
-    """Give a request to the worker of the step `to`, which may be this one. Gives the reply, or raises DidaError."""
+    """Effect: send a request to the worker assigned in `to`, which may be this one. Results in the
+    reply, or DidaError.
+    """
 
     to: Assignment
     request: Execute
 
 
 class Ask(Struct, frozen=True):
-    """Ask the run's scheduler once. Gives the reply, or raises DidaError."""
+    """Effect: send the run's scheduler one request, without retries. Results in the reply, or raises DidaError."""
 
     message: Request
     seconds: float
 
 
 class Report(Struct, frozen=True):
-    """Tell the run's scheduler until it acknowledges, without waiting. If it lacks the run, it adopts `request`."""
+    """Effect: send the run's scheduler a message in the background, and repeat it until it is acknowledged.
+
+    A scheduler that does not know the run adopts it from `request`.
+    """
 
     message: Request
     request: Execute
     soon: bool = True
-    """False: it may wait for the end of the turn."""
+    """True to send the report at once. Otherwise it may wait for the end of the reactor iteration."""
 
 
 class TakeTurn(Struct, frozen=True):
-    """Give a turn to a flow that this worker holds. Gives its reply's members, or None if they do not come soon.
+    """Effect: resume a flow that this worker holds. Results in the reply's fields, or None if they take too long.
 
-    The runner of the step before may have taken it already. The members then have the `time` that it has chosen.
+    The previous step's runner may have run the turn already. The fields then include the `time` that it chose.
     """
 
     turn: Turn
 
 
 class Pause(Struct, frozen=True):
-    """Wait."""
+    """Effect: sleep for `seconds`."""
 
     seconds: float
 
@@ -104,40 +111,40 @@ Work = Generator[Effect, Any, T]
 
 
 class Outcome(Struct, frozen=True):
-    """The outcome of a step; the run's timestamp is in the request's meta record."""
+    """The result of a successful attempt. The run's updated timestamp is in the request's `meta`."""
 
     output: str
     records: tuple[Access, ...]
     mark: Mark
-    """What the run has done by the end of the step."""
+    """A fingerprint of what the run has done by the end of the step."""
     known: tuple[KnownValue, ...] = ()
-    """What it has read or written, for its next step."""
+    """The values that the run has read or written, cached for its next step."""
     stop: bool = False
-    """True if it ends its chain early."""
+    """True if the step ends its chain early."""
     warnings: tuple[str, ...] = ()
     printed: str = ""
-    """What the step has printed, if it has run ahead."""
+    """What the step printed, if it was executed speculatively (`Speculate`)."""
     result: PutResult | None = None
-    """See `StepLink.result`."""
+    """A framework's task result, which is stored together with the step's success (`StepLink.result`)."""
 
 
 class StepFailed(Exception):
-    """The step failed; its text goes to the client."""
+    """The failure of a step. Its message is shown to the client."""
 
     kind: str = ""
     """A `FailureKind`, or the type of the operator's exception. Similar failures are grouped by it."""
     lack: str = ""
-    """What this worker lacked for it: another one may be able to do it."""
+    """The resource or code that this worker lacked for the step, if any. Another worker may have it."""
     trace: str = ""
     """The traceback of the operator's exception, for the log."""
     error: tuple[str, str] | None = None
-    """The name of that exception's type, and its message."""
+    """The type name and the message of the operator's exception."""
     error_start: int = 0
-    """The number of characters in the text before the error itself."""
+    """The offset in this exception's message at which the underlying error begins."""
     unsure: bool = False
-    """True if a call had no reply: another try is a new execution."""
+    """True if a storage call got no reply, so that a retry must be a new execution that fences this one."""
     mark: Mark = NO_MARK
-    """What the run had done."""
+    """A fingerprint of what the run had done when the step failed."""
     retries: int = 0
     """How many retries the operator allows for this failure."""
     backoff: float = 0.0
@@ -148,18 +155,18 @@ class StepFailed(Exception):
     expected: bool = False
     """True if the operator has declared this error as expected."""
     skipped_body: bool = False
-    """True if the attempt has only reported an ending, so that it does not count as a try."""
+    """True if the attempt only reported an earlier failure without running the task, so it does not count as a try."""
     unresumable: bool = False
-    """True if the step cannot go on from its journal."""
+    """True if the step cannot be resumed from its journal."""
     awaited: Mapping[str, Version | None] = {}
-    """What an atomic step had read when it raised `Wait`."""
+    """The records for whose change an atomic step waits, with the versions that it had read when it raised `Wait`."""
     retry_after: float | None = None
     """The seconds that the step has asked to wait, if it has raised `Retry`."""
     wait_kind: str = WaitKind.BACKOFF
     """Why the step waits, if it gets another attempt. It is empty if a runner of an older release did not say."""
     continuation: Continuation | None = None
     postponement: Postponement | None = None
-    """This is set if the ledger is to arrange the next attempt."""
+    """The delay and the retry counts for the next attempt, if the ledger is to schedule it instead of this worker."""
 
     def __init__(self, *reason: object, kind: str = "") -> None:
         super().__init__(*reason)
@@ -182,7 +189,7 @@ class JournalUnusable(StepFailed):
 
 
 class NotDeterministic(StepFailed):
-    """The operator, executed again, makes other calls when it sees the same: no further try can succeed."""
+    """A re-executed operator made different storage calls from the same inputs, so no retry can succeed."""
 
     unresumable = True
 
@@ -194,11 +201,11 @@ class RunnerLost(StepFailed):
 
 
 class StepTooSlow(Exception):
-    """A step that runs ahead has not ended in time."""
+    """A speculatively executed step (`Speculate`) did not finish within its time limit."""
 
 
 class StepSuperseded(Exception):
-    """Another execution of the run goes on, in the epoch `by`: this one has stopped."""
+    """This execution has stopped because a newer one, in the epoch `by`, has taken over the run."""
 
     def __init__(self, by: Epoch) -> None:
         super().__init__(f"superseded {by}")
@@ -206,7 +213,7 @@ class StepSuperseded(Exception):
 
 
 class StepLost(Exception):
-    """An update that the step depended on was lost with a storage node; `lost` are the streams."""
+    """An update that the step depended on was lost with a storage node. `lost` names the affected update streams."""
 
     def __init__(self, lost: Timestamp, records: tuple[Access, ...]) -> None:
         super().__init__("lost")

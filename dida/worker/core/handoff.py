@@ -1,8 +1,8 @@
 """The handoff of a request to the worker of its next operator, which must acknowledge it.
 
 A worker that refuses, can't be reached or does not reply in time is replaced: the scheduler names another one
-(`reassign`). Without a scheduler the request goes to another worker of its route, at last to this one itself. Then
-the scheduler is notified who has it (`adopt`): it may have named a worker when nobody waited for that any more.
+(`reassign`). Without a scheduler, the request goes to another worker of its chain, and finally to this one. The
+scheduler is then told who has it (`adopt`), since it may have named a worker after the sender stopped waiting.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ class NotHandedOn(Exception):
 
 
 class Handoff:
-    """The handoff of one request."""
+    """Passes one request to the worker of its next step, and tries other workers if that one does not accept it."""
 
     def __init__(self, worker: WorkerState, request: Execute) -> None:
         self._worker = worker
@@ -40,12 +40,11 @@ class Handoff:
         self._scheduler_answers = False
 
     def send(self, elsewhere: bool = False) -> Work[None]:
-        """Return when a worker has accepted the request, or the run goes on without it. Raises NotHandedOn.
+        """Offer the request until a worker accepts it or it is superseded. Raises NotHandedOn.
 
-        `elsewhere`: this worker is the planned one, but lacks something.
-
-        A worker that is leaving keeps no request that nobody accepts: the scheduler knows what was executed, and sends
-        the next step itself once this worker is gone.
+        `elsewhere` means that this worker was assigned the step, but lacks something that it needs. A stopping worker
+        gives up once all workers have refused, if the scheduler answers. The scheduler knows what was executed, and
+        sends the next step itself once this worker is gone.
         """
         worker = self._worker
         if elsewhere:
@@ -58,7 +57,7 @@ class Handoff:
                 worker.counts["handed_elsewhere"] += bool(self._avoid)
                 if self._avoid or request.ask:
                     late = RECOVERY_DELAY if "ended" in reply.object else 0.0  # then nobody is known to have the run
-                    late += round(worker.now() - sent, 3)  # the reply may have lain here during a pause
+                    late += round(worker.now() - sent, 3)  # this process may have paused before reading it
                     yield Report(Adopt(request=request, late=min(late, MAX_AGO)), request)
                 return
             if isinstance(reply, DidaError):
@@ -89,7 +88,9 @@ class Handoff:
         return reply
 
     def _choose_another(self) -> Work[bool]:
-        """Give the step another worker. Return False if the run goes on without this request."""
+        """Choose the next worker to try, by asking the scheduler if possible. Return False if the request is
+        superseded.
+        """
         request = replace(self._request, left=max(0.0, self._ends - self._worker.now()))
         run, position, avoid = request.meta.run, request.next, tuple(self._avoid[-100:])
         ask = Reassign(
@@ -110,11 +111,11 @@ class Handoff:
         return True
 
     def _by_the_route(self, request: Execute) -> Execute:
-        """Return the request with another worker of the route, or with this one.
+        """Reassign the step without a scheduler: to another worker of its chain, or else to this one.
 
-        Only if no worker can have begun the step: two executions of one epoch could both count, and an epoch that the
-        scheduler does not know would let it take the outcome of the older one. Else the same worker is asked again,
-        but only whether it has the step.
+        If a worker may have begun the step, return the request unchanged, and that worker is only asked whether it has
+        the step. Two executions of one epoch could both count, and an epoch that the scheduler does not know would let
+        it accept the older one's outcome.
         """
         if not self._sure:
             return request
@@ -129,7 +130,7 @@ class Handoff:
 
 
 def _as_named(request: Execute, reply: Reply | None) -> Execute | None:
-    """Return the request with the worker and epoch that the scheduler has named, if it has."""
+    """Return the request with the worker and epoch from the scheduler's reply, or None if the reply names none."""
     if not isinstance(reply, Ok):
         return None
     try:

@@ -10,12 +10,14 @@ MAX_SCHEDULERS = 100
 
 
 class KnownLeader:
-    """What one worker has heard of the election."""
+    """A worker's knowledge of the leading scheduler, which decides where it sends its reports."""
 
     def __init__(self) -> None:
         self._leader = ReportTo("")
         self._lives: dict[str, str] = {}
-        """Of schedulers that do not lead, by URL. They keep the runs that they start themselves."""
+        """The incarnation of each scheduler that does not lead, by URL. Such a scheduler keeps the runs
+        that it starts.
+        """
 
     @property
     def url(self) -> str:
@@ -24,7 +26,7 @@ class KnownLeader:
 
     @property
     def term(self) -> int:
-        """The term of the last leader that has called; 0 if none has."""
+        """The highest term of any leader that has contacted this worker, or 0 if none has."""
         return self._leader.term
 
     @property
@@ -55,5 +57,5 @@ class KnownLeader:
         return self._leader.url if url in self._leader.aliases and self._lives.get(url) != request.life else url
 
     def address_of(self, request: Execute) -> Address:
-        """Return the same as an address."""
+        """Return the address of the scheduler that is now responsible for the request's run."""
         return Address.parse(self.scheduler_of(request))

@@ -11,13 +11,15 @@ from dida.worker.core.budget import Budget
 from dida.worker.core.effects import Fence, Pause, Secure, Work
 
 OUTAGE = (errors.UNAVAILABLE, errors.UNKNOWN_OUTCOME, errors.TIMED_OUT)
-"""The errors of a storage that is away or slow."""
+"""The error codes which mean that the storage is unavailable or slow."""
 RETRY_PAUSE = 0.2
 """The seconds before a request is repeated."""
 
 
 def outlast_outage(effect: Callable[[], Fence | Secure], budget: Budget, now: Callable[[], float]) -> Work[Any]:
-    """Return the result of an effect, which is repeated for as long as the step may wait. Raises DidaError."""
+    """Perform a storage effect and return its result, retrying through an outage while `budget` allows. Raises
+    DidaError.
+    """
     with budget.waiting("the storage", now):
         while True:
             try:

@@ -1,4 +1,4 @@
-"""The items that one attempt has emitted, until the leader has stored them. It sends one message at a time."""
+"""Buffers the stream items that one attempt has emitted until the leader has stored them, one message at a time."""
 
 from __future__ import annotations
 
@@ -15,18 +15,20 @@ BYTES_PER_SECOND = 2_000_000
 
 
 class Outbox:
-    """Items are numbered from 0. When it is full the oldest are dropped, which the leader sees in the numbers."""
+    """A bounded buffer of emitted items, numbered from 0. On overflow it drops the oldest, and the
+    leader sees a gap.
+    """
 
     def __init__(self, request: Execute) -> None:
         self.stored = 0
-        """The number of items that are stored or dropped, which is that of the first one here."""
+        """How many items were stored or dropped, which is also the number of the first buffered item."""
         self.emitted = 0
         self._sender = request.meta.run, request.epoch, request.assignment.attempt
         self._items: deque[tuple[str, tuple[str, ...]]] = deque()
         self._bytes = 0
 
     def add(self, value: str, once: tuple[str, ...]) -> None:
-        """Keep an item that was emitted inside those calls of `once`."""
+        """Buffer an emitted item. `once` names the enclosing calls of `once`."""
         self._items.append((value, once))
         self._bytes += ITEM_BYTES + len(value)
         self.emitted += 1
@@ -64,7 +66,7 @@ class Outbox:
         )
 
     def on_stored(self, message: Emit) -> float:
-        """Forget the items of a message. Return the seconds to wait before the next one."""
+        """Drop the items that the leader has acknowledged, and return the seconds to wait before the next message."""
         while self.stored < message.first + len(message.values):
             self._pop()
         return sum(ITEM_BYTES + len(value) for value in message.values) / BYTES_PER_SECOND

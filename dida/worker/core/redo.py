@@ -1,10 +1,9 @@
-"""Going back in a chain: the step from which it is executed again when updates that it depends on are lost.
+"""Rewinds a chain to an earlier step when updates that it depends on are lost.
 
 A storage node that crashes before it has gossiped loses acknowledged writes. The request that travels along the chain
-has, for each step, what it has read and written and the run's timestamp after it. So the chain is its own redo log. It
-goes back to the first step by which a lost stream has entered the run's timestamp, with what the run knew before that
-step, and executes from there, as a new execution: what has survived is answered from the run's journal, what was lost
-is executed again.
+records each step's reads and writes and the run's timestamp after it, so it is its own redo log. The run returns to the
+first step at which a lost stream entered its timestamp, and continues from there as a new execution. Calls that
+survived are answered from the run's journal, and lost ones are executed again.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ from dida.protocols.wire.journal import MAX_CALLS
 from dida.protocols.wire.records import Assignment, versions_after
 
 MAX_ROUNDS = 10
-"""The most times that one run goes back."""
+"""The most times that one run is rewound because of lost updates."""
 
 
 def rewound(request: Execute, position: int, lost: Iterable[str] = ()) -> Execute:
@@ -33,14 +32,14 @@ def rewound(request: Execute, position: int, lost: Iterable[str] = ()) -> Execut
 
 
 def without(request: Execute, lost: Iterable[str]) -> Execute:
-    """Return the request without the entries of `lost` streams, so that its outcome does not name them again."""
+    """Return the request with the `lost` streams removed from its timestamp, so that its outcome does not name them."""
     gone = set(lost)
     after = {stream: count for stream, count in request.meta.after.items() if stream not in gone}
     return replace(request, meta=replace(request.meta, after=after))
 
 
 def step_to_redo(request: Execute, lost: Timestamp) -> int | None:
-    """Return the first step by which a lost stream has entered the run; None if it was there from the start.
+    """Return the position of the first step that depended on a lost stream, or None if the run did from its start.
 
     `request` is as it was before the step that met the loss, which may be that step itself.
     """
@@ -53,9 +52,10 @@ def step_to_redo(request: Execute, lost: Timestamp) -> int | None:
 
 
 def lost_records(chain: Sequence[Assignment], lost: Iterable[str]) -> str:
-    """Return the names of the records that the chain has written at the nodes of `lost` streams.
+    """Return the keys and versions, at most ten, that the chain wrote at the nodes of `lost` streams, for an error
+    message.
 
-    If it has written nothing there, return what it has read of them.
+    If it wrote nothing there, return those that it read.
     """
     nodes = {int(number) for stream in lost if (number := stream.partition(":")[0]).isdigit()}
     touched = [touch for step in chain for touch in step.records if touch.version.replica in nodes]

@@ -1,4 +1,4 @@
-"""The outcomes of steps, in lines that are short enough: `completed`, `ended` and `failed` for the report queue."""
+"""Builds a worker's `completed`, `ended` and `failed` reports, within the protocol's limit on line length."""
 
 from __future__ import annotations
 
@@ -20,26 +20,26 @@ from dida.protocols.wire.results import PutResult
 from dida.worker.core.deltas import LONG_CHAIN
 
 SPARE = 500
-"""Room on a line for its tag, and for another worker's id and host, in bytes."""
+"""The bytes reserved on a protocol line for its tag, and for another worker's id and host."""
 SHORT_REASON = 60
-"""Characters of a reason that is not shortened any further."""
+"""The length in characters at which a failure's reason is not shortened any further."""
 NO_ROOM = "(not kept: the line of this step has no room for it)"
 
 
 class LineTooLong(Exception):
-    """The chain does not fit on a line; the text says why and what to do."""
+    """A chain's message exceeds the limit on line length. The error's text gives the size and a remedy."""
 
 
 class Outcomes:
-    """The outcomes of one worker's steps. No line is longer than `max_line` bytes."""
+    """Builds the reports of a worker's steps, and keeps each within `max_line` bytes."""
 
     def __init__(self, max_line: int = grammar.MAX_LINE) -> None:
         self.max_line = max_line
 
     def completed(self, following: Execute, printed: str, choose: bool) -> Completed:
-        """Return the report that a step was executed; `following` is the request of the next one.
+        """Return the report that a step was executed. `following` is the request for the next step.
 
-        `choose`: ask the scheduler for the worker of that.
+        With `choose`, the report asks the scheduler to pick the next step's worker.
         """
         step = following.chain[following.next - 1]
         return Completed(
@@ -142,8 +142,10 @@ class Outcomes:
         return len(grammar.encode(report)) + SPARE <= self.max_line
 
     def fitting(self, request: Execute) -> Execute:
-        """Return the request, without known values if it does not fit on a line with them; raise LineTooLong if it does
-        not fit without them either."""
+        """Return the request, without its cached values (`known`) if they make it too long for a line.
+
+        Raises LineTooLong if it is too long even without them.
+        """
         if request.size > LONG_CHAIN:  # measure the chain once, then only what each step adds
             added = request.chain[request.next - 1 : request.next] if request.chain_bytes else request.chain
             size = request.chain_bytes + sum(len(grammar.encode_object(step)) + 1 for step in added)
@@ -168,12 +170,14 @@ class Outcomes:
             raise LineTooLong(f"{too_long}: return less, or raise --max-line")
 
     def _fitting(self, printed: str, chain: tuple[Assignment, ...], more: int = 0) -> str:
-        """Return the printed text if the line that carries the chain, and `more` bytes, has room for it."""
+        """Return `printed` if it surely fits on a line with the chain and `more` bytes, or else the
+        `NO_ROOM` notice.
+        """
         return printed if not printed or _most_bytes(chain) + more + 6 * len(printed) < self.max_line else NO_ROOM
 
 
 def _most_carried(request: Execute) -> int:
-    """Return an upper limit for the length of the input, what the run knows, and what it has kept of its journal."""
+    """Return an upper bound on the encoded size of a request's input, cached values and journal entries."""
     size = len(request.input) + (len(str(request.kept)) if request.kept else 0)
     for each in request.known:
         size += len(each.key) + len(each.value) + 50
@@ -181,7 +185,7 @@ def _most_carried(request: Execute) -> int:
 
 
 def _most_bytes(chain: tuple[Assignment, ...]) -> int:
-    """Return an upper limit for the length of the line of a chain."""
+    """Return an upper bound on the encoded size of a chain."""
     size = 0
     for each in chain:
         size += len(each.output) + 400 + 200 * len(each.records)

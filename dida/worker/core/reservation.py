@@ -15,24 +15,27 @@ from dida.protocols.wire.exemptions import is_exempt
 
 @frozen
 class Reservation:
-    """A worker without `queues` is not reserved, and accepts everything."""
+    """The queues to which a worker is restricted. With no `queues`, it accepts all work."""
 
     queues: tuple[str, ...] = ()
 
     def refusal(self, queue: str) -> str:
-        """Return why the worker takes no work of that queue; empty if it does. A plain run's queue is empty."""
+        """Return why the worker refuses work from a queue, or "" if it accepts it. For a plain run, `queue` is ""."""
         if not self.queues or queue in self.queues:
             return ""
         return f"is reserved for {', '.join(self.queues)}"
 
     def refusal_of_step(self, request: Execute) -> str:
-        """Return why the worker does not take a step; empty if it does."""
+        """Return why the worker refuses a step, or "" if it accepts it."""
         if is_exempt(request.assignment.operator, request.call):
             return ""
         return self.refusal(request.parent.queue if request.parent else "")
 
     def without_foreign_turn(self, request: Execute) -> Execute:
-        """Leave the turn after a step to the leader if the calling flow is in another queue."""
+        """Return the request without its attached workflow turn if the worker refuses that workflow's queue.
+
+        The leader then arranges the turn.
+        """
         parent = request.parent
         if parent is None or parent.turn is None or not self.refusal(parent.turn.queue):
             return request

@@ -1,8 +1,8 @@
-"""Running ahead: a worker executes a flow's next atomic steps within its turn, and buffers their writes.
+"""Running ahead: a worker speculatively executes a flow's next atomic steps within its turn, and buffers their writes.
 
 Nothing leaves the worker but the turn's reply, so there is nothing to fence or to resume. The leader commits the buffer
-together with the flow's history (`dida.scheduler.ledger.replay.atomic`), or drops it. A step that does anything but
-succeed soon is left out, and then runs like any other call.
+together with the flow's history (`dida.scheduler.ledger.replay.atomic`), or drops it. A step that does not succeed
+quickly is left out, and then runs like any other call.
 """
 
 from __future__ import annotations
@@ -24,13 +24,16 @@ from dida.worker.core.write_buffer import WriteBuffer
 
 MAX_STEPS = 16
 MAX_SECONDS = TURN_WAIT
-"""The limits of one turn."""
+"""The most time that one turn of a flow may spend running steps ahead."""
 MAX_BYTES = 100_000
-"""Of the reply to such a turn."""
+"""The size limit of a turn's reply that includes steps which ran ahead."""
 
 
 def run_ahead(worker: WorkerState, turn: Turn, first: Turned) -> Work[Turned]:
-    """Return the reply to a turn, whose flow has answered with `first`, with the steps that could run ahead."""
+    """Speculatively execute the atomic steps that a flow calls next, and return the turn's reply with their results.
+
+    `first` is the flow's own reply, which is returned unchanged if no step could run ahead.
+    """
     assert turn.ahead is not None
     ends, number = worker.now() + MAX_SECONDS, turn.ahead.commands + len(first.commands) - 1
     meta = Meta("", "", after=dict(turn.ahead.after), traceparent=turn.ahead.traceparent)
@@ -38,12 +41,14 @@ def run_ahead(worker: WorkerState, turn: Turn, first: Turned) -> Work[Turned]:
     known: tuple[KnownValue, ...] = ()
     steps: list[AtomicStep] = []
     buffer, reply = WriteBuffer(bytes=sum(len(each.value) for each in first.commands[:-1])), first
+
     while len(steps) < MAX_STEPS and (call := _atomic_call(reply, alone=bool(steps))):
         now = worker.now()
         if steps and now + 2 * steps[-1].ms / 1000 >= ends:
             break
         if now < worker.slow.get(call.name, now) or buffer.bytes + len(call.value) > MAX_BYTES // 4:
             break
+
         run = call_id(turn.run, turn.ahead.generation, number + len(steps), turn.ahead.id_scheme, call.name, call.value)
         start = clock_offset + now
         trial = buffer.copy()
@@ -71,6 +76,7 @@ def run_ahead(worker: WorkerState, turn: Turn, first: Turned) -> Work[Turned]:
         if outcome.output.startswith(PREFIX):  # the flow would have to fetch it
             worker.set_aside(call.name)
             break
+
         seconds = worker.now() - now
         worker.counts["executed"] += 1
         worker.took(call.name, "done", seconds)
@@ -93,7 +99,9 @@ def run_ahead(worker: WorkerState, turn: Turn, first: Turned) -> Work[Turned]:
 
 
 def _atomic_call(reply: Turned, alone: bool) -> Command | None:
-    """Return the last command of a reply if it may run ahead. `alone`: only if the reply has nothing else."""
+    """Return a reply's last command if it is an atomic call that may run ahead. With `alone`, it must be the only
+    content.
+    """
     if not reply.commands or reply.more or not reply.commands[-1].atomic:
         return None
     return (

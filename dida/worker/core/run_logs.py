@@ -10,7 +10,9 @@ from attrs import Factory, define
 from dida.protocols.wire.logs import LogLine, LogPage
 
 MAX_BYTES, MAX_TOTAL_BYTES = 2**20, 2**25
-"""Of one outermost run, and of all. Beyond them the oldest lines are dropped."""
+"""The size limits of the log of one top-level run, and of all logs together. Beyond them, the oldest
+lines are dropped.
+"""
 MAX_RUNS = 100_000
 LINE_BYTES = 200
 PAGE_BYTES = 100_000
@@ -20,24 +22,27 @@ PAGE_BYTES = 100_000
 class _Log:
     lines: deque[LogLine] = Factory(deque)
     dropped: int = 0
-    """The number of the first line that is kept."""
+    """How many lines were dropped, which is also the number of the first retained line."""
     bytes: int = 0
 
 
 class RunLogs:
-    """By outermost run. `incarnation` tells a reader when the numbers of the lines have begun again."""
+    """A worker's buffers of printed lines, one for each top-level run.
+
+    `incarnation` lets a reader detect that the line numbers have restarted.
+    """
 
     def __init__(self, incarnation: str, since: float = 0.0) -> None:
         self._since = since
         self._incarnation = incarnation
         self._logs: OrderedDict[str, _Log] = OrderedDict()
         self._filled: OrderedDict[_Log, None] = OrderedDict()
-        """Those that have lines, the least recently written first."""
+        """The logs that are not empty, least recently written first."""
         self._roots: OrderedDict[str, str] = OrderedDict()
         self._bytes = 0
 
     def add(self, root: str, line: LogLine) -> None:
-        """Keep a line of a run under `root`."""
+        """Append a line to the log of the top-level run `root`, and drop old lines if a limit is exceeded."""
         log = self._logs.setdefault(root, _Log())
         self._logs.move_to_end(root)
         self._filled[log] = None
@@ -63,7 +68,9 @@ class RunLogs:
             del self._filled[log]
 
     def read(self, run: str, after: int) -> LogPage:
-        """Return the lines of an outermost run, or of one of its calls alone, that follow the first `after`."""
+        """Return a page of a run's lines, starting at line number `after`. A top-level run's lines include those of its
+        calls.
+        """
         log = self._logs.get(run) or self._logs.get(self._roots.get(run, "")) or _Log()
         lines, room, following = [], PAGE_BYTES, max(after, log.dropped)
         for line in islice(log.lines, following - log.dropped, None):

@@ -1,4 +1,4 @@
-"""What the steps of one worker share."""
+"""The state that all steps on one worker share."""
 
 from __future__ import annotations
 
@@ -22,16 +22,19 @@ from dida.worker.core.steps import Steps
 from dida.worker.core.timing import Timing
 
 MAX_OPERATORS_COUNTED = 100
-"""The most operators, with their outcomes, that have metrics of their steps; all others share one."""
+"""The most (operator, outcome) pairs with their own duration metrics. Further ones are counted under "others"."""
 SLOW_FOR = 30.0
-"""Seconds for which an operator does not run ahead after it was too slow or too large for that."""
+"""The seconds for which an operator is not executed speculatively after it proved too slow or too large for that."""
 MAX_SLOW = 1000
 COUNTS = ("executed", "failed", "retried", "went_back", "passed_on", "handed_elsewhere")
 
 
 @define(eq=False)
 class WorkerState:
-    """One worker process. `incarnation` names it in epochs and is never reused; `now` is a monotonic clock."""
+    """The state shared by the steps of one worker process.
+
+    `incarnation` identifies the process in epochs, and is never reused. `now` is a monotonic clock.
+    """
 
     id: str
     incarnation: str
@@ -47,16 +50,17 @@ class WorkerState:
     budgets: dict[Budget, Execute] = Factory(dict)
     """The steps that are being executed."""
     handing_on: dict[object, Execute] = Factory(dict)
-    """Requests that no worker has accepted yet."""
+    """The requests that this worker is handing on, and that no worker has accepted yet."""
     counts: dict[str, int] = Factory(lambda: dict.fromkeys(COUNTS, 0))
     durations: dict[tuple[str, str], Durations] = Factory(dict)
     slow: dict[str, float] = Factory(dict)
     """The operators that were too slow or too large to run ahead, each with the time at which it may try again."""
 
     def on_execute(self, request: Execute, refusal: str = "") -> tuple[Ok, Execute | Report | None]:
-        """Return the reply to a request, and the step to run or the report to make, if any. Raises DidaError.
+        """Handle an `Execute` request. Return the reply, and the step to run or the report to send, if any. Raises
+        DidaError.
 
-        `refusal`: why the worker takes no new steps now.
+        `refusal`, if set, says why the worker accepts no new steps now.
         """
         if request.base:
             request = self.deltas.expand(request)
@@ -78,7 +82,9 @@ class WorkerState:
         return Ok((), {"ended": True} if self.steps.has_ended(request) else {}), superseded(request, by) if by else None
 
     def on_scheduler(self, scheduler: str) -> Iterator[Report]:
-        """Yield what a scheduler that has connected must hear: its runs that are here."""
+        """Yield an `Adopt` report for each run of a newly connected scheduler that this worker holds or
+        is handing on.
+        """
         for request, at in list(self.steps.requests()):
             if self.leader.scheduler_of(request) == scheduler:
                 yield Report(Adopt(request=request, ago=min(self.now() - at, MAX_AGO)), request)
@@ -89,21 +95,23 @@ class WorkerState:
                 )  # the hand-off may yet be given up
 
     def ask_to_stop(self, run: str) -> None:
-        """Give the run's steps no further attempt."""
+        """Mark the run's steps on this worker as stopping, so that they get no further attempt."""
         for budget, request in self.budgets.items():
             if request.meta.run == run:
                 budget.stopping = True
 
     def anew(self, request: Execute) -> Execute:
-        """Return the request as a new execution, which fences the older ones first."""
+        """Return a copy of the request with a higher epoch, as a new execution that first fences the older ones."""
         return replace(request, epoch=Epoch(request.epoch.number + 1, self.incarnation), ask=True)
 
     def set_aside(self, operator: str) -> None:
-        """Keep an operator from running ahead for a while."""
+        """Exclude an operator from speculative execution for `SLOW_FOR` seconds."""
         self.slow = dict(list(self.slow.items())[-MAX_SLOW:]) | {operator: self.now() + SLOW_FOR}
 
     def took(self, operator: str, outcome: str, seconds: float) -> None:
-        """Count a step for the metrics. An operator that is still too slow stays set aside."""
+        """Record a step's duration in the metrics. If its operator is excluded from speculation and still slow, renew
+        that.
+        """
         if seconds > TURN_WAIT and operator in self.slow:
             self.set_aside(operator)
         if (operator, outcome) not in self.durations:
@@ -113,5 +121,7 @@ class WorkerState:
 
 
 def superseded(request: Execute, by: Epoch) -> Report:
-    """Return the report that an execution was refused: the scheduler knows whether another one goes on."""
+    """Return the report that an execution was refused in favor of the epoch `by`. The scheduler knows if that one is
+    alive.
+    """
     return Report(Superseded(run=request.meta.run, position=request.next, epoch=request.epoch, by=by), request)

@@ -1,4 +1,4 @@
-"""The life of a step on a worker, from its acceptance to the hand-off or the end of its run.
+"""The lifecycle of a step on a worker, from its acceptance to the hand-off or the end of its run.
 
 The worker executes the operator, adds the output to the request, reports that (`completed`) and hands the request on.
 The last worker makes sure that two storage nodes have what the run wrote, and reports the outcome (`ended`). When an
@@ -42,7 +42,7 @@ from dida.worker.core.reports import LineTooLong
 from dida.worker.core.state import WorkerState, superseded
 
 MAX_PASSES = 50
-"""The most executions of a step that workers may pass on because they lack something."""
+"""The attempt number up to which a worker that lacks something for a step passes it to another worker."""
 SECURE_SECONDS = 15.0
 """Time-out for copying what a run has written to a second storage node, in seconds. A durable step tries again."""
 REPAIR_INTERVAL = 3.0
@@ -66,7 +66,10 @@ def _is_passed_on(problem: StepFailed, request: Execute) -> bool:
 
 
 class StepMachine:
-    """One accepted step. `start` is the time of day; `printed` returns what its operator has printed."""
+    """The state machine that executes one accepted step, reports it, and hands its run to the next worker.
+
+    `start` is the wall-clock start time. `printed` returns what the operator has printed.
+    """
 
     def __init__(self, worker: WorkerState, request: Execute, start: float, printed: Callable[[], str]) -> None:
         self.request = request
@@ -98,7 +101,7 @@ class StepMachine:
             del worker.handing_on[self]
 
     def failure(self, request: Execute, why: str, **details: Any) -> Report:
-        """Return the report that the run has failed at the request's step; `details` as for `Outcomes.failed`."""
+        """Return the report that the run has failed at the request's step. `details` go to `Outcomes.failed`."""
         self._worker.counts["failed"] += not (details.get("awaited") or details.get("postponement"))
         return Report(self._worker.outcomes.failed(request, why, **details), self._now(request))
 
@@ -111,7 +114,7 @@ class StepMachine:
         return self._budget.stamp(request, self._worker.now())
 
     def _execute(self) -> Work[Execute | None]:
-        """Execute the step. Return what is to be handed on, if anything."""
+        """Execute the step, and return the request to hand to the next worker, if any."""
         worker = self._worker
         attempts = Attempts(worker, self.request, self._budget)
         try:
@@ -186,7 +189,10 @@ class StepMachine:
         return (yield from self._complete(following, took >= worker.timing.choose_after))
 
     def _complete(self, following: Execute, choose: bool) -> Work[Execute | None]:
-        """Report the step. `choose`: it took so long that the scheduler should choose the next worker afresh."""
+        """Report that the step is done, and return the next step's request, or None if that is too long to send.
+
+        With `choose`, the step took so long that the scheduler should pick the next worker afresh.
+        """
         worker, too_long = self._worker, None
         try:
             following = worker.outcomes.fitting(following)
@@ -266,7 +272,10 @@ class StepMachine:
         return self._worker.outcomes.with_turn(ended, {"time": turn.events[0].time, **members})
 
     def _go_back(self, request: Execute, lost: StepLost) -> Work[Execute | None]:
-        """Return the request from the step on by which the lost updates have entered the run."""
+        """Return the request rewound to the first step that depended on the lost updates.
+
+        Fail the run and return None if the updates predate it, or if it was rewound too often.
+        """
         position = redo.step_to_redo(request, lost.lost)
         request = request.with_step(records=lost.records or request.assignment.records)
         if position is None or request.round >= redo.MAX_ROUNDS:
@@ -286,9 +295,10 @@ class StepMachine:
         return (yield from self._return(replace(back, chain=chain), reason))
 
     def _move(self, request: Execute, moved: Execute) -> Work[Execute | None]:
-        """Return the request of the step at which the journal lets the run go on, and tell the scheduler so.
+        """Return the request for the step at which the journal resumes the run, and tell the scheduler.
 
-        Else it would wait for the steps between, and look for the run at their workers when some die.
+        Otherwise the scheduler would wait for the skipped steps, and look for the run at their workers when some die. A
+        run that was rewound too often fails instead, and the result is None.
         """
         moved = replace(moved, ask=True)
         for position in range(request.next, moved.next):
