@@ -32,12 +32,16 @@ class CancellationPlan:
     continuing: set[str] = Factory(set)
     """The ids of the outermost workflows that keep running although one of their calls is cancelled."""
     skipped: dict[str, list[str]] = Factory(dict)
-    """Maps each matching call that a workflow will cancel to its ancestors, from the cancelled one to its parent."""
+    """The matching calls that are left for their workflows to cancel.
+
+    Each id maps to the call's ancestors, from the cancelled workflow down to the call's parent.
+    """
 
     def stranded(self, calls: Iterable[str], status_of: Callable[[str], Status]) -> list[str]:
-        """Return the skipped `calls` to cancel directly, since a workflow above has not seen its cancellation yet.
+        """Return the runs to cancel directly, because the workflow that should cancel them has not reacted yet.
 
-        Each call is preceded by the workflows in between, so that every workflow still sees its own cancellation first.
+        They are those of the skipped `calls` below a workflow whose code has not seen its cancellation. The workflows
+        in between precede each call, so that every one still sees its own cancellation first.
         """
         runs = []
         for call in calls:

@@ -49,7 +49,10 @@ def asks(command: F) -> F:
 
 
 def urls_of(given: str | None) -> list[str]:
-    """Return the URLs to try in sequence: the `given` one, or else those of the project's or the profile's system."""
+    """Return the node URLs to try in sequence: the `given` one, or else those of the project or the user's profile.
+
+    The last resort is DEFAULT. Raises Unavailable if the project's system is stopped and there is no fallback.
+    """
     urls = [given] if given else []
     found = locate(urls, None, Path.cwd(), profile=PROFILE, url_variable=False, profile_in_any_project=True)
     if found.tls:

@@ -84,7 +84,10 @@ def _show_progress(worker: str, text: str) -> None:
 
 
 def _warn_if_part_of_app(folder: Path) -> None:
-    """Warn that deploying a subfolder ignores the project's `[app]`, unless `[app]` merely names that folder."""
+    """Warn that the project's `[app]` settings are ignored when only a subfolder is deployed.
+
+    There is no warning if `[app]` does nothing but name that folder.
+    """
     config, path = config_around(folder), folder.resolve()
     app = project_around(folder).app if config and config.parent in path.parents else None
     if app and replace(app, path=(), defaults="") != App(modules=(path.name,)):

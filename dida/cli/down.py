@@ -92,7 +92,10 @@ def _refuse_other_account(pid: int) -> None:
 
 
 def _wait_for_runs(seconds: float) -> list[RunInfo]:
-    """Wait up to `seconds` for the system to become idle, and return the runs that are still unfinished."""
+    """Wait up to `seconds` for the system to become idle, and return the runs that are still unfinished.
+
+    Runs that their workers will finish before they stop are left out.
+    """
     give_up = monotonic() + seconds
     with system(None, deadline=max(stretched(QUERY_TIMEOUT), min(seconds, stretched(30.0)))) as client:
         if seconds and _is_busy(client):

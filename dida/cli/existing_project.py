@@ -45,7 +45,7 @@ def is_existing_project(folder: Path) -> bool:
 
 
 def sample_app(folder: Path) -> App:
-    """Return the settings of a new project, whose code is the samples."""
+    """Return the `[app]` settings of a new project, which contains only the sample code."""
     return App(("operators",), (".",) if (folder / "src").is_dir() else ())
 
 

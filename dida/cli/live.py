@@ -1,4 +1,4 @@
-"""Commands that follow the logs and output of running runs, send requests to flows, and upgrade flows."""
+"""Commands that follow the logs and output of runs, send requests to flows, and upgrade flows."""
 
 from __future__ import annotations
 

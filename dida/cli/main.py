@@ -1,7 +1,7 @@
 """The entry point of the `dida` command, which loads its subcommands on demand.
 
 Exit status: 0 done, 1 the run failed or there is no such thing, 2 a mistake in the command, 3 no node could serve the
-request, 4 the run is still going on, 5 refused, 130 interrupted (`dida.errors.STATUS`).
+request, 4 timed out (the work may still be going on), 5 refused, 130 interrupted (`dida.errors.STATUS`).
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The notes of `dida status` about settings that take effect only at the system's next start.
+"""Builds the notes of `dida status` about settings that take effect only at the system's next start.
 
 The command reads `dida.toml` itself, because the running system may be of an older release with other defaults.
 """

@@ -565,9 +565,10 @@ def show(run: str | None, key: str | None, wait: float, stack: bool, url: str | 
 
 
 def run_named(d: Client, name: str) -> str:
-    """Return the id of the newest run whose number (such as `r1`) or task id is `name`, or else `name` itself.
+    """Resolve a name that the user gave for a run: an id, a number such as `r1`, or a task id.
 
-    The search for a task id is for schedulers of release 0.6, which do not accept one in place of a run's id.
+    Return the id of the newest matching run, or `name` itself if it is unambiguous or unknown. The search for a task id
+    is for schedulers of release 0.6, which do not accept one in place of a run's id.
     """
     from dida.protocols.wire.run_ids import is_run_id
     from dida.protocols.wire.runs import TASK_ID

@@ -20,7 +20,7 @@ from dida.protocols.wire.settings import Duration, as_seconds
 AnyRun = TypeVar("AnyRun", bound=Run[Any])
 
 TURN = 0.1
-"""How many seconds one request waits for a run to finish, if the runs do not all fit in a single request."""
+"""How many seconds one request waits for a run to finish, if polling all runs takes several requests."""
 
 
 def as_completed(runs: Iterable[AnyRun], timeout: Duration | None = None) -> Iterator[AnyRun]:
@@ -63,7 +63,7 @@ class _Group:
         any_run = next(iter(runs.values()))
         self._drive, self._awaiter = any_run._drive, Awaiter(any_run._talk)
         self._later: deque[Started] = deque()
-        """The runs beyond the oldest batch that have not been polled yet in this round."""
+        """The runs still to be polled in this round. The oldest batch is not among them, since it is always polled."""
 
     def take_ended(self, seconds: float, asks_all: bool) -> Iterator[Any]:
         """Yield and forget the runs that have finished, waiting up to `seconds` for the oldest batch.

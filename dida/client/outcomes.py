@@ -36,7 +36,7 @@ class Outcome(Struct, frozen=True, weakref=True):
     reason: str
     """Why the run has failed; empty if it has succeeded."""
     members: Mapping[str, Any]
-    """The other fields of the reply to `result`, such as the steps and the duration (docs/contributors/protocol.md)."""
+    """The JSON object of the reply to `result`: the steps, the duration and more (docs/contributors/protocol.md)."""
 
     @property
     def steps(self) -> list[StepInfo]:
@@ -94,15 +94,17 @@ class Started(Struct, eq=False, weakref=True):
     is_queue_undeclared: bool = False
     """True if the scheduler has just created the run's queue, and holds the run until the queue is declared."""
     is_stored: bool = False
-    """True if a scheduler has acknowledged the run as durable. If the run is unknown later, it has presumably
-    finished."""
+    """True if a scheduler has acknowledged the run as durable, or if the run is part of a bulk send.
+
+    If the scheduler does not know the run later, it has presumably finished.
+    """
     is_overdue: bool = False
     """True once a wait for many runs has given up on this run, whose row in the SQL outbox was still unsent.
 
     Reading its result then does not wait for that row again.
     """
     earlier: str | None = None
-    """For an item of a map, the phase of the run that an earlier start of the map has left, or else an empty string.
+    """For an item of a resumed map, the phase of its run from an earlier start of the map; empty if it had none.
 
     It is None if the reply lacks `dida.protocols.wire.runs.EARLIER`, as that of an older scheduler does.
     """
@@ -116,7 +118,7 @@ def may_have_begun(problem: DidaError) -> bool:
 
 
 def in_doubt(problem: DidaError, advice: str = "", remark: str = SAFE_TO_REPEAT) -> DidaError:
-    """Return the error to raise for a failed request that an earlier or the last attempt may have applied.
+    """Return the error to raise for a request that has failed, although some attempt may have been applied.
 
     With `advice`, a timeout, an outage or an unknown outcome becomes an `Unconfirmed` error. Without it, such an error
     retains its class and code, and ends with the `remark`.

@@ -73,7 +73,7 @@ class Declared:
 
     @property
     def limited_queues(self) -> tuple[ChangeQueue, ...]:
-        """The requests that set those declared queues which have a limit or a label."""
+        """The requests to create or update each declared queue that has a limit or a worker label."""
         tables = self.queues.items()
         requests = (build(ChangeQueue, action="set", name=name, **settings, declared=True) for name, settings in tables)
         return tuple(each for each in requests if any(each.limits))
@@ -176,7 +176,9 @@ class Declared:
         return NOT_APPLIED.format(command, ", ".join(tables)) if tables else ""
 
     def unapplied_change(self, schedule: ScheduleInfo) -> str:
-        """Return a warning if this file has set the schedule, and now has another task or input for it."""
+        """Return a warning if a running schedule came from this `dida.toml`, and its task or input
+        there has changed.
+        """
         if schedule.name not in self.schedules or not self.has_set(schedule, is_deployment=True):
             return ""
         wanted = self.schedule(schedule.name)
@@ -201,7 +203,7 @@ class Declared:
         return declarer.removesuffix(DEPLOYED) == self._declarer
 
     def apply(self, client: Client, is_deployment: bool = False) -> list[str]:
-        """Create or update the declared queues and schedules, and return a line of output for each change.
+        """Create or update the declared queues and schedules, and return a line of output for each one.
 
         If the project's `defaults` say so, also delete the schedules that this file no longer declares.
         """
@@ -239,7 +241,9 @@ class Declared:
         return [f"{CONFIG} {table}: {doubt}" for table, doubt in doubts if doubt]
 
     def doubts_in_system(self, client: Client) -> list[str]:
-        """Return the warnings of `doubts_about_queues`, given the queues that the running workers' code names."""
+        """Return a warning for each queue that a worker is reserved for, but that nothing in the
+        running system names.
+        """
         if not self._reserved or self._has_django:  # only `dida check` knows the queues of Django's settings
             return []
         named = self._queues_in_code(client)

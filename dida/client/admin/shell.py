@@ -21,7 +21,7 @@ from dida.protocols.wire.messages import DEFAULT_DEADLINE, vocabulary
 from dida.protocols.wire.monitor import Monitor
 
 PATIENCE = 9 * DEFAULT_DEADLINE
-"""Time-out for one reply, in seconds: a line may have a longer deadline than the default."""
+"""How many seconds to wait for one reply. It is generous, since a typed request may set a longer deadline."""
 POLL_INTERVAL = 0.05
 """Seconds between checks for new input or a closed output, while a `monitor` request yields no events."""
 

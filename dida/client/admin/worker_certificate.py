@@ -83,7 +83,10 @@ class WorkerCertificate:
 
     @property
     def generation(self) -> tuple[int, str]:
-        """The sort key of the highest cluster generation that a server has reported. Each recovery begins a new one."""
+        """The newest generation of the cluster that a server has reported, as a sortable tuple.
+
+        A new generation begins whenever the cluster is recovered.
+        """
         return self._view.generation if self._view else (0, "")
 
     def obtain(self) -> None:
@@ -171,10 +174,10 @@ class WorkerCertificate:
         self._written[name] = text
 
     def _write_revocations(self, view: WorkerView) -> None:
-        """Write the revoked keys and the valid tokens.
+        """Write the files of revoked keys and valid tokens. A failed write must not leave anyone with access.
 
-        A failed write must not leave anyone with access. So it deletes the token file, or for the revoked keys raises a
-        UserError that counts as a refusal.
+        If the tokens cannot be written, their file is deleted. If an update of the revoked keys cannot be written, a
+        plain UserError is raised, which counts as a refusal by the cluster.
         """
         try:
             self._write(REVOKED, "".join(f"{key}\n" for key in view.revoked))

@@ -32,7 +32,7 @@ T_co = TypeVar("T_co", covariant=True)
 
 
 class Blocking:
-    """A base class that makes the `driven` methods of its subclasses appear as blocking, to `help` and to types."""
+    """A base class for blocking clients: `help` and type checkers show its `driven` methods as returning values."""
 
     def __init_subclass__(cls) -> None:
         super().__init_subclass__()
@@ -40,7 +40,7 @@ class Blocking:
 
 
 class Awaited:
-    """A base class that makes the `driven` methods of its subclasses appear as awaitable, to `help` and to types."""
+    """A base class for async clients: `help` and type checkers show its `driven` methods as returning awaitables."""
 
     def __init_subclass__(cls) -> None:
         super().__init_subclass__()
@@ -188,7 +188,7 @@ class Driver(ABC):
         return await self.blocking(lambda: step.work(store))
 
     async def blocking(self, work: Callable[[], T]) -> T:
-        """Call a blocking function in a thread, and return its result."""
+        """Call a blocking function without blocking the caller's event loop, if any, and return its result."""
         from dida.functions.large import in_thread  # slow to import, and the blocking client does without
 
         return await in_thread(work)

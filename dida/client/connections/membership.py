@@ -156,9 +156,9 @@ def _ask(server: Address, authority: str, request: Request) -> object:
 
 
 def renew(folder: MachineFolder, workers: int | None = None, server: Address | None = None) -> None:
-    """Get new certificates for this machine and its `workers` workers, by default as many as before.
+    """Get new certificates for this machine and its workers. Raises Removed, and other DidaErrors.
 
-    Raises Removed, and other DidaErrors.
+    `workers` is their number, by default the same as before.
     """
     require_tls()
     from dida.machine.cluster.registrar import Registrar, renew_request
@@ -201,9 +201,10 @@ def _time_of_issue(enrolment: Enrolment, server: Address) -> float:
 
 
 def renewing(access: Access, servers: KnownServers | None = None) -> Access:
-    """Make `access` renew its certificate when due, before connecting, if `dida join` has issued it.
+    """Set up automatic renewal of the client certificate in `access`, if `dida join` has issued it.
 
-    Changes to the list of `servers` are then saved beside the certificate too. Returns `access`.
+    A certificate that is due is then renewed before connecting, and changes to the list of `servers` are saved beside
+    it. Returns `access`.
     """
     if access.files is not None and access.files.is_file() and os.path.isfile(access.files.with_name("machine.json")):
         access.before_connecting = partial(_renew_if_due, MachineFolder(access.files.parent), [0.0])
@@ -281,7 +282,10 @@ class ListSync:
 
 
 class RosterSync:
-    """Copies the roster from one server, but not from a removed server that is unaware of its removal."""
+    """Copies the roster (the list of the cluster's members) from one server, unless that server has been removed.
+
+    A removed server may not know of its removal yet.
+    """
 
     def __init__(self, folder: MachineFolder, server: Address, peers: Peers | None = None) -> None:
         self._folder = folder
@@ -310,7 +314,7 @@ class RosterSync:
         self._digest = reply.words[0] if may_merge() else ""
 
     def _check_server(self, roster: Roster) -> None:
-        """Raise Forbidden if this machine has revoked every key that the server has in that roster."""
+        """Raise Forbidden if the server has been removed: all its keys in `roster` are revoked in the local roster."""
         keys = {key for key, it in roster.members.items() if (it.name, it.role) == (self._server.host, "server")}
         if keys and keys.issubset(self._folder.roster().revoked()):
             raise Forbidden(f"{self._server.host} has been removed from the cluster")

@@ -1,4 +1,4 @@
-"""What a client does when the system of its project is stopped, or has come back on other ports.
+"""Handles a client whose project's system is stopped, or has restarted on other ports.
 
 While it is stopped, the default port belongs to someone else, so only projects with older `defaults` still try it.
 """

@@ -29,8 +29,7 @@ from dida.protocols.wire.deployments import (
 from dida.protocols.wire.durable import ChangeQueue
 
 MAX_CHECKS = 30
-"""How many times a deploy request is sent while the workers are still importing the code. The workers time out
-sooner."""
+"""The maximum number of deploy requests while the workers are still importing the code. They time out sooner."""
 
 
 def bundle_of(root: Path, warn: Callable[[str], None] = lambda text: None) -> bytes:
@@ -88,7 +87,8 @@ def _install(
 ) -> Call[float]:
     """Wait until the workers have installed a bundle's requirements, and return its `import-timeout`, or 0.
 
-    Each worker has its own deadline for the installation. Raises Unavailable after about MAX_INSTALL_TIMEOUT.
+    Each worker has its own deadline for the installation. Raises Unavailable if they are still at it after the polling
+    has lasted at least MAX_INSTALL_TIMEOUT.
     """
     shown: dict[str, str] = {}
     for _ in range(int(MAX_INSTALL_TIMEOUT / INSTALL_POLL)):

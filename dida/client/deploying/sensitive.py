@@ -60,7 +60,7 @@ def is_database(path: Path) -> bool:
 
 
 def is_backup(path: Path) -> bool:
-    """Return True for a directory of backups, or for a backup's file or `contents` in a shared directory.
+    """Return True for a directory of DIDA's backups, or for a part of a backup in a directory with other files.
 
     `dida.supervisor.backup.repository` has the layout.
     """

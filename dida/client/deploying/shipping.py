@@ -188,7 +188,10 @@ class AppFiles:
         return found
 
     def _is_missed(self, name: str) -> bool:
-        """Return True if a git-ignored file deserves a warning: it is no cache or secret, nor covered by `include`."""
+        """Return True if the user should be warned that a git-ignored file is not shipped.
+
+        Caches, secrets and files that an `include` pattern covers need no warning.
+        """
         if name.endswith(NOT_MISSED) or self._include.verdict(name, is_directory=False) is not None:
             return False
         path = self._project / name

@@ -99,7 +99,7 @@ def differing_clocks(nodes: Sequence[Node]) -> Iterator[str]:
 
 
 def last_majority(nodes: Iterable[Node]) -> Iterator[str]:
-    """Yield a warning for each storage group that would stop if it lost one more node."""
+    """Yield a warning for each ready storage node whose group would stop if it lost one more member."""
     for node in nodes:
         if node.get("membership") == "majority" and node["state"] == "ready" and len(node["alive"]) < 3:
             yield f"no further loss is tolerated: keep {' and '.join(node['alive'])} running"

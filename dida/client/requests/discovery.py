@@ -59,7 +59,7 @@ class Nodes(Struct, eq=False):
     """The nodes of a system, as its clients know them."""
 
     urls: tuple[Address, ...]
-    """The node addresses that the client was created with."""
+    """The addresses from which discovery starts: those that the client was given, or has found for its project."""
     replicas: ReplicaDirectory = field(default_factory=ReplicaDirectory)
     schedulers: list[Address] = []
     others: dict[str, dict[str, str]] = {}
@@ -76,7 +76,7 @@ def is_slow(problem: DidaError) -> bool:
 
 
 class Discovery:
-    """The state of a conversation, and the calls that find its nodes. `deadline` is the seconds for one call."""
+    """A client's state, and the calls that discover a system's nodes. `deadline` is the seconds for one call."""
 
     def __init__(
         self, urls: Iterable[str] | None, session: str, now: Callable[[], float], deadline: Duration = DEFAULT_DEADLINE
@@ -111,7 +111,10 @@ class Discovery:
         return self.deadline is not DEFAULT_DEADLINE
 
     def after(self, after: Timestamp) -> Self:
-        """Return a copy for another client, which shares the connections and has seen the timestamp `after`."""
+        """Return a copy for another client that has seen all updates up to the timestamp `after`.
+
+        The copy shares this one's known nodes and connections.
+        """
         other = copy(self)
         other.seen = CausalContext(after)
         other._shared = True
@@ -224,7 +227,7 @@ class Discovery:
             raise self._with_advice(problem)
 
     def _find_again(self) -> Call[None]:
-        """Repeat the discovery, because no known storage node could serve a request. Errors are ignored."""
+        """Repeat the discovery to find other storage nodes, and ignore any error."""
         with suppress(DidaError):  # the operation goes on until its deadline, and raises what it has heard
             yield from self.find()
 
@@ -318,10 +321,10 @@ class Discovery:
         ahead: Sequence[Address] = (),
         asked: float | None = None,
     ) -> Call[dict[str, Any]]:
-        """Return one node's entry for `status`. Without a timely reply it is "silent", and has a `problem`.
+        """Ask one node for its status, and return its entry for the list of nodes.
 
-        The nodes `ahead` are asked in parallel. `asked` is the earliest time at which the request to this node may have
-        been sent.
+        Without a timely reply, its state is "silent", and it has a `problem`. The nodes `ahead` are asked in parallel.
+        `asked` is the earliest time at which the request to this node may have been sent.
         """
         node = {"id": id, "role": role, "url": f"http://{address}"}
         if address.host in self.nodes.unreachable:

@@ -60,7 +60,7 @@ class Health(Struct, frozen=True):
 
 
 def with_the_dead(nodes: Sequence[Node]) -> list[Node]:
-    """Return the nodes, plus those that their process manager (PCS) reports as dead, with the state `dead`.
+    """Return the nodes, plus those that a process-creation service (PCS) reports as dead, with the state `dead`.
 
     A gateway's entry gets the status that it has reported to its PCS. A silent `dida worker` that no scheduler can
     reach either is left out. A worker in a planned restart gets the field `restarting`, and counts as `starting` while
@@ -101,7 +101,7 @@ def with_the_dead(nodes: Sequence[Node]) -> list[Node]:
 
 
 def _cause(entry: Node) -> str:
-    """Describe why a node is not ready, given its entry in the table of its process manager (PCS)."""
+    """Describe why a node is not ready, given the entry that its process-creation service (PCS) reports for it."""
     last = entry.get("last_failure", "")
     if entry.get("failures", 0) >= KEEPS_DYING:
         return f"it keeps dying, last with {last}"
@@ -156,7 +156,7 @@ def _without_worker_waits(node: Node) -> Node:
 
 
 def _ignored_defaults(nodes: Sequence[Node]) -> list[str]:
-    """Return a note that names the workers too old to apply the application's `defaults`, if it has any."""
+    """If the application sets `defaults`, return a note that names any workers too old to apply them."""
     workers = [node for node in nodes if node["role"] == "worker" and "pid" in node]
     old = [node["id"] for node in workers if "defaults" not in node]
     return [OLD_WORKERS.format(", ".join(old))] if old and any(node.get("defaults") for node in workers) else []
@@ -173,7 +173,7 @@ def _is_scaled_to_zero(nodes: Sequence[Node]) -> bool:
 def _outages(nodes: Sequence[Node]) -> Iterator[str]:
     """Yield the reasons why the system is down.
 
-    A role that the system has never had, such as the scheduler in a storage-only system, is not missed.
+    A role that the system has never had, such as the scheduler in a storage-only system, does not count as down.
     """
     for role, text in _ESSENTIAL.items():
         if role == "worker" and _is_scaled_to_zero(nodes):
