@@ -54,8 +54,11 @@ class RunInfo(_Members):
     application: str | None
     queue: str | None
     stage: Literal["scheduled", "waiting"] | None
-    """Refines the phase: `scheduled` if a `queued` run is not due yet, and `waiting` if a `running` one lacks a worker,
-    a process or a thread."""
+    """Why a run is not executing.
+
+    It is `scheduled` if a `queued` run is not due yet, and `waiting` if a `running` one lacks a worker, a process or a
+    thread.
+    """
     waiting_for: str | None
     tags: dict[str, str] | None
     archived: bool | None
@@ -87,7 +90,7 @@ class RunStatus(_Members):
     awaits: list[str] | None
     """The ids of the first few runs for which this run's task is waiting."""
     turn_holder: str | None
-    """The id of the run that is ahead of this one in the queue for the records that it is waiting for."""
+    """If this run is queued for contended records, the id of the run that currently gets to use them."""
     unique: str | None
     tags: dict[str, str] | None
     archived: bool | None
@@ -245,8 +248,7 @@ class DeploymentInfo(_Members):
     bytes: int
     warning: str | None
     installers: dict[str, str] | None
-    """Maps each worker to the tool, uv or pip, that installed the requirements. Only a deploy with requirements sets
-    it."""
+    """The tool, uv or pip, that installed the requirements on each worker. Set only by a deploy that has some."""
 
 
 class UpgradeInfo(_Members):

@@ -66,8 +66,7 @@ class DirectConversation(Conversation):
         self._find = find
         self._has_standby = has_standby
         self._referrals: dict[Address, Address] = {}
-        """Maps a standby scheduler to the leader that it has named, which is asked instead until a request gets no
-        reply."""
+        """Maps a standby scheduler to the leader that it has named. The leader is asked instead while it replies."""
 
     def _ask_scheduler(self, request: Request, ends: float) -> Call[Ok]:
         return (yield from self._ask(self._find(), request, may_repeat=True))

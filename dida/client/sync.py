@@ -313,7 +313,7 @@ def unconnected(
 
 
 def failure_groups(client: Client, selection: ListRuns) -> dict[str, Any]:
-    """Return the selected failed runs grouped by cause, for `dida failures`."""
+    """Return the most common causes of failure among the selected runs, for `dida failures`."""
     return client._drive(figures.failures(client._talk, selection))
 
 

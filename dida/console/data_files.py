@@ -100,7 +100,7 @@ def title_rows(rows: Sequence[Row]) -> Sequence[Row]:
 
 
 def _other_separator(lines: list[tuple[int, str]], name: str) -> str:
-    """Return a message if the file seems to be separated by semicolons or tabs, and otherwise ""."""
+    """Return a message if the file seems to be separated by semicolons or tabs, or else an empty string."""
     for form, separators in (("--csv=;", "semicolons"), ("--csv=tab", "tabs")):
         keys = (re.sub(r'^"[^"]*"', "", text).partition(",")[0].rstrip() for _, text in lines)
         if all(CSV_SEPARATORS[form] in key for key in keys):

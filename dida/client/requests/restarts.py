@@ -51,7 +51,9 @@ class Deadline(Struct):
 
     @staticmethod
     def of(talk: Discovery, patience: float) -> Deadline:
-        """Return the deadline of a call that begins now. A default lasts for at least `patience` seconds."""
+        """Return the deadline for a call that begins now. Unless the user has set it, it is at least `patience`
+        seconds.
+        """
         seconds = talk.deadline if talk.has_explicit_deadline else max(talk.deadline, patience)
         return Deadline(talk.now() + seconds, talk.now(), talk.now, talk.has_explicit_deadline)
 
@@ -60,7 +62,7 @@ class Deadline(Struct):
         return self.ends - self.now()
 
     def renew(self, at: float) -> None:
-        """Restart a default deadline from the time `at`, if that extends it. A user's deadline never changes."""
+        """Restart a default deadline from the time `at`, if that extends it, up to `latest`. A user's never changes."""
         extra = min(at - self.began - self.excused, self.latest - self.ends)
         if extra > 0 and not self.is_explicit:
             self.excused += extra

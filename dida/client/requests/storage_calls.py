@@ -96,7 +96,7 @@ class StorageCalls(BlobCalls):
                 self.nodes.replicas.on_groups(*named)
 
     def poll_changes(self, request: WatchKey, group: int | None, seconds: float) -> Call[dict[str, Any]]:
-        """Send `watch-key` to one replica group, by default the key's own, and return the fields of the reply."""
+        """Send `watch-key` to a replica group, or with None to the key's own, and return the fields of the reply."""
         from dida.client.storage.operations import WatchOperation
 
         return self._storage(lambda _: WatchOperation(self._group(group), self.seen, self._now() + seconds, request))

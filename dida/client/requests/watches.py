@@ -26,7 +26,7 @@ MAX_REMEMBERED = 100_000
 POLL_SECONDS = 10.0
 """The maximum duration of one poll. After half of this time, another storage node is tried."""
 TURN_WAIT, TURN_SECONDS = 0.1, 1.0
-"""When several storage groups are polled in rotation: the seconds that each waits for a change, and its timeout."""
+"""In seconds, how long a poll waits for a change, and its timeout, when several storage groups take turns."""
 REST_FACTOR, MAX_REST_SECONDS = 4, 8.0
 """A storage group that did not answer is skipped for this multiple of the time lost on it, up to the maximum."""
 
@@ -40,7 +40,7 @@ class Batch(NamedTuple):
 
     changes: list[Change]
     gap: str = ""
-    """An explanation if changes may be missing before this batch, and otherwise empty."""
+    """An explanation if this batch may skip, repeat or undo changes, and otherwise empty."""
 
 
 class _Feed:

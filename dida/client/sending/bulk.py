@@ -129,7 +129,7 @@ class Bulk:
             raise
 
     def close(self) -> None:
-        """Stop the background thread. Sends that are still pending, as after an interrupt, are dropped."""
+        """Tell the background thread to exit. Sends that are still pending, as after an interrupt, are dropped."""
         self._is_closed = True
         if os.getpid() == self._owner[0]:
             with self._changed:

@@ -199,15 +199,15 @@ def _connected(action: str, began: float) -> AbstractContextManager[Client]:
 
 
 def _is_under_pytest() -> bool:
-    """Return True if this process is running pytest.
+    """Return True if pytest is imported and its environment variables are set.
 
-    Neither sign is enough alone: an application may import pytest, and child processes inherit its variables.
+    Neither is enough alone: an application may import pytest, and child processes inherit the variables.
     """
     return "pytest" in sys.modules and ("PYTEST_CURRENT_TEST" in os.environ or "PYTEST_VERSION" in os.environ)
 
 
 async def off_loop(work: Callable[[], T]) -> T:
-    """Call a blocking function in a thread, and return its result. Under a test client, the thread may differ."""
+    """Call a blocking function in a thread, so that the event loop keeps running, and return its result."""
     if test_client() is not None and "django.db" in sys.modules and _running_loop():
         # The task runs at once, and needs the thread that has the test's transaction.
         result: T = await sys.modules["asgiref.sync"].sync_to_async(work)()

@@ -20,7 +20,10 @@ from dida.protocols.wire.runs import KEY_ORDER
 
 MAX_KEY = 190
 MAX_PREFIX = 160
-"""How many characters of the map's key prefix the key of a named item. The digest covers the whole key."""
+"""How many characters of a map's key are copied into the key of an item that `item_key` names.
+
+The hash that follows them covers the whole key.
+"""
 UNSUCCESSFUL = ("failed", "cancelled")
 ENDED_EARLIER = ("done", "dropped", *UNSUCCESSFUL)
 
@@ -61,8 +64,10 @@ class Resumption:
             raise BadRequest("retry_failed needs durable runs: leave out durable=False")
 
         self.start = token_urlsafe(9) if self.key is not None else ""
-        """A random id for this start of the map, so that the scheduler can tell its runs and retries from earlier
-        ones."""
+        """A random id for this start of the map, with which the scheduler tells its runs from earlier ones.
+
+        It identifies this start's retries too.
+        """
         self._name = name
         self._changer = BatchChanger()
         self._item_key = item_key

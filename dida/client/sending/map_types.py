@@ -38,7 +38,7 @@ class _Returning(_Options, total=False):
 
 
 class Mapper(Protocol[F_co]):
-    """The type of `task.map`. `F_co` is the task's signature without its context parameter and `Awaitable`."""
+    """The type of `task.map`. `F_co` is the task's signature, as if it were synchronous and took no context."""
 
     @overload
     def __call__(self: Mapper[Callable[[A], R]], a: Iterable[A], /, **how: Unpack[_Raising]) -> Results[R]: ...
@@ -92,7 +92,7 @@ class Mapper(Protocol[F_co]):
 
 
 class AsyncMapper(Protocol[F_co]):
-    """The type of `task.amap`. `F_co` is the task's signature without its context parameter and `Awaitable`."""
+    """The type of `task.amap`. `F_co` is the task's signature, as if it were synchronous and took no context."""
 
     @overload
     def __call__(self: AsyncMapper[Callable[[A], R]], a: Items[A], /, **how: Unpack[_Raising]) -> AsyncResults[R]: ...

@@ -131,7 +131,7 @@ class MapWindow:
         self._sender = BatchSender()
 
     def connect(self) -> None:
-        """Find the system. It blocks, and raises DidaError."""
+        """Connect to the system through the shared client. It blocks, and raises DidaError."""
         if bulk := open_bulk.get():
             bulk.flush()
         with enqueuing.connected_for(self._function) as client:
@@ -240,7 +240,7 @@ class MapWindow:
     def send(self) -> None:
         """Submit the items that have been read, and any that need a retry. It blocks.
 
-        If the system is full while this map has unfinished runs, it returns early, so that those can make room.
+        If the system is full or unavailable while this map has unfinished runs, it returns early to wait for those.
         """
         if bulk := open_bulk.get():
             bulk.flush()

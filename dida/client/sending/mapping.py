@@ -71,7 +71,7 @@ class _Map(ABC):
 
     @abstractmethod
     def _prepare(self) -> None:
-        """Raise TypeError if an input cannot be iterated."""
+        """Create the generator of the results. Raises TypeError if an input cannot be iterated."""
 
     def _begin_item(self) -> None:
         self._warning.detach()
@@ -189,8 +189,8 @@ def _is_progress_bar(items: object) -> bool:
 def _has_length(items: object) -> bool:
     """Return True if an input supports `len()`.
 
-    It is called only on a progress bar, which is `Sized` even around a generator. For other inputs, counting might run
-    a query or consume them.
+    Only on a progress bar is `len()` actually tried, since one is `Sized` even around a generator. For other inputs,
+    counting might run a query or consume them.
     """
     if not isinstance(items, Sized):
         return False

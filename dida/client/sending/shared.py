@@ -132,7 +132,7 @@ class _TimedDriver(Driver):
     find_pcs: Callable[[Address], list[Address]] = staticmethod(lambda address: [])
     """Returns the addresses of the process managers (PCS) that could be restarting a node."""
     stop_watcher: StopWatcher | None = None
-    """Detects that the project's `dida up` has stopped. None for any other system."""
+    """Detects that the project's `dida up` has stopped. None for `dida up --local` and any other system."""
     search: Callable[[], Location] | None = None
     """Returns the system's current location. Set only if `dida up` has chosen the ports, which may then change."""
     restart_seen_at: float | None = None

@@ -44,7 +44,7 @@ _reactors: dict[int, Any] = {}
 
 
 def blocking(reactor: Any, seconds: float, call: Callable[..., Any], *arguments: Any) -> Any:
-    """Call a function on the reactor's thread from another thread and return its result; timed-out after `seconds`."""
+    """Call a function in the reactor's thread, and wait for its result. Raises timed-out after `seconds`."""
     answer: SimpleQueue[Any] = SimpleQueue()
     reactor.callFromThread(lambda: maybeDeferred(call, *arguments).addBoth(answer.put))
     try:

@@ -24,8 +24,7 @@ class ReplicaDirectory:
     def __init__(self, members: Iterable[StorageAddress] = ()) -> None:
         self.groups = Shards((), None)
         self.knows_groups = False
-        """True once a storage node has reported the groups. Until then, `groups` is a guess that only orders the
-        nodes."""
+        """True once a storage node has reported the groups. Until then, `groups` only decides whom to ask first."""
         self.label = ""
         """The group's name for error messages, if this directory covers one of several groups."""
         self.views: dict[int, str] = {}

@@ -52,7 +52,7 @@ class RequestIds:
 
     @property
     def session(self) -> str:
-        """The session's name. A forked child gets a new one, or its updates would be taken for its parent's retries."""
+        """The session's name. A forked child gets a new one, so that its update ids differ from its parent's."""
         if self._pid != os.getpid():
             self._pid = os.getpid()
             self._session = self._name = os.urandom(8).hex()
@@ -88,7 +88,7 @@ class RunUpdate:
     """The lowest number that may be retried. It is 0, since any update may be needed until the run finishes."""
 
     def __init__(self, run: str, next_number: Callable[[], int], journal: Journal, last: bool = False) -> None:
-        """`next_number` returns a number that the run has never used before. `last`: the run ends with this step."""
+        """`next_number` returns a number that the run has never used. `last` is True in the run's final step."""
         self.last = last
         self.session = run
         self.journal = journal
@@ -134,7 +134,7 @@ class CausalContext(Struct):
     """The update streams most recently dropped from `after` because they were lost."""
 
     def wanted(self, key: str) -> Version | None:
-        """Return the version that a read of `key` must return, if it is fixed already."""
+        """Return the version to which reads of `key` are pinned, or None."""
         return self.versions.get(key) if self.versions is not None else None
 
     def known(self, key: str, version: Version | None) -> Record | None:
@@ -190,7 +190,10 @@ class CausalContext(Struct):
         self.found.pop(key, None)
 
     def on_version(self, how: str, key: str, version: Version) -> None:
-        """Take note of a version that was read or written (see `Access.how`)."""
+        """Record an access to a key, and pin its version, if `versions` is set. A read keeps an existing pin.
+
+        See `Access.how` for the kinds of access.
+        """
         if self.versions is not None:
             if how != "read" or key not in self.versions:
                 self.versions[key] = version

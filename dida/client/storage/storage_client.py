@@ -486,9 +486,9 @@ class StorageClient(AsyncListableStorage):
             self._on_change()
 
     async def _watch(self, group: int) -> None:
-        """Follow a group's membership view forever, by long-polling one of its living nodes.
+        """Follow a group's membership view until `stop`, by long-polling one of its living nodes.
 
-        If that node does not reply, another is asked, and finally those that are known only from a hint.
+        If that node does not reply, another is asked, and finally those that are known only from a run's meta record.
         """
         failed: set[StorageAddress] = set()
         while True:

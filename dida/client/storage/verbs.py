@@ -1,5 +1,4 @@
-"""Validates an operator's storage calls, and encodes them and their results as JSON between its process and the
-worker."""
+"""Validates an operator's storage calls, and encodes calls and results as JSON between its process and the worker."""
 
 from __future__ import annotations
 

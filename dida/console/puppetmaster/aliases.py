@@ -1,5 +1,4 @@
-"""Checks, before a network cut is simulated, that no node has a second address through which messages could bypass
-it."""
+"""Checks that no node is known by a second address, through which messages could bypass a simulated network cut."""
 
 from __future__ import annotations
 

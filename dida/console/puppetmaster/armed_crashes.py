@@ -60,8 +60,7 @@ class ArmedCrashes:
         self._crashes: list[_Crash] = []
 
     async def arm(self, line: Line, node: Node, request: CrashAt) -> None:
-        """Arm a crash at a node's failpoint, and return once the node has accepted it. Raises DidaError if it
-        cannot."""
+        """Tell a node to crash at a failpoint, and wait until it has accepted. Raises DidaError if it does not."""
         if node.role != "storage":
             raise no_failpoints(node.id, node.role)
         if node.paused:

@@ -53,7 +53,7 @@ class FoundNode:
 
 @frozen
 class _Tables:
-    """The reply to `nodes`."""
+    """A PCS's reply to `nodes`: the nodes that it has started, and those that it knows at other PCSs."""
 
     nodes: list[NodeEntry] = field(factory=list)
     elsewhere: list[Elsewhere] = field(factory=list)

@@ -74,8 +74,7 @@ class ClientRuns:
         return run
 
     async def require_nodes(self) -> None:
-        """Raise an error unless a storage node and a worker are ready. Then forget updates that the storage has
-        lost."""
+        """Raise UserError unless a storage node and a worker are ready, then forget the storage's lost updates."""
         self._cluster.nodes.ready("storage")
         self._cluster.nodes.ready("worker")
         await self._storage.drop_lost()
@@ -92,7 +91,8 @@ class ClientRuns:
     def until_ended(self, run: str, began: Node | None = None) -> Call[RunResult]:
         """Wait for a run to finish, and return its result. `began` is the scheduler that started it.
 
-        If that scheduler exits, the wait moves to its successor, which learns of the run from the workers.
+        If that scheduler exits, the wait moves to its successor, which learns of the run from the workers. Raises
+        DidaError if none takes over by the deadline.
         """
         scheduler = began = began or self._cluster.nodes.scheduler
         request, ends = Result(run, timeout=RESULT_TIME), 0.0

@@ -52,7 +52,7 @@ class ClusterListener(Protocol):
         """Called when a node is ready, `seconds` after its start."""
 
     def node_failed(self, node: Node) -> None:
-        """A node will not be ready; `node.problem` says why."""
+        """Called when a node has failed to start. `node.problem` says why."""
 
     def node_lost(self, node: Node) -> None:
         """Called when a ready node has exited although no command stopped it."""
@@ -126,7 +126,7 @@ class Cluster:
                 self._look(self.nodes.add(command))
 
     def known(self) -> Ok:
-        """Return the reply to `system`: all nodes that commands have named and that run."""
+        """Return the reply to a `system` request, which lists the addresses of the running nodes and their PCSs."""
         there = [node for node in self.nodes.named() if node.there]
         nodes = {role: [NodeAddress(n.id, n.address) for n in there if n.role == role] for role in ROLES}
         storage = [StorageAddress(n.replica, n.id, n.address) for n in there if n.role == "storage"]
@@ -156,8 +156,7 @@ class Cluster:
     # --- starting -------------------------------------------------------------------------------
 
     async def start(self, command: NodeSpec) -> Node:
-        """Start a node, and return it without waiting until it is ready. Raises UserError if it clashes with
-        another."""
+        """Start a node, and return it before it is ready. Raises UserError if it clashes with another node."""
         is_reused = self.nodes.knows(command)
         # A command that reuses an id has waited for its turn, so all that are queued come after it.
         earlier = succeed(None) if is_reused else self._listener.queued_commands()
@@ -466,7 +465,7 @@ class Cluster:
             raise UserError(error)
 
     async def stop_error(self, node: Node) -> str:
-        """Describe the failure of a stopped node that held data; empty if it stopped cleanly."""
+        """Return an error message if a storage node or scheduler did not stop cleanly, or else an empty string."""
         if node.pcs is None or node.role not in ("storage", "scheduler"):
             return ""
         try:
@@ -555,7 +554,7 @@ class Cluster:
         return [node for node, (success, _) in zip(nodes, stopped, strict=True) if not success]
 
     def started_here(self) -> list[Node]:
-        """Return the running nodes that this puppetmaster has started, and that stop with it."""
+        """Return the running nodes that this puppetmaster has started. Without `--keep`, it stops them at exit."""
         return [node for node in self.nodes.named() if node.there and node.pid and not node.taken_up]
 
     def left_running(self) -> list[Node]:
@@ -563,7 +562,7 @@ class Cluster:
         return [node for node in self.nodes.named() if node.there and node.taken_up]
 
     async def debug_off(self) -> None:
-        """Turn off the debug reports of the workers that keep running after the puppetmaster exits."""
+        """Turn off the debug reports of adopted workers, which keep running after the puppetmaster exits."""
         workers = [node for node in self.left_running() if node.role == "worker" and node.reports_to]
         off = WorkerDebug("off", deadline=CLOSE_TIME)
         await DeferredList([Deferred.fromCoroutine(self.calls.tell(node, off)) for node in workers], consumeErrors=True)

@@ -32,7 +32,10 @@ class Command(Syntax):
     """
     starts_runs: ClassVar[bool] = False
     may_lead: ClassVar[bool] = False
-    """Whether the command may be in a script's opening lines, which start the nodes that know each other initially."""
+    """Whether the command may appear among those that start a script's initial nodes.
+
+    Those nodes know each other from their start.
+    """
 
     @classmethod
     def completions(cls, context: Context, place: str, prefix: str) -> Iterable[str]:
@@ -50,14 +53,13 @@ class Command(Syntax):
         return True
 
     def check(self, state: ScriptState) -> None:
-        """Check the command against a script's predicted state, and update that state. Raises UserError if it would
-        fail."""
+        """Apply the command to a script's predicted state, without a system. Raises UserError if it would fail."""
         state.need(*self.requires)
 
     def prepare(self, context: Context, line: Line) -> Execution:
-        """Return the function that executes the command when it reaches the front of the queue.
+        """Return the function that will execute the command.
 
-        Override this for work that must happen before the command is queued, such as reading files.
+        Override this for work that must not wait for earlier commands, such as reading files.
         """
         return partial(self.execute, context, line)
 

@@ -67,8 +67,7 @@ class SchedulerCommand(NodeCommand):
     details = "A system has one. Client commands wait for it."
     examples = ("scheduler sc1 http://localhost:2000",)
     mode: Annotated[str, fields.scheduler_mode] = ""
-    """`standby` if the scheduler may run beside another one. Some existing scripts have a number here, which is
-    ignored."""
+    """`standby` if the scheduler may run beside another. A number, which some scripts have here, is ignored."""
 
 
 @frozen
