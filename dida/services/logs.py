@@ -159,7 +159,7 @@ class NodeLog:
     def look(self) -> None:
         """Rotate the file if it has grown too large, as it can when subprocesses of tasks write to it.
 
-        Also truncate the previous file to twice the size limit.
+        Also truncate the previous file if it exceeds twice the size limit.
         """
         try:
             if os.fstat(self._descriptor).st_size > self._size:

@@ -26,7 +26,7 @@ OWN_PORT = "url"
 
 
 def metrics_address(text: str) -> Address | str:
-    """Return the address in `--metrics`, or OWN_PORT."""
+    """Parse `--metrics` into an address, or return `OWN_PORT` for the node's main port. Raises UserError."""
     if text == OWN_PORT:
         return text
     host, _, port = text.rpartition(":")

@@ -116,7 +116,7 @@ def check_distinct(members: Iterable[StorageAddress]) -> None:
 
 
 class Contradiction(Exception):
-    """The base of the errors for options that contradict each other, whatever the other flags or the machine."""
+    """Marks an error about options that contradict each other, so that no flag or other machine could fix it."""
 
 
 class ContradictoryUsage(usage.UsageError, Contradiction):
@@ -128,9 +128,9 @@ class ContradictoryOptions(UserError, Contradiction):
 
 
 class Options(usage.Options):
-    """Options that end in one line when they are wrong, and what every listening node has.
+    """The base class of DIDA's twistd options. An invalid option exits with a one-line message.
 
-    A subclass sets `command`, `required` and adds to optParameters and optFlags.
+    A subclass sets `command` and `required`, and adds to optParameters and optFlags.
     """
 
     command = ""
@@ -297,7 +297,7 @@ def _directory_problem(log: str, uses_log: bool) -> str:
 
 
 class NodeOptions(Options):
-    """What every node that listens has."""
+    """The command-line options that all listening nodes share, such as `--id` and `--url`."""
 
     required: tuple[str, ...] = ("id", "url")
     optParameters = [
@@ -436,7 +436,7 @@ class Listening(Port):
 def default_reactor(reactor: Any, options: NodeOptions) -> Any:
     """Set up TLS, and return `reactor` if it is given, or else the reactor that twistd has installed.
 
-    In the second case, also prepare the process as this node's own, if twistd started it. A UserError exits.
+    In the second case, also set up the log, pid file and signals, if twistd started the node. Exit on a UserError.
     """
     try:
         security.protect(options, options["id"], options.warn)

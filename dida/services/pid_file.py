@@ -110,8 +110,7 @@ class PidFile:
                 _log.warn("can't remove {path}: {problem}", path=self.path, problem=problem.strerror)
 
     def _check(self) -> None:
-        """Raise UserError if the file cannot be written. It is checked early, while the starting command still
-        waits."""
+        """Raise UserError if the file cannot be written. This is checked while the starting command still waits."""
         if os.path.isdir(self.path):
             raise UserError(f"cannot write the pid file {self.path}: it is a folder")
         with self._draft() as (new, descriptor):

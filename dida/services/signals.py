@@ -1,4 +1,7 @@
-"""A node's signal handlers: TERM and INT stop it gracefully, HUP reopens its log, and USR1 rotates the log."""
+"""A node's signal handlers: TERM and INT stop it gracefully, HUP reopens its log, and USR1 rotates the log.
+
+HUP and USR1 never kill it, even if it has no log file.
+"""
 
 from __future__ import annotations
 

@@ -2,7 +2,7 @@
 
 Twisted's own wait hangs forever if the node dies too early to report. So the command forks before anything else: its
 child becomes twistd, whose child becomes the node. Both hold the write end of a pipe, and the command reads the other
-end until the node reports, or until every writer has exited.
+end until the node reports, every writer has exited, or the wait times out.
 
 `twist` makes no daemon, so under `twist ... --wait` the command's child is the node itself.
 """

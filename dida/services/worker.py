@@ -249,7 +249,7 @@ class Options(NodeOptions):
     def pool_group(self) -> str:
         """Return the name of the group of workers that share a process limit, such as those of one `dida up`.
 
-        It is empty if this worker's pool has a size of its own.
+        It is empty if this worker shares its limit with no other.
         """
         if self["stands-in-for"]:
             return str(self["stands-in-for"])
@@ -258,8 +258,7 @@ class Options(NodeOptions):
         return f"{socket.gethostname()} {self.address.host} {os.getcwd()}"
 
     def _default_config(self) -> Path | None:
-        """Return the default dida.toml, if any. Code in the shell's directory takes precedence over code in
-        `--rundir`."""
+        """Return the default dida.toml, if any. Code in the shell's directory wins over code in `--rundir`."""
         config = app_config(Path())
         if not self.rundir.is_elsewhere:
             return config

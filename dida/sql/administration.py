@@ -21,7 +21,7 @@ _CLIENT_HOST = {"postgresql": "SELECT host(inet_client_addr())", "mysql": "SELEC
 
 
 def claim(db: Database, system: str) -> str:
-    """Return the name of the system that owns the outbox. If there is none, claim it for `system`, if not empty.
+    """Return the name of the system that owns the outbox. An unowned one is claimed for `system`, if that is set.
 
     A system of `dida up --local` does not claim a database on another machine, which may be a production database that
     no relay has claimed yet.

@@ -53,8 +53,7 @@ class Connection(ABC):
 
     @abstractmethod
     def after_transaction(self, sql: str) -> None:
-        """Schedule a statement that restores a connection setting after the outermost transaction commits or rolls
-        back."""
+        """Schedule SQL that restores a connection setting after the outermost transaction commits or rolls back."""
 
     @abstractmethod
     def has_raised(self, error: BaseException) -> bool:
@@ -160,8 +159,7 @@ class Database(ABC):
         return None if cause is None else classify(self.vendor, cause)
 
     def is_lock_refusal(self, error: BaseException) -> bool:
-        """Return True if a statement has failed because the application told it not to wait for a lock, as with
-        NOWAIT."""
+        """Return True if a statement failed because the application chose not to wait for a lock, as with NOWAIT."""
         return is_lock_refusal(self._driver_error(error) or error, self._statement_of(error))
 
     def check_writable(self) -> None:

@@ -34,8 +34,7 @@ def keys_with_results(connection: Connection, runs: Sequence[str]) -> list[str]:
 
 
 def erase_results(connection: Connection, runs: Sequence[str]) -> None:
-    """Erase these runs' results from their receipts, and also the digests, from which a short input could be
-    guessed."""
+    """Erase these runs' results from their receipts, and the digests, from which a short input could be guessed."""
     sql = f"UPDATE {RECEIPTS} SET result = :erased, digest = NULL WHERE step_key IN :keys"
     for keys in _batches(keys_with_results(connection, runs)):
         connection.execute(sql, erased=ERASED, keys=keys)

@@ -85,8 +85,7 @@ def classify(vendor: str, error: BaseException) -> Failure:
 
 
 def is_from_connect_hook(error: BaseException) -> bool:
-    """Return True if an exception was raised in SQLAlchemy's `do_connect` hook, which may fetch a token, for
-    example."""
+    """Return True if an exception comes from SQLAlchemy's `do_connect` hook, which may fetch a token, for example."""
     return _has_frame(error, {("sqlalchemy.engine.create", "connect")})
 
 
@@ -127,7 +126,7 @@ def is_lock_refusal(error: BaseException, statement: str) -> bool:
 def has_passed_through(error: BaseException, owner: object) -> bool:
     """Return True if a method of `owner` is in an error's traceback.
 
-    That reveals which connection has raised it, which no ORM's errors say.
+    This reveals which connection raised the error, since the ORMs' exceptions do not say.
     """
     return any(frame.f_locals.get("self") is owner for frame, _ in walk_tb(error.__traceback__))
 

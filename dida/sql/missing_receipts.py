@@ -31,8 +31,7 @@ class ReceiptWarnings:
         self._logged: set[str] = set()
 
     def warn(self, template: str) -> None:
-        """Attach a warning to the current step or workflow, and log it. `template` is filled with the function's
-        name."""
+        """Fill `template` with the function's name, attach it to the current step or workflow, and log it once."""
         text = template.format(self._name)
         if (collect := collector.get()) is not None:
             collect(text)

@@ -25,7 +25,7 @@ MAX_COUNT_INTERVAL = 20.0
 
 
 class Oversight:
-    """One relay's link to the leader, which decides whether the relay may send.
+    """Reports one relay's state to the leader, executes the leader's commands, and checks if the relay may send.
 
     `ask` sends a request to the leader, and returns the JSON object of its reply.
     """
@@ -59,8 +59,7 @@ class Oversight:
         return bool(self.system) and administration.claim(self._db, self.system) == self.system
 
     def _report(self, problem: str) -> bool:
-        """Send one report, and execute the commands in the reply. Return True if another report should follow at
-        once."""
+        """Send one report, and execute the commands in the reply. Return True if another should follow at once."""
         try:
             backlog = self._inspect()
         except Exception as error:  # noqa: BLE001 - the status shows it

@@ -24,7 +24,7 @@ BATCH_SIZE = 500
 MAX_IDLE_SECONDS = 2_000_000
 """The cap on a transaction's idle timeout, since PostgreSQL stores its timeouts as 32-bit milliseconds."""
 FENCE_SECONDS = 5
-"""How long writing a fence waits for a step's open transaction on PostgreSQL.
+"""The lock timeout on PostgreSQL for writing a fence, which has to wait for a step's open transaction.
 
 After that, the run reports that it is waiting.
 """
@@ -104,7 +104,10 @@ class Receipt:
         return Row(*rows[0]) if rows else None
 
     def fence(self, rank: str) -> str | None:
-        """Return the step's committed result, or else block attempts below `rank` from committing and return None."""
+        """Return the step's committed result, or else block attempts below `rank` from committing and return None.
+
+        Raises Taken if other attempts keep changing the row.
+        """
         is_outermost = not self._db.in_transaction
         for _ in range(FENCE_TRIES):
             row = self.read()

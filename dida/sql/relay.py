@@ -60,8 +60,7 @@ class Relay:
         self._last_row_at = clock()
         self._writable_at = -inf
         self._sizes: dict[int, int] = {}
-        """The cached request sizes, by id, of the rows that were due in the last round, which may not have sent them
-        all."""
+        """The request sizes of the last round's due rows, by id. They are cached, since a round may not send all."""
         self._sending_problem = ""
         self._cleanup_problem = ""
         self.is_database_failing = False
@@ -69,8 +68,7 @@ class Relay:
 
     @property
     def problem(self) -> str:
-        """Why the relay cannot send or clean up rows, or an empty string. A refused row's error is stored in that
-        row."""
+        """Why the relay cannot send or clean up rows, or an empty string. A refused row stores its own error."""
         return self._sending_problem or self._stray_rows.problem or self._cleanup_problem
 
     def run_round(self) -> float:

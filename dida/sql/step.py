@@ -97,7 +97,11 @@ class StepTransaction:
         """The result of this attempt's latest call of the function, as JSON text and as a value."""
 
     def commit(self) -> str:
-        """Run the transaction until this or another attempt has committed, and return the receipt's result text."""
+        """Run the transaction, and return the result text in the receipt, whichever attempt has committed it.
+
+        Conflicts and lost connections are retried a limited number of times. Raises Unsettled if a later attempt has
+        fenced this one off.
+        """
         self._check_outermost()
         row = None
         for number in range(1, MAX_TRANSACTIONS + 1):
@@ -138,8 +142,7 @@ class StepTransaction:
         return value
 
     def _check_outermost(self) -> None:
-        """Warn if the step runs inside another transaction, or raise NonRetryable if it also asks for an isolation
-        level.
+        """Warn if the step runs inside another transaction. Raise NonRetryable if it also sets an isolation level.
 
         The step is then only a savepoint. That is expected in tests, where nothing is reported.
         """
@@ -219,7 +222,7 @@ class StepTransaction:
         return self._db.failure(leaf) is not None and not self._connection.has_raised(leaf)
 
     def _check_connected(self, connection: Connection) -> None:
-        """Raise the ORM's error if the step's connection is lost. Another one to its server may have noticed first."""
+        """Raise the ORM's error if the step's connection is lost, which a second connection may have noticed first."""
         try:
             connection.rows("SELECT 1")
         except Exception as error:

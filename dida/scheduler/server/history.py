@@ -37,7 +37,7 @@ MAX_DETAILS = 50
 AT_ONCE = 100
 """The most runs that are looked up in memory without yielding to the reactor.
 
-Each lookup may have to open another pack of ended runs.
+Each lookup may have to unpack another batch of ended runs.
 """
 
 
@@ -305,7 +305,7 @@ class History:
         return Ok((), {"deleted": len(places)} | ({"next": page["next"]} if "next" in page else {}) | self.warning)
 
     async def _erase_from_ledger(self, calls: dict[str, int], request: DeleteRuns) -> None:
-        """Erase called runs from the ledger, while the workflows that called them remain for now.
+        """Erase `calls`, runs that workflows have called, from the ledger. The workflows remain for now.
 
         A later round finds the calls' archive entries through those workflows.
         """

@@ -30,7 +30,7 @@ AGAIN = 1.0
 SLOW = 1.0
 """A save that takes more than this many seconds is logged as slow."""
 LONGEST = 10
-"""The seconds that one save may take before the disk counts as failed. A pause of this process counts as one."""
+"""The seconds that one save may take before the disk counts as failed. A process stall counts as one second."""
 DISK_FAILED = 74
 """The exit status after a disk failure. The disk's contents are then unknown, so no further reply may be sent."""
 
@@ -107,8 +107,7 @@ class Keeping:
         return self._put(Row(run.id, run.state != GOING_ON, encoded(kept(run, self._reactor.seconds()))))
 
     def drop(self, id: str) -> None:
-        """Replace a saved run with just its id, because it was deleted, or the ledger or another scheduler has it
-        now."""
+        """Replace a saved run with its id alone, once it is deleted or handed to the ledger or another scheduler."""
         self._put(Row(id, True, None))
 
     def _put(self, row: Row) -> Deferred[None]:

@@ -37,11 +37,10 @@ class LateInspections:
         self._catalog = election.environment.catalog
         self._asking: set[str] = set()
         self._ask_again_at: dict[tuple[str, str], float] = {}
-        """Maps a (version, worker) pair to the earliest time at which that worker may be asked about that version
-        again."""
+        """For each (version, worker), the earliest time at which the worker may be asked about the version again."""
 
     def tick(self, ledger: Ledger, now: float) -> None:
-        """Begin the inspections that are due."""
+        """Ask a suitable worker to import each needed version of the code whose task specs are incomplete."""
         jobs = ledger.jobs
         self._ask_again_at = {key: time for key, time in self._ask_again_at.items() if time > now}
         awaited = {jobs.labels.code_for(job) for backlog in jobs.active for job in backlog.set_aside()}

@@ -469,7 +469,7 @@ class SchedulerNode(ClientVerbs):
                     self.storage_client.add(StorageAddress.parse(str(each)))
 
     def _warn(self) -> None:
-        """Log the problems once, when all workers have reported."""
+        """Log the scheduler's problems once, when it has stopped waiting for the workers' reports."""
         if self.workers.all_reported and not self._warned:
             self._warned = True
             for note in self._notes:

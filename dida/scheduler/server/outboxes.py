@@ -38,11 +38,11 @@ class _Pending:
 
 
 class OutboxControl:
-    """Receives the relays' reports at the leader, and hands out pending commands in the replies.
+    """Receives the reports of the SQL outboxes' relays at the leader, and hands out pending commands in the replies.
 
-    `home` is the scheduler's data directory, empty in a cluster, or None if the scheduler has no disk. A system without
-    a disk must still have the same name after a restart, so it is named after its machine and its `place`, which is its
-    project or its URL.
+    `home` is empty with `--failover`, as in a cluster. Otherwise it is the scheduler's data directory, or None without
+    a disk. A system without a disk must still have the same name after a restart, so it is named after its machine and
+    its `place`, which is its project or its URL.
     """
 
     def __init__(

@@ -146,8 +146,7 @@ class Router:
             raise NotLeading(f"this standby cannot reach the leader: ask {leader}", object=referral)
 
     def _referral(self, leader: str) -> dict[str, object]:
-        """Return the error fields that redirect a client to the leader, or none unless the leader is still
-        committing."""
+        """Return the error fields that redirect a client to the leader, or {} if the leader no longer commits."""
         is_alive = self._election.standby == leader and self._now() < self._election.state.heard + COMMIT_GAP
         return {"leader": leader, REFERRAL: True} if is_alive else {}
 

@@ -24,7 +24,10 @@ class Watching(WaitingRoom[None]):
         self._runs = runs
 
     def watch(self, request: Changes) -> Answer:
-        """Reply with the runs that have changed. Unless it is a client's first request, wait for a change first."""
+        """Reply with the changed runs once there are any, or shortly before the request's deadline.
+
+        A client's first request is answered at once, as are those beyond `MAX_WATCHING`.
+        """
         if request.number is None or len(self) >= MAX_WATCHING:
             return self._changes(request)
         waiting = self.wait(str(request.number), max(request.deadline - EARLY, request.deadline / 2))

@@ -36,8 +36,7 @@ class Django(ApplicationDatabase):
             raise TypeError(f'dida.sql.Django takes an alias in DATABASES, such as "default", not {alias!r}')
         self.alias = alias
         self._inherited_pools: list[Any] = []
-        """The connection pools inherited through a fork. They are kept alive, since the parent owns their
-        connections."""
+        """The pools inherited through a fork. They are kept alive, since the parent owns their connections."""
         registry.register(self)
         commit_hooks.install()
 

@@ -25,12 +25,10 @@ class SessionConnection(Connection):
         self._session = session
         self._bind = bind
         self._used: sqlalchemy.Connection | None = None
-        """The SQLAlchemy connection last used. It is saved because the session does not return it after a failed
-        flush."""
+        """The last connection used. It is saved because the session does not return it after a failed flush."""
 
     def open(self, isolation: str | None) -> None:
-        """Connect a new session, with the given isolation level. Raises UserError if its engine is in AUTOCOMMIT
-        mode."""
+        """Connect a new session at this isolation level. Raises UserError if its engine is in AUTOCOMMIT mode."""
         options = {}
         if isolation and isinstance(self._bind, Engine) and self.vendor != "sqlite":
             options["isolation_level"] = isolation_sql(isolation)

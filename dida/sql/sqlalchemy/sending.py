@@ -32,8 +32,7 @@ class SentRow:
 
     def __init__(self) -> None:
         self.sender = _current_task_id()
-        """The id of the asyncio task that has sent the row, or 0. Only other tasks may wait for its run before the
-        commit."""
+        """The id of the asyncio task that sent the row, or 0. It must not wait for the run before the commit."""
         self.transaction: RootTransaction | None = None
         """The connection-level transaction in which the row was inserted, or None before the insert."""
 

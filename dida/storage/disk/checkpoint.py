@@ -69,7 +69,10 @@ CREATE INDEX IF NOT EXISTS names ON sessions (name);
 CREATE TABLE IF NOT EXISTS expired (number INTEGER PRIMARY KEY, name TEXT UNIQUE);
 CREATE TABLE IF NOT EXISTS state (what TEXT PRIMARY KEY, value TEXT) WITHOUT ROWID;
 """
-"""In older files `records` is WITHOUT ROWID, which gives every row above 1 kB another page. The queries suit both."""
+"""The SQL that creates a checkpoint's tables.
+
+In older files `records` is WITHOUT ROWID, which gives every row above 1 kB another page. The queries suit both.
+"""
 
 
 class _Rest(Struct):
@@ -109,10 +112,7 @@ def entries_of(content: bytes, where: Path) -> Iterator[Entry]:
 
 
 def _ascii_of_record(row: tuple[Any, ...]) -> bytes:
-    """Return exactly `ascii(row).encode()`, the input of stored checksums, but faster.
-
-    A value takes a third of the time.
-    """
+    """Return exactly `ascii(row).encode()`, the input of stored checksums, but escape the value three times as fast."""
     key, number, replica, value, id = row
     if not isinstance(value, str) or ("'" in value and '"' not in value):  # Python would use other quotes
         return ascii(row).encode()
@@ -145,7 +145,7 @@ def _for_reading(file: Path) -> sqlite3.Connection:
 
 
 class Checkpoint:
-    """An open checkpoint or backup file. Another process that needs it waits until it is closed.
+    """An open checkpoint or backup file. Another process that writes to it waits up to `WAIT` for it to be closed.
 
     The methods block, and may raise sqlite3.Error.
     """
