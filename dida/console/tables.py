@@ -46,9 +46,9 @@ def printable(text: str) -> str:
 def _aligned(
     rows: Iterable[Sequence[str]], right: Collection[int], width: int | None, whole: Collection[int] = ()
 ) -> tuple[list[str], list[str]]:
-    """Return two lists: each row's aligned cells except the last, as one string, and each row's last cell.
+    """Align a table's columns, except the last one. The first row is the header.
 
-    The first row is the header.
+    Returns two lists with an item for each row: its aligned cells as one string, and its last cell.
     """
     cells = [[printable(cell) for cell in row] for row in rows]
     most = None if width is None else MAX_CELL
@@ -371,7 +371,7 @@ def status_lines(
 
 
 def _trailing(text: str, beside: str) -> int:
-    """Return the number of trailing spaces in `text`, or 0 if no text follows it (`beside`)."""
+    """Return the number of spaces at the end of `text`, or 0 if `beside`, the text that follows it, is empty."""
     return len(text) - len(text.rstrip()) if beside else 0
 
 

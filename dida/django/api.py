@@ -20,8 +20,10 @@ BACKPORT = "django_tasks"
 
 
 class Library:
-    """The classes, signals and helpers that DIDA uses from one Tasks API. Raises ImportError if it is missing or too
-    old."""
+    """The classes, signals and helpers that DIDA uses from one Tasks API.
+
+    Raises ImportError if that API is missing or too old.
+    """
 
     def __init__(self, name: str) -> None:
         try:

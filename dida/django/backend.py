@@ -119,7 +119,7 @@ class Backend(api.DEFAULT.BaseTaskBackend):  # type: ignore[misc,name-defined]
             return uncommitted
 
     def check(self, **kwargs: Any) -> Iterator[Any]:
-        """Yield a Django system check error for each invalid setting. DIDA need not be running."""
+        """Yield Django system check errors for invalid `OPTIONS` and `QUEUES`. DIDA need not be running."""
         try:
             self.configured_outbox()
         except ImproperlyConfigured as problem:

@@ -36,8 +36,7 @@ _FOR_THREADS = (caches.borrow, databases.in_thread, databases.own_sync_thread)
 
 
 class Project(Integration):
-    """The worker's integration with a Django project: it runs its tasks and, except in tests, manages its
-    connections."""
+    """The worker's integration with a Django project. It runs the tasks and, except in tests, manages connections."""
 
     def __init__(self, name: str, worker: tuple[str, str], is_forking: bool = False, testing: bool = False) -> None:
         super().__init__(name, worker, is_forking, testing)
@@ -120,8 +119,8 @@ class Project(Integration):
     def with_tasks(self, found: list[object]) -> list[object]:
         """Return the declarations in `found`, plus an operator for each Django task.
 
-        It also records hints for the names that several tasks share and, except in tests, prepares the database and
-        cache connections.
+        A task's operator replaces a `@dida.operator` on the same function. This also records hints for the names that
+        several tasks share and, except in tests, prepares the database and cache connections.
         """
         if not self._testing:
             databases.enable_health_checks()
@@ -154,7 +153,8 @@ class Project(Integration):
     def hooks(self, target: Target, declared: Hooks) -> Hooks:
         """Return the application's hooks for an operator, combined with those for Django.
 
-        The middleware that manages connections is outermost, and the one that sends task signals is innermost.
+        The middleware that manages connections is outermost, and is left out in tests. The one that sends task signals
+        is innermost.
         """
         policy = policy_of(target, DEFAULT_TIMEOUT)
         middleware, on_abort = declared.middleware, declared.on_abort

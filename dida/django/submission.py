@@ -1,5 +1,7 @@
-"""Sends one call of a Django task to DIDA, directly or through an outbox. Its `TaskResult` has an id before it is
-sent."""
+"""Sends one call of a Django task to DIDA, directly or through an outbox.
+
+Its `TaskResult` has an id before it is sent.
+"""
 
 from __future__ import annotations
 

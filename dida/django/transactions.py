@@ -1,5 +1,7 @@
-"""Defers Django tasks that are enqueued in a database transaction until it commits, since a worker cannot see
-uncommitted rows."""
+"""Handles Django tasks that are enqueued in a database transaction, whose uncommitted rows a worker cannot see.
+
+Depending on `enqueue_on_commit`, such a task is deferred until the commit, or sent at once, by default with a warning.
+"""
 
 from __future__ import annotations
 

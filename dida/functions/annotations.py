@@ -27,8 +27,10 @@ class Field(NamedTuple):
     generated: bool = False
     """True if the field's default comes from a factory, and so may differ each time."""
     local: bool = False
-    """True if the field is declared as not being sent, as with pydantic's `exclude`, or a private `init=False`
-    field."""
+    """True if the field is not meant to reach the receiver.
+
+    That is a field with pydantic's `exclude`, or one with `init=False` that is private or excluded from comparison.
+    """
     computed: bool = False
     """True if the field has `init=False`, so that its class may recompute it on the receiving side."""
 

@@ -97,8 +97,7 @@ def _inner_columns(kind: type, parts: Column) -> list[Column]:
 
 
 def _outline(kind: type, parts: Column) -> list[Any]:
-    """Return the structure of containers without their values: the keys of dicts, or the lengths of lists and
-    tuples."""
+    """Return the structure of containers without their values: the keys of dicts, or the lengths of sequences."""
     if kind is dict:
         return list(map(list, parts))
     return list(map(len, parts)) if kind in (list, tuple) else []

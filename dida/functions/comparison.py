@@ -160,8 +160,7 @@ def _compared(sent: Any, received: Any) -> list[str]:
 
 
 def _declared(place: _Place) -> list[Any]:
-    """Return the annotation that `place` identifies and those nested in it, or an empty list if it cannot be
-    resolved."""
+    """Return the annotation that `place` identifies and those nested in it, or [] if it cannot be resolved."""
     try:
         return _declared_at(*place)
     except (NameError, KeyError, TypeError):  # a class in a function, an extra field, or unhashable metadata
@@ -174,7 +173,7 @@ def _declared_at(owner: Any, name: str) -> list[Any]:
 
 
 def _is_other_member(place: _Place, sent: Any, received: Any) -> bool:
-    """Return True if a value would arrive as a different type from its annotated union, and be unequal."""
+    """Return True if a value is sent as one type of a union, but would arrive as an unequal value of another."""
     for union in _declared(place):
         if get_origin(union) in (Union, UnionType):
             members = [get_origin(base) or base for base, _ in map(unwrap, get_args(union))]
@@ -207,8 +206,7 @@ def _are_related(sent: type, received: type) -> bool:
 
 
 def _same_key(sent: Any, received: Any) -> bool:
-    """Return True if two dict keys are equal, or if just one is a string, since JSON converts keys to and from
-    strings."""
+    """Return True if two dict keys are equal, or if only one is a string, since JSON turns keys into strings."""
     return isinstance(sent, str) != isinstance(received, str) or bool(sent == received)
 
 

@@ -40,8 +40,7 @@ def with_defaults(root: Any) -> Any:
 
 
 def _complete(kind: type, records: list[Any]) -> Iterator[list[Any]]:
-    """Copy the defaults onto instances of one class, and yield for each field the list of its values in all
-    instances."""
+    """Copy the defaults onto instances of one class. For each field, yield the list of its values in all of them."""
     namespaces = []
     if hasattr(kind, "__dataclass_fields__") and hasattr(records[0], "__dict__"):
         namespaces = [record.__dict__ for record in records]

@@ -26,9 +26,9 @@ from dida.protocols.wire.live import BEGUN, DECISION, DELIVERED
 from dida.protocols.wire.messages import FIRST
 
 MAX_TRIES = 360
-"""How often a step tries to reach the leading scheduler with a record, each time for up to one storage deadline.
+"""How many times a step tries to reach the leading scheduler with a record, for up to one storage deadline each.
 
-Giving up makes the step fail if its record was stored after all.
+It is high because a step that gives up fails if its record was stored after all.
 """
 
 
@@ -42,7 +42,7 @@ class Decision(NamedTuple):
 
 
 def begin(context: Context, timeout: float | None, is_repeatable: bool) -> bool:
-    """Record that the step's real work is about to start. Return False if it has started before, and is not repeatable.
+    """Announce that the step's real work is about to start. Return False if it started before and is not repeatable.
 
     From here on, if this attempt is lost, the worker tells the next one how (`StepLink.ending`). Raises DidaError.
     """

@@ -239,8 +239,10 @@ class Definition:
     False for a framework's task that accepts any type hints and has no DIDA options, since it cannot be invalid.
     """
     reads_ending = False
-    """True for a framework adapter's operator that itself handles a lost attempt or finished run
-    (`StepLink.ending`)."""
+    """True if the operator itself handles earlier failures and cancellations, as a framework adapter's does.
+
+    It reads them from `StepLink.ending`.
+    """
     on_failure: Callable[..., Any] | None = None
     """The operator or flow that is queued when a step has failed for good."""
     tolerates_invalid_hook = False
@@ -332,8 +334,7 @@ class Definition:
 
     @cached_property
     def signature(self) -> Signature:
-        """The function's signature, which encodes and decodes its arguments. Raises UserError if it is not
-        supported."""
+        """The function's signature, which encodes and decodes its arguments. Raises UserError if it is unsupported."""
         return self._signature(legacy=False)
 
     @cached_property
@@ -352,8 +353,7 @@ class Definition:
         return self
 
     def hook_problem(self) -> str:
-        """Return why the `on_failure` hook cannot be called with a `Failure`, or an empty string if nothing is
-        wrong."""
+        """Return why the `on_failure` hook cannot be called with a `Failure`, or "" if nothing is wrong."""
         if self.on_failure is None:
             return ""
         hook = definition_of(self.on_failure)
@@ -478,8 +478,7 @@ def _end_of(path: str) -> str:
 
 
 def call_info(targets: Sequence[object], form: str = "", shape: str = "") -> CallInfo | None:
-    """Return the metadata that a worker needs for a call of these functions, classes or names, or None if there is
-    none."""
+    """Return the metadata that a worker needs to call these functions, classes or names, or None if it needs none."""
     files = {name_of(each): file for each in targets if (file := file_of(each))}
     sensitive = any(map(is_sensitive, targets))
     return CallInfo(form, files, sensitive=sensitive, shape=shape) if form or shape or files or sensitive else None

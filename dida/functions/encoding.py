@@ -129,8 +129,7 @@ class Codec:
         return (lambda text: with_defaults(read(text))) if has_defaults else read
 
     def decode(self, text: str, what: str) -> Any:
-        """Decode a text into a value of this codec's type. Raises InvalidValue, which names `what` and the invalid
-        field."""
+        """Decode a text into this codec's type. Raises InvalidValue, which names `what` and the invalid field."""
         if type(text) is Packed:
             if self.is_bytes and (content := raw_bytes(text)) is not None:
                 return content
@@ -173,8 +172,7 @@ class Codec:
         return InvalidValue(f"invalid {what}: {why}")
 
     def decode_string(self, text: str, what: str) -> Any:
-        """Decode a text that the sender passed as a `str`. It is parsed as JSON only if the type does not accept that
-        string."""
+        """Decode a text that was sent as a `str`. It is parsed as JSON only if the type rejects it as a string."""
         if self.is_text:
             return self.decode(text, what)
         with suppress(InvalidValue):
@@ -188,8 +186,7 @@ class Codec:
         return value
 
     def stabilize(self, value: Any, text: str, recorded: Generated | None) -> tuple[Any, Generated]:
-        """Make the defaults that factories generated in a decoded value repeatable. Return the value and those
-        defaults.
+        """Make a decoded value's factory-generated defaults repeatable. Return the value and those defaults.
 
         Defaults that were `recorded` earlier are applied. Otherwise the value's own are returned for recording.
         """
@@ -199,7 +196,11 @@ class Codec:
         return value, []
 
     def encode(self, value: Any, what: str) -> str:
-        """Encode a value as text. Raises InvalidValue if it has the wrong type, or would not survive the round trip."""
+        """Encode a value as text.
+
+        Raises InvalidValue if it has the wrong type, or if decoding would change it unacceptably. A minor change, such
+        as rounding, gives a warning.
+        """
         if isinstance(value, str) and type(value) is not str and (self.is_text or self.is_untyped):
             value = as_base_type(value)
         if self.is_text:
@@ -220,8 +221,10 @@ class Codec:
         return self.encode_json(value, what)
 
     def encode_large(self, value: Any, what: str, limit: int = MAX_INLINE) -> str:
-        """Encode an argument or a result like `encode`, but turn bytes over `limit` into a blob reference with its
-        content."""
+        """Encode an argument or a result like `encode`, except that bytes over `limit` become a blob reference.
+
+        Their content stays attached to the reference (`Packed`).
+        """
         return (self.is_bytes and pack_bytes(value, what, limit)) or self.encode(value, what)
 
     def encode_json(self, value: Any, what: str) -> str:
@@ -245,8 +248,10 @@ class Codec:
         return to_json(value, what) if self._to_data is None else self._dump_with_pydantic(self._to_data, value, what)
 
     def _dump_with_pydantic(self, to_data: Callable[[Any], Any], value: Any, what: str) -> str:
-        """Return a value's JSON from `to_json`, which sorts sets, or from pydantic if that would not be read back
-        correctly."""
+        """Return a value's JSON, preferably from `to_json`, which sorts sets.
+
+        If that would not be read back correctly, pydantic's serializer is tried.
+        """
         try:
             text = to_json(value, what)
         except InvalidValue as problem:
@@ -294,8 +299,7 @@ class Codec:
             raise InvalidValue(f"invalid {what}: {_described(refused)}")
 
     def _refused(self, changes: list[Difference], received: Any, what: str) -> Difference | None:
-        """Return the round-trip difference that makes a value unacceptable. If there is none, warn about the
-        differences."""
+        """Return the round-trip change that makes a value unacceptable. If there is none, warn about the changes."""
         sent_fields = [each for each in changes if not each.is_computed]
         for found in sent_fields:
             if not (self._is_result or found.is_adjustment):
@@ -317,8 +321,7 @@ class Codec:
         return [each for each in found if not (each.is_time_zone or each.is_base64)]
 
     def change(self, value: Any, what: str, write: Writer = dump) -> str:
-        """Describe how a round trip would change a value unacceptably, or return "" if it would not. Raises
-        InvalidValue."""
+        """Describe how a round trip would change a value unacceptably, or return "". Raises InvalidValue."""
         received = self.decode_json(to_json(value, "the value", write), "the value")
         refused = self._refused(self._changes(value, received), received, what)
         return "" if refused is None else _described(refused)

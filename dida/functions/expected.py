@@ -26,5 +26,8 @@ def _counts_as(problem: BaseException, kind: type[BaseException]) -> bool:
 
 
 def wants_retry(problem: BaseException, expected: Kinds, retry_on: Kinds) -> bool:
-    """Return True if an expected error matches a `retry_on` class that is an `expected` class or a subclass of one."""
+    """Return True if an expected error should still be retried, because `retry_on` names it.
+
+    Only a `retry_on` class that is an `expected` class, or a subclass of one, counts.
+    """
     return is_expected(problem, tuple(kind for kind in retry_on if issubclass(kind, expected)))

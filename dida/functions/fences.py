@@ -21,7 +21,7 @@ from dida.protocols.wire.live import COMMITTED, IN_DOUBT, ROLLED_BACK
 from dida.protocols.wire.results import AttemptId
 
 NO_RANK = "0/0/0/"
-"""The rank (position in the order of attempts) of an attempt that the scheduler's ledger does not know.
+"""The placeholder rank of an attempt that the scheduler's ledger does not know. Ranks order a step's attempts.
 
 Such a step still stores its result in the database, but the outcome of its earlier attempts is never settled.
 """
@@ -39,8 +39,7 @@ It reads the result from the step's receipt, or else makes sure that there is a 
 
 
 class Interrupted(NonRetryable):
-    """Raised to abort an attempt that must not commit. The run reports the cause of the interruption, not this
-    error."""
+    """Aborts an attempt that must not commit. The run reports the cause of the interruption, not this error."""
 
 
 def rank_of(attempt: AttemptId) -> str:

@@ -1,8 +1,8 @@
-"""Detects a decorator without `functools.wraps` that hides a function's `@db.transaction` marker, so that its SQL could
-commit twice.
+"""Detects a decorator without `functools.wraps` that hides a function's `@db.transaction` marker.
 
-Most wrappers hold a reference to the function, and are refused when the operator is defined. The others are detected
-when a step calls the function, because its name then refers to a task that is not an SQL step.
+Without the marker, the function's SQL could commit twice. Most wrappers hold a reference to the function, and are
+refused when the operator is defined. The others are detected when a step calls the function, because its name then
+refers to a task that is not an SQL step.
 """
 
 from __future__ import annotations

@@ -122,8 +122,10 @@ def unsupported(kind: Any) -> str:
 
 
 def json_base(kind: Any) -> type:
-    """Return the built-in type as which a path or a scalar's subclass is encoded. Raises TypeError for any other
-    class."""
+    """Return the built-in type that represents a path class, or a subclass of a scalar type, in JSON.
+
+    Raises TypeError for any other class.
+    """
     base = str if isinstance(kind, type) and issubclass(kind, PurePath) else scalar_base(kind)
     if base is None:
         raise TypeError(unsupported(kind))

@@ -20,14 +20,12 @@ key_suffix: ContextVar[str] = ContextVar("key_suffix", default="")
 """A suffix for `ctx.idempotency_key`. `dida debug` sets it, so that no outside service mistakes its calls for the real
 run's."""
 on_task_error: ContextVar[Callable[[BaseException], None] | None] = ContextVar("on_task_error", default=None)
-"""A callback with which `dida.testing` receives a task's exception, which the task's framework would otherwise
-swallow."""
+"""A callback with which `dida.testing` receives a task's exception before the task's framework swallows it."""
 _entered: WeakValueDictionary[int, StepLink] = WeakValueDictionary()
 
 
 def running_steps() -> list[StepLink]:
-    """Return the links of all attempts that are running in this process, for a thread that cannot tell which is its
-    own."""
+    """Return the links of all attempts running in this process, for a thread that cannot tell which is its own."""
     return [link for reference in _entered.valuerefs() if (link := reference()) is not None and not link.ended]
 
 
@@ -40,7 +38,7 @@ def separate_decimal_context() -> None:
 
 
 class Durability(IntEnum):
-    """Whether a step's run is durable, and whether it supports `ctx.emit`, `ctx.once` and `Wait` (`LIVE`)."""
+    """The kind of a step's run: not durable, durable, or durable with `ctx.emit`, `ctx.once` and `Wait` (`LIVE`)."""
 
     PLAIN = 0
     DURABLE = 1
@@ -72,8 +70,7 @@ class StepLink:
         self.caller = caller
         """The id of the flow that has called the step's run, if one has."""
         self.emit: Callable[[str, tuple[str, ...]], object] = lambda value, once: None
-        """Sends an item of `ctx.emit` to the worker without waiting, with the names of the enclosing `ctx.once`
-        calls."""
+        """Sends a `ctx.emit` item to the worker without waiting, with the names of the enclosing `ctx.once` calls."""
         self.attempt = attempt
         self.started = started
         """The start of the run, in seconds since 1970."""
@@ -106,11 +103,11 @@ class StepLink:
         See `dida.worker.runner.sends.Sends.awaiting_run`.
         """
         self.ending: tuple[str, str] | None = None
-        """The kind and description of an earlier failure or cancellation that the step's code could not observe, or
-        None.
+        """The kind and description of an earlier failure or cancellation that the step's code could not observe.
 
-        It tells how an earlier attempt on this worker was lost after it had called `on_begin`. In an epilogue, which
-        cleans up after another run, it tells how that run ended.
+        It tells how an earlier attempt on this worker was lost after it had called `on_begin`, or why the step is being
+        settled (`is_settling`). In an epilogue, a run that reacts to another run's failure or cancellation, it tells
+        how that run ended. Otherwise it is None.
         """
         self.identity: AttemptId | None = None
         """This attempt's id in the scheduler's ledger. None unless the step may record its outcome

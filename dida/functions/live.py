@@ -25,7 +25,7 @@ from dida.protocols.wire.live import MAX_ONCE, MAX_VALUE, NEEDS_DURABLE, NEEDS_U
 from dida.protocols.wire.messages import Request
 
 LEADER_TRIES = 6
-"""How often `ctx.once` tries to reach the leading scheduler, each time for up to one storage deadline."""
+"""How many times `ctx.once` tries to reach the leading scheduler, for up to one storage deadline each."""
 _KNOWN_TYPES = {each.__name__: each for each in (UUID, datetime, date, time, timedelta, Decimal, bytes)}
 """The non-JSON result types that `ctx.once` can record and restore without a return annotation, by name."""
 

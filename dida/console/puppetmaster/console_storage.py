@@ -124,7 +124,7 @@ class ConsoleStorage:
 
     @property
     def after(self) -> Timestamp:
-        """The timestamp of all updates that the console has seen, on which a run that starts now depends."""
+        """The timestamp that covers all updates which the console has seen. A run that starts now depends on them."""
         return dict(self._client.after) if self._client is not None else {}
 
     def on_result(self, result: RunResult) -> None:

@@ -39,7 +39,7 @@ class DebugCommands(NodeCommands):
         return ok(id="puppetmaster", role="puppetmaster", pid=os.getpid(), ready=True)
 
     def cmd_debug(self, request: Request) -> Answer:
-        """There is no more to report."""
+        """Acknowledge a `debug` request without doing anything, since the console has nothing more to report."""
         return ok()
 
     def cmd_output(self, request: Output) -> Answer:

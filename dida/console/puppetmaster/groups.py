@@ -26,8 +26,7 @@ class StorageGroups:
     def __init__(self) -> None:
         self._has_begun = False
         self._groups: Shards | None = None
-        """The division into groups. None until the first node starts, or if no node of an attached system has reported
-        it."""
+        """The replica groups. None until the first node starts, or if no node of an attached system reported them."""
         self._first: dict[int, StorageAddress] = {}
         """The initial members by replica number, each with its latest address, including those that have exited."""
 

@@ -107,7 +107,7 @@ def check_cut(nodes: Iterable[NodeSpec], is_allowed: bool) -> None:
 
 
 def check_not_cut(command: NodeSpec, cut: Iterable[NodeSpec]) -> None:
-    """Raise UserError if a new node would have the id or the address of a node that a network cut has isolated."""
+    """Raise UserError if a new node would have the id or the address of a node on either side of a network cut."""
     for node in cut:
         if node.id == command.id or place_of(node.address) == place_of(command.address):
             raise UserError(f"{node.id} is cut, which a new process would forget: heal first")

@@ -1,5 +1,7 @@
-"""Waits for storage nodes to reconnect after a network partition is healed and before the session exits, so that the
-updates they discard are saved and reported."""
+"""Gives storage nodes a few seconds to reconnect after a network partition is healed, before the session exits.
+
+That lets them save and report the updates that they discard.
+"""
 
 from __future__ import annotations
 

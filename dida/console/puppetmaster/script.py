@@ -70,7 +70,7 @@ def first_members(lines: Iterable[Line]) -> tuple[NodeCommand, ...]:
 
 
 def leading_block(lines: Iterable[Line]) -> list[Line]:
-    """Return the lines before the first command that neither starts nodes nor only observes them."""
+    """Return a script's opening lines, up to the first command that does more than start or observe nodes."""
     return list(takewhile(lambda line: line.command is None or command_of(line).may_lead, lines))
 
 

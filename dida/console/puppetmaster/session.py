@@ -148,7 +148,7 @@ class Session(ConsoleListener):
                 self.reactor.stop()
 
     def stop(self) -> Deferred[None]:
-        """Shut the session down, and stop its nodes unless `--keep` was given.
+        """Shut the session down, and stop the nodes that it has started, unless `--keep` was given.
 
         The Deferred fires when the output has been written, or that has timed out.
         """
@@ -223,8 +223,7 @@ class Session(ConsoleListener):
         self._end(failed=True)
 
     async def _attach(self) -> bool:
-        """Attach to the running system that `--attach` names, if any. If that fails, end the session and return
-        False."""
+        """Attach to the running system that `--attach` names, if any. On failure, end the session and return False."""
         if not self.options["attach"]:
             return True
         found = RunningSystem(self.reactor, self.options["attach"], self.options["pcs"])

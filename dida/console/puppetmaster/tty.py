@@ -53,8 +53,7 @@ class TerminalMode:
         self._raw = False
 
     def raw(self) -> None:
-        """Switch to raw mode, in which each key, even Ctrl-C, arrives at once and without echo. Output is
-        unaffected."""
+        """Switch the input to raw mode, in which each key, even Ctrl-C, arrives at once and without echo."""
         if self._raw:
             return
         with suppress(termios.error):  # the terminal is gone, or a signal ends the job while it is stopped

@@ -17,11 +17,14 @@ from dida.errors import Unavailable
 from dida.machine.pcs.messages import Elsewhere
 
 MAX_OWNERS = 100
-"""The limit on open `own` requests, and also on owners that have reported nodes at other PCSs."""
+"""The most `own` (keep-alive) requests that may be open, and the most owners that may report nodes at other PCSs."""
 
 
 class Owners:
-    """Tracks the live owners, and calls `on_gone` for one that has had no open `own` for `orphaned` seconds."""
+    """Tracks which owners of nodes are alive, by their open `own` (keep-alive) requests.
+
+    `on_gone` is called for an owner that has had none for `orphaned` seconds.
+    """
 
     def __init__(self, reactor: Any, on_gone: Callable[[str], None], orphaned: float) -> None:
         self._reactor = reactor

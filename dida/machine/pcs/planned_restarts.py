@@ -10,9 +10,10 @@ from attrs import define
 from dida.machine.pcs.messages import NodeEntry
 
 MAX_GAP = 10.0
-"""The most seconds from a node's exit to its new start for which it counts as restarting, unless it is a worker.
+"""How many seconds a node other than a worker still counts as restarting while no new process has been started.
 
-The limit is short because senders wait for such a node, and the command that restarts it may have died.
+They count from the old process's exit. The limit is short because senders wait for such a node, and the command that
+restarts it may have died.
 """
 
 

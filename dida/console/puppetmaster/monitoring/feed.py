@@ -53,8 +53,11 @@ class Feed(LinkListener):
         return self._fetch()
 
     def fetch(self) -> Deferred[None]:
-        """Ask the node for its events up to now. The Deferred fires once they are passed on, or the request has
-        failed."""
+        """Ask the node for its events up to now.
+
+        The Deferred fires once they have been passed to `on_events`, or the request has failed. It fires at once if the
+        node is disconnected or has refused monitoring.
+        """
         if self.is_refused or self._link.client is None:
             return succeed(None)
         return self._fetch()

@@ -29,7 +29,7 @@ from dida.protocols.monitor.text import line_of
 from dida.protocols.wire.monitor import CLIENT, DEFAULT_TOPICS, REPLY, REQUEST, VIEWS, Event
 
 ROUND_TIMEOUT = 1.0
-"""The seconds to wait for a node's events when all nodes are polled. A slower node's are shown later, out of order."""
+"""The seconds to wait for replies when all nodes are polled. Events that come later are shown out of order."""
 START_TIMEOUT = 5.0
 """The most seconds that a command waits for a node to start recording its messages."""
 

@@ -17,15 +17,14 @@ _Key = tuple[str, ...]
 
 
 class Repeats:
-    """Remembers the rows of one diagram."""
+    """Remembers the rows of one sequence diagram, in order to recognize events that repeat them."""
 
     def __init__(self) -> None:
         self._seen: set[_Key] = set()
         self._since_change: dict[_Key, int] = {}
         self._since_news: dict[_Key, int] = {}
         self._requests: dict[_Key, str] = {}
-        """The text of the latest request for each topic, sender and receiver. It distinguishes identical `ok`
-        replies."""
+        """The latest request's text by topic, sender and receiver. It distinguishes identical `ok` replies."""
 
     def row_for(self, event: Event, next_row: int) -> int:
         """Return the number of the row that an event repeats, or else `next_row`."""
