@@ -493,7 +493,10 @@ class LineServer(Protocol):
     def _await(
         self, tag: str | None, request: Request, answer: Deferred[Reply] | LateReply, ignored: Sequence[str]
     ) -> None:
-        """Send the reply when `answer` fires. If that is not within `GRACE` of the request's deadline, cancel it."""
+        """Send the reply when `answer` fires, and cancel `answer` if it is still pending `GRACE` after the deadline.
+
+        A fast-path request has no such timeout here, since the node enforces its deadline.
+        """
         self._waiting[answer] = request.held
         if tag is None:
             self._turn_taken = True
@@ -877,7 +880,7 @@ class NodeCommands:
         return None
 
     def cmd_help(self, request: Help) -> Answer:
-        """Reply to the tagged form; the connection replies to the untagged one with a text."""
+        """Answer a tagged `help` with the usage of the verbs. `LineServer` answers an untagged one with plain text."""
         return Ok((), {form.verb: form.usage for form in verb_help.forms_for(request.verb, self.vocabulary)})
 
     def cmd_ping(self, request: Ping) -> Answer:
@@ -889,7 +892,7 @@ class NodeCommands:
         return None
 
     def cmd_auth(self, request: Auth) -> Answer:
-        """Reply that nothing is needed here; where a port has TLS its connections judge tokens."""
+        """Reply that this port needs no token. On a port with TLS, the connection answers `auth` itself."""
         return Ok((), {"auth": "none"})
 
     def cmd_quit(self, request: Quit) -> Answer:

@@ -67,7 +67,10 @@ class LinkWatch:
         self.witness.stop()
 
     def suspect(self, address: Address) -> None:
-        """Record a failure to reach an address, and start probing it until it answers or the failure is stale."""
+        """Record a failure to reach an address, and probe it until it answers or the failure is stale.
+
+        A new address is ignored while `MAX_SUSPECTS` are being probed.
+        """
         now = self._reactor.seconds()
         if address in self._suspects:
             self._suspects[address].outage.failed_at = now

@@ -8,7 +8,7 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.logger import Logger
 
 LOG_INTERVAL = 60.0
-"""The least seconds between two identical log messages."""
+"""The minimum time between two identical log messages, in seconds."""
 MAX_LOGGED = 1000
 """The most distinct messages that are logged within `LOG_INTERVAL`."""
 

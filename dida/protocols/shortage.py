@@ -58,8 +58,10 @@ def raise_descriptor_limit() -> None:
 
 
 def lack_of_descriptors() -> str:
-    """Return the resource's name for an error message if only the reserved descriptors are left, else an empty
-    string."""
+    """Check whether only the reserved file descriptors are left.
+
+    Return the name of the exhausted resource if so, and otherwise an empty string.
+    """
     if WINDOWS:
         return ""
     limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]

@@ -124,7 +124,7 @@ def close(transport: Any) -> None:
 
 
 def flush(transport: Any) -> None:
-    """Hand TCP the small writes that Twisted's client-side TLS buffers until the next reactor iteration."""
+    """Flush the small writes that Twisted's TLS client would otherwise buffer until the next reactor iteration."""
     aggregator = getattr(transport, "_aggregator", None)  # the only public way is to close the connection
     if aggregator is not None:
         aggregator.flush()

@@ -29,7 +29,10 @@ NO_MAJORITY = (
 
 
 async def change_servers(reactor: Any, folder: MachineFolder, request: ChangeServers) -> None:
-    """Add or remove a server, and wait until that is committed and this machine has the new list. Raises DidaError."""
+    """Add or remove a server, and wait until that is committed and this machine has the new list.
+
+    Raises BadRequest if the change is refused, and Unavailable after `CHANGE_TIMEOUT`, when it may still be pending.
+    """
     request = replace(request, deadline=ASK_TIMEOUT)
     ends = reactor.seconds() + CHANGE_TIMEOUT
     pool = ConnectionPool(reactor)

@@ -1,4 +1,4 @@
-"""Finds the system that a client should connect to, from the environment, the project's `.dida`, or the profile."""
+"""Finds the system for a client that names none: from the environment, the project's `.dida`, or the profile."""
 
 from __future__ import annotations
 

@@ -78,8 +78,10 @@ class Audience:
             self.readers[connection].end()
 
     def _make_room(self) -> bool:
-        """Return True if there is room for a new reader, if need be by dropping a half-closed one, which may be
-        gone."""
+        """Return True if there is room for a new reader.
+
+        At the limit, a reader whose connection is half closed is dropped to make room, since it may be gone.
+        """
         if len(self.readers) < MAX_READERS:
             return True
         for reader in self.readers.values():

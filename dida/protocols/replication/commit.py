@@ -85,8 +85,8 @@ class Prepare(PeerMessage, frozen=True):
 class Grant(Struct, frozen=True):
     """A member's vote on one transaction in a `prepare` message.
 
-    It says that the key is locked and the record prepared, or gives the member's newest version of the key, or says
-    that the update was executed before.
+    Usually the key is now locked, and the vote says that the record is prepared or gives the key's newest version. The
+    member refuses an update that was executed before, is fenced, or is outdated.
     """
 
     prepared: bool = False

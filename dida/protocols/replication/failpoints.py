@@ -45,9 +45,10 @@ def check_name(name: str) -> str:
 
 
 class CrashAt(Request, frozen=True, kw_only=True):
-    """The crash is armed while this request is open. The reply comes when the failpoint is reached.
+    """Makes a node kill itself at a failpoint. The reply comes when that is reached.
 
-    It is a verb of its own, because an older node would ignore a member of `crash` and die at once.
+    The crash is armed only while this request is open. It is a verb of its own, because an older node would ignore a
+    new field of `crash` and die at once.
     """
 
     usage: ClassVar[str] = "crash-at FAILPOINT [COUNT]"

@@ -98,10 +98,10 @@ class View(Struct, frozen=True):
     found: tuple[PreparedId, ...] = ()
     """The prepared records that are committed when the view begins, in commit order."""
     era: Counter = 0
-    """A counter that outranks `number` when views are compared.
+    """A counter that outranks `number` when views are compared, so that state which was given up cannot come back.
 
-    It is raised when a group starts without all members of its last view, so that state which is given up then cannot
-    come back.
+    It is raised when a group starts without all members of its last view, or when a view of a higher rank must give
+    way, as after a partition.
     """
     lineage: str = ""
     """The name of the group, which stays the same from its first view on. A restore from a backup starts a new one."""

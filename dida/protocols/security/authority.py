@@ -324,7 +324,10 @@ def _authority(folder: Path) -> tuple[x509.Certificate, Any]:
 
 
 def _key_identifier(authority: Any) -> x509.AuthorityKeyIdentifier:
-    """Copy the CA's own identifier if it has one, because tools compute it in different ways."""
+    """Return the extension that identifies the CA's key in an issued certificate.
+
+    It copies the CA's own identifier if there is one, because tools compute it in different ways.
+    """
     try:
         own = authority.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value
     except x509.ExtensionNotFound:

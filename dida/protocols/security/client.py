@@ -107,9 +107,9 @@ class Access(Struct):
         return cls(context)
 
     def check(self, host: str, certificate: Any, is_gateway: bool = False) -> Identity | None:
-        """Return the identity in a server's certificate, as `getpeercert` returns it, or None if verification is off.
+        """Return the identity in a server's certificate, or None if verification is off.
 
-        Raises UserError if the server is not a node of the cluster.
+        `certificate` is the result of `getpeercert`. Raises UserError if the server is not a node of the cluster.
         """
         if self.context is not None and not self.context.verify_mode:
             return None

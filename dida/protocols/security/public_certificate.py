@@ -14,7 +14,7 @@ from dida.protocols.security.authority import load_all, load_key
 from dida.protocols.security.files import Watched
 
 NOTICE = 14 * 86_400.0
-"""How many seconds before a certificate's expiry the warning begins, but no earlier than its lifetime's last fifth."""
+"""How many seconds before a certificate expires a warning is shown, but at most a fifth of its lifetime."""
 
 
 class PublicCertificate:

@@ -14,7 +14,10 @@ from msgspec import Meta
 from dida.protocols.wire.messages import Request
 
 CallId = Annotated[str, Meta(max_length=220)]
-"""A generated id or a user's idempotency key, or empty. In a call of several requests, a number may follow a space."""
+"""A call's idempotency key, either generated or given by a user. It may be empty.
+
+If the call needs several requests, `id_of_round` appends a space and a number.
+"""
 REPLAYED = "replayed"
 """The field that marks a reply as a copy of the original reply to an earlier call with the same id."""
 

@@ -62,7 +62,7 @@ LATE_REPORT_WINDOW = 5.0
 RECOVERY_DELAY = 1.0
 """The seconds from the loss of a worker until other workers take over its steps."""
 HOP_TIMEOUT = 5.0
-"""The seconds that a worker or scheduler has to acknowledge a request from another node, such as `execute`."""
+"""The seconds that a worker or scheduler waits for the reply to a short request, such as `execute`."""
 MAX_AGO = 86_400.0
 """The cap on the age that a delayed report states (`ago`), in seconds."""
 TRANSIENT = (errors.UNAVAILABLE, errors.TIMED_OUT, errors.UNKNOWN_VERB)
@@ -110,8 +110,10 @@ class Parent(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     caller: str = ""
     """The workflow that has called the durable run, if any."""
     admitted: Counter | None = None
-    """The number of the epoch whose first attempt has already passed the rate limits, after waiting in the
-    scheduler."""
+    """The number of the epoch whose first attempt needs no `permit`, or None.
+
+    It is set after the step has waited in the scheduler, where the rate limits have already allowed that attempt.
+    """
     runners_lost: Counter = 0
     """How often the step's runner process had been lost before the step was postponed."""
     decides: bool = False
@@ -149,7 +151,7 @@ class Postponement(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
 
 
 class Execute(Request, frozen=True, kw_only=True):
-    """The request that travels from worker to worker; `next` is the position to execute."""
+    """The request to execute a run's step at position `next`. It travels from worker to worker along the chain."""
 
     usage: ClassVar[str] = "execute"
     about: ClassVar[str] = "execute the next operator of {meta, input, next, size, chain, left}"
@@ -277,7 +279,7 @@ class AddWorker(Request, frozen=True):
 
 
 class Register(Request, frozen=True):
-    """Sent on each connection, and every few seconds."""
+    """A worker's registration with a scheduler. It is sent on each connection, and every few seconds."""
 
     usage: ClassVar[str] = "register ID URL"
     speaks_for: ClassVar[str] = "id"
@@ -302,7 +304,7 @@ class AddStorage(Request, frozen=True):
 
 
 class Completed(Request, frozen=True, kw_only=True):
-    """An operator was executed, and the request goes on."""
+    """A worker's report that it has executed one step, and that the run continues with the next."""
 
     usage: ClassVar[str] = "completed"
     about: ClassVar[str] = (
@@ -334,7 +336,7 @@ class Completed(Request, frozen=True, kw_only=True):
 
 
 class Returned(Request, frozen=True, kw_only=True):
-    """Updates were lost, and the run goes back to the step at `position`."""
+    """A worker's report that storage updates were lost, so that the run is rewound to the step at `position`."""
 
     usage: ClassVar[str] = "returned"
     about: ClassVar[str] = "from a worker: {run, position, round, reason}"
@@ -347,7 +349,7 @@ class Returned(Request, frozen=True, kw_only=True):
 
 
 class Superseded(Request, frozen=True, kw_only=True):
-    """An execution of a run was refused by the storage, because another one goes on; it has stopped."""
+    """A worker's report that it has stopped executing a run, because the storage accepts only a newer execution."""
 
     usage: ClassVar[str] = "superseded"
     about: ClassVar[str] = "from a worker: {run, position, epoch, by}"
@@ -359,7 +361,7 @@ class Superseded(Request, frozen=True, kw_only=True):
 
 
 class Reassign(Request, frozen=True, kw_only=True):
-    """Another worker is wanted for a step: its worker refuses or can't be reached."""
+    """Asks the scheduler for another worker for a step, because the planned one refuses it or cannot be reached."""
 
     usage: ClassVar[str] = "reassign"
     about: ClassVar[str] = "from a worker: ok WORKER HOST PORT ATTEMPT {epoch} for {run, position, round, avoid, epoch}"
@@ -374,7 +376,7 @@ class Reassign(Request, frozen=True, kw_only=True):
 
 
 class Ended(Request, frozen=True, kw_only=True):
-    """The last operator was executed; `chain` has all outputs."""
+    """A worker's report that it has executed a run's last step. `chain` has all outputs."""
 
     usage: ClassVar[str] = "ended"
     about: ClassVar[str] = "from the last worker: {run, chain, after, ago, printed}"
@@ -405,7 +407,7 @@ class Ended(Request, frozen=True, kw_only=True):
 
 
 class Failed(Request, frozen=True, kw_only=True):
-    """The run can't go on; `chain` is what was executed before."""
+    """A worker's report that a run cannot continue at `position`. `chain` has the steps that were executed before."""
 
     usage: ClassVar[str] = "failed"
     about: ClassVar[str] = "from a worker: {run, position, operator, worker, reason, chain, after, lost, ago, printed}"
@@ -417,9 +419,9 @@ class Failed(Request, frozen=True, kw_only=True):
     chain: tuple[Assignment, ...] = ()
     after: Timestamp = {}
     lost: Timestamp = {}
-    """The vector timestamp of lost storage updates on which the run depended from its start.
+    """The lost storage updates on which the run depended from its start, as a vector timestamp.
 
-    Without that dependency, the run might be started again.
+    The run might succeed if it is started again without depending on them.
     """
     round: Round = 0
     epoch: Epoch = FIRST
@@ -454,7 +456,7 @@ class Failed(Request, frozen=True, kw_only=True):
 
 
 class Leaving(Request, frozen=True):
-    """The worker finishes its operators and shuts down."""
+    """A worker's announcement that it is finishing its steps and shutting down."""
 
     usage: ClassVar[str] = "leaving WORKER"
     speaks_for: ClassVar[str] = "worker"
@@ -485,7 +487,10 @@ class RunWait(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
 
 
 class Holding(Request, frozen=True):
-    """The reply names those of the runs that have failed: the worker cancels their steps."""
+    """A worker's periodic report of its queued and long-running steps.
+
+    The reply names the runs among them that have failed, and the worker cancels their steps.
+    """
 
     usage: ClassVar[str] = "holding WORKER"
     speaks_for: ClassVar[str] = "worker"
@@ -529,7 +534,7 @@ class Defaults(Request, frozen=True):
 
 
 class Adopt(Request, frozen=True, kw_only=True):
-    """A run that an earlier scheduler has started."""
+    """Asks a scheduler to take over a run that an earlier scheduler has started."""
 
     usage: ClassVar[str] = "adopt"
     about: ClassVar[str] = "from a worker: the request of a run that the scheduler does not know; {ago, late}"
@@ -629,7 +634,7 @@ class WorkerDebug(messages.Debug, frozen=True):
 
 
 class StepCall(Request, frozen=True):
-    """Sent by the process of an engine that executes a step, on one connection for each step."""
+    """A request from an engine's process that executes a step for a worker. Each step has its own connection."""
 
     usage: ClassVar[str] = "step TICKET"
     about: ClassVar[str] = "from an engine: begin a step, or exchange its attempt's {messages}"
