@@ -140,8 +140,7 @@ class Schedule(Duty):
             self.tick(self._plan, now)  # After a bad edit, the last plan holds.
 
     def _concerns_backups(self, error: Exception) -> bool:
-        """Return True if an error in `dida.toml` is in `[backup]`, or keeps a new `[backup]` table from taking
-        effect."""
+        """Return True if an error in `dida.toml` is in `[backup]`, or keeps a new `[backup]` from taking effect."""
         if self._plan is None and re.search(rb"(?m)^\s*\[backup\]", _content(self._folder.parent / CONFIG)):
             return True
         return re.search(r" \[backup\]: |: invalid backup\b", describe(error)) is not None
@@ -199,8 +198,9 @@ class Schedule(Duty):
         return self._save(structs.replace(state, problem=problem))
 
     def _back_up(self, repository: Repository, plan: Plan, due: float) -> bool:
-        """Make the backup for the time `due` unless it exists or is another machine's task. Return True if it was
-        made."""
+        """Make the backup for the time `due`, unless it exists or another machine makes it. Return True
+        if made here.
+        """
         if is_made(repository, system_name(self._folder), due, bool(self._passphrase)):
             self._done = plan, due
             return False

@@ -1,6 +1,6 @@
-"""Answers the connection with which a server verifies a joining machine's host name, and retries slow joins.
+"""Retries slow joins, and answers the connection with which a server verifies a joining machine's host name.
 
-None of the machine's nodes is listening yet at that point.
+The server connects before any of the machine's nodes is listening.
 """
 
 from __future__ import annotations
@@ -55,7 +55,10 @@ def answering(address: str, port: int) -> Iterator[str]:
 
 
 def retry_while_slow(join: Callable[[], None], reporter: Reporter) -> None:
-    """Call `join`, and retry it for a limited time while it times out. Raises DidaError."""
+    """Call `join`, and retry it for a limited time while it fails because the server is slow. Raises DidaError.
+
+    A failure in less than `SLOW_ATTEMPT` seconds is not retried, nor is a server's failure to connect back.
+    """
     notice = WaitingNotice(reporter)
     first_attempt = monotonic()
     while True:

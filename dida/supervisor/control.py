@@ -110,8 +110,7 @@ class Control:
             return Activity()
 
     def _ask_patiently(self, request: Start | WatchNodes | Shutdown) -> dict[str, Any]:
-        """Like `ask`, but retry timeouts for up to `BUSY_TIMEOUT`. A request to start a node is never delivered
-        twice."""
+        """Like `ask`, but retry timeouts for up to `BUSY_TIMEOUT`. A `Start` request is never delivered twice."""
         give_up = monotonic() + BUSY_TIMEOUT
         while True:
             try:

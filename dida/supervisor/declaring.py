@@ -23,7 +23,10 @@ REFUSAL_PAUSE = 10.0
 
 
 def declare(declared: Declared, state: SystemState, reporter: Reporter) -> None:
-    """Apply a project's queues and schedules, as soon as the system has a leader. Raises DidaError."""
+    """Apply a project's queues and schedules, as soon as the system has a leader. Raises DidaError.
+
+    It gives up after `START` seconds in which the leader's loading has made no progress.
+    """
     give_up, progress = monotonic() + stretched(START), 0
     while True:
         try:

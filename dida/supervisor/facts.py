@@ -1,5 +1,4 @@
-"""Reads a machine's cluster membership from its files, so that `dida.machine.cluster.standing` can decide what it may
-do."""
+"""Reads a machine's cluster membership from its files. `dida.machine.cluster.standing` decides what that allows."""
 
 from __future__ import annotations
 

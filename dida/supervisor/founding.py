@@ -29,8 +29,7 @@ from dida.supervisor.reporter import Reporter
 MARKER = "cluster"
 """The name of the file that ties a server's data directory to a cluster. It holds the cluster's CA certificate."""
 FOUNDING_ID = "founding-id"
-"""The name of the file in a server's data directory that distinguishes clusters whose CAs derive from the same
-secret."""
+"""The file in a server's data directory that distinguishes clusters whose CAs derive from the same secret."""
 SHORTEST, LONGEST = 20.0, 3650 * 86_400.0
 """The limits of `certificate-lifetime`, in seconds."""
 PER_MACHINE = {"label", "listen", "host", "files", "operators", "modules", "path", "setup", "django", "env-file"} | {

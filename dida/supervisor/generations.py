@@ -1,6 +1,6 @@
-"""Periodic tasks that tell a cluster's machines of a disaster recovery, each of which begins a new *generation*.
+"""Periodic tasks that spread the news of a disaster recovery among a cluster's machines, and act on it.
 
-`dida.machine.cluster.generations` has the rules.
+Each recovery begins a new *generation* of the cluster. `dida.machine.cluster.generations` has the rules.
 """
 
 from __future__ import annotations
@@ -45,8 +45,9 @@ class Exchange:
         self._roster_of = self._generations.own().rank
 
     def former_servers(self) -> list[Address]:
-        """Return the servers of earlier generations, which this server must contact, since they may not know its
-        address."""
+        """Return the servers of earlier generations. This server must contact them, as they may not
+        know its address.
+        """
         machine = self._folder.machine
         names = self._generations.own().former if self._is_server else ()
         return [Address(name, machine.settings.ports.pcs) for name in names if name != machine.name]

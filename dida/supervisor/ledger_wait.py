@@ -1,5 +1,4 @@
-"""Decides how long a start or a restart waits for the leading scheduler to load its ledger of runs, and shows
-progress."""
+"""Decides how long a start or restart waits for the leading scheduler to load its runs, and shows the progress."""
 
 from __future__ import annotations
 

@@ -65,8 +65,7 @@ class Member:
         return f"[{self.address}]" if ":" in self.address else self.address
 
     def _updated(self, machine: Machine) -> ClusterSettings:
-        """Return the cluster's settings with the changes in `dida.toml`. Raises UserError for a change that is not
-        allowed."""
+        """Return the cluster's settings with the changes in `dida.toml`. Raises UserError for a forbidden change."""
         facts.require(self.folder.path.parent, Action.UP)
         if founding.own_name(self._flags.get("host", machine.name), ()) != machine.name:
             raise UserError(f"this machine has joined as {machine.name}: leave out --host, or run dida leave first")

@@ -1,5 +1,4 @@
-"""Starts, watches and replaces the PCS (process creation service), the child process that keeps a machine's nodes
-running."""
+"""Starts, watches and replaces the PCS (process creation service), the child process that runs a machine's nodes."""
 
 from __future__ import annotations
 
@@ -105,8 +104,7 @@ class PcsProcess:
         raise Unavailable(f"the PCS cannot start at {self._node.address}: {why or f'see {log}'}")
 
     def publish(self, problems: Sequence[str]) -> None:
-        """Send these problems to the PCS for its status, without blocking. The next call sends whatever does not fit
-        now.
+        """Send these problems to the PCS for its status, without blocking. The next call sends any remainder.
 
         They go through its standard input, because a file could not report that the disk is full or read-only.
         """
@@ -123,7 +121,10 @@ class PcsProcess:
                 self._unsent = self._unsent[os.write(pipe.fileno(), self._unsent) :]
 
     def watch(self, each_turn: Callable[[], None], on_data_loss: Callable[[], object]) -> None:
-        """Report nodes that exit or return, and replace a dead PCS, until interrupted or until `each_turn` raises."""
+        """Report nodes that exit or return, and replace a dead PCS, until interrupted or until `each_turn` raises.
+
+        Raises SystemExit if the PCS has been shut down cleanly.
+        """
         number: int | None = None
         down: set[str] = set()
         ended: dict[str, int] = {}
@@ -153,7 +154,7 @@ class PcsProcess:
                 on_data_loss()
 
     def replace_dead_pcs(self) -> None:
-        """Start another PCS if this one has died."""
+        """Start another PCS if this one has died. Raises SystemExit if it has been shut down cleanly."""
         if self._process is None or (status := self._process.poll()) is None:
             return
         self._close_input()
@@ -210,8 +211,8 @@ def _answers(machine: Machine, folder: MachineFolder) -> bool:
 def _answers_others(machine: Machine, folder: MachineFolder) -> bool:
     """Return True if a server reports that a machine of this name is running.
 
-    The servers are asked only if the name resolves to loopback here, as on Debian, so that it cannot reach the
-    original.
+    The servers are asked only if the name resolves to loopback here, as on Debian. A direct connection could not reach
+    the original machine then.
     """
     from dida.supervisor.founding import address_of
 

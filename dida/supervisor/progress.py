@@ -50,8 +50,7 @@ def showing_progress(app: App | None, awaited: Callable[[], str], reporter: Repo
 
 
 def await_end(process: Popen[Any], seconds: float) -> bool:
-    """Wait for a child process to exit, for longer than `seconds` if it makes progress. Return False if it still
-    runs."""
+    """Wait for a child process to exit, beyond `seconds` if it makes progress. Return False if it still runs."""
     deadline = ProgressDeadline(lambda: activity(process.pid), seconds, monotonic())
     while process.poll() is None:
         if deadline.passed(monotonic()):

@@ -41,8 +41,10 @@ ORDER = ("storage", "scheduler", "worker", "http")
 STOP_AND_START = "run dida down and dida up"
 
 Guard = Callable[[str], AbstractContextManager[object]]
-"""A factory for a context manager that defers interruptions while a node is down. It gets the notice to show on
-Ctrl-C."""
+"""A function that returns a context manager, which defers interruptions while a node is down.
+
+Its argument is the notice to show on Ctrl-C.
+"""
 
 
 class WorkerSettings(Struct, frozen=True):

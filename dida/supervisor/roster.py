@@ -1,5 +1,4 @@
-"""Periodic tasks that spread a cluster's list of servers and its roster, which records members, tokens and
-revocations."""
+"""Periodic tasks that spread a cluster's list of servers and its roster (members, tokens and revocations)."""
 
 from __future__ import annotations
 

@@ -68,8 +68,7 @@ class WorkDisplay(Protocol):
     """Shows what this machine's workers do."""
 
     def follow(self, state: SystemState, layout: Layout) -> None:
-        """Start collecting the workers' activity. The nodes have just been started, and may work on a backlog at
-        once."""
+        """Start collecting the workers' activity. The nodes have just started, and may work on a backlog at once."""
 
     def show(self) -> None:
         """Print the activity collected so far, and all further activity as it happens."""

@@ -1,5 +1,4 @@
-"""Runs the puppetmaster (DIDA's script console) for `dida up SCRIPT`: it starts the nodes, and then plays the
-script."""
+"""Runs the puppetmaster (DIDA's script console) for `dida up SCRIPT`, to start the nodes and play the script."""
 
 from __future__ import annotations
 
@@ -65,8 +64,7 @@ class Puppetmaster:
         self._output = self._process.stdout
 
     def await_ready(self) -> list[str]:
-        """Wait until all nodes are ready, and return the addresses of the PCS processes that the puppetmaster
-        started."""
+        """Wait until all nodes are ready, and return the addresses of the puppetmaster's PCS processes."""
         pcs: list[str] = []
         ready = 0
         for line in self._output:

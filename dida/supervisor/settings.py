@@ -87,8 +87,10 @@ def settings(flags: Mapping[str, Any], machine: Machine | None = None, defaults:
 
 
 def for_local(project: Project) -> Project:
-    """Return the settings for `--local`: the project's code, queues and limits, without its cluster, data or
-    backups."""
+    """Return the settings for `--local`, which keep the project's code, queues and limits.
+
+    The system gets its own data and blobs, and none of the project's cluster, network or backup settings.
+    """
     tables = {role: _local_options(getattr(project, role)) for role in ROLES}
     tables["workers"] = {name: _local_options(table) for name, table in project.workers.items()}
     project = structs.replace(project, cluster=None, backup=None, blobs=None, tls=None, http=None, **tables)

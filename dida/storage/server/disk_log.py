@@ -56,15 +56,13 @@ NEVER = float("inf")
 MOST_UNSYNCED = 10_000
 """The number of unsynced entries that forces a sync, whatever `--sync` is."""
 MAX_UNSYNCED_BYTES = 8 * 2**20
-"""The number of unsynced bytes that forces a sync, whatever `--sync` is. Every checkpoint rewrites the unsynced
-updates."""
+"""The unsynced bytes that force a sync, whatever `--sync` is. Every checkpoint rewrites the unsynced updates."""
 WRITER_EXIT_TIMEOUT = 30.0
 """Seconds for the log writer to exit once it has closed its connection. On a busy machine that can take a while."""
 LOOK_FOR_ROOM = 5.0
 """Seconds between two checks of whether a full disk has free space again."""
 MAX_BACKLOG = 6 * SEGMENT
-"""The bytes of full log segments, not counting snapshots, at which the status warns that checkpoints are falling
-behind."""
+"""The bytes of full log segments, apart from snapshots, at which the status warns that checkpoints are too slow."""
 TRIAL_INTERVAL = 1.0
 """The minimum seconds between the last sync and one that only measures the disk's speed."""
 SLOW = 1
@@ -86,9 +84,9 @@ class DiskLog:
     ) -> None:
         """Prepare the log in `folder`, without starting the writer process.
 
-        With a `delay`, updates count as synced once they are written, and are really synced that many seconds later.
-        With 0, every batch is synced. If a batch takes `longest` seconds, the disk counts as failed, and `die` exits
-        this process, since the disk's content is then unknown.
+        With a `delay`, updates count as synced once they are written, and the real sync is put off for up to that many
+        seconds. With 0, every batch is synced. If a batch takes `longest` seconds, the disk counts as failed, and `die`
+        exits this process, since the disk's content is then unknown.
         """
         self.name = folder.name
         """The random name that identifies the data folder across restarts."""
@@ -178,7 +176,7 @@ class DiskLog:
             self._watch.reset(1)
 
     def fail_to_save(self, problem: str, needed_bytes: int = 0) -> None:
-        """End this process before it enters a view that would replace updates of which it has saved no copy.
+        """Exit the process because a backup of discarded updates has failed, before a new view overwrites them.
 
         If the disk lacks `needed_bytes`, the message says so.
         """
@@ -301,8 +299,7 @@ class DiskLog:
             self._go_on()
 
     def _is_full(self, wanted: str) -> None:
-        """Process the writer's report on disk space. `wanted` is the MiB that must be free, or "" once there is
-        room."""
+        """Handle the writer's report on disk space. `wanted` is the MiB that must be free, or "" once there is room."""
         self.full = wanted != ""
         self.on_full(self.full)
         if self.full:

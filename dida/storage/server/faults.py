@@ -71,12 +71,11 @@ class Faults:
         return self._hit_failpoint(name)
 
     def on_processed(self, message: Request) -> str | None:
-        """Return the `--failpoint` action for a message's `reply` step, which triggers even before the reply is
-        ready."""
+        """Trigger and return the `--failpoint` action for a message's `reply` step, even if the reply is not ready."""
         return self._hit_failpoint(name_of(type(message), "reply"))
 
     def before_reply(self, reply: Reply, message: Request) -> Reply:
-        """Return a reply that is ready to be sent, unless a crash is due at the step `reply`."""
+        """Kill the process if a crash is due at the message's `reply` step. Otherwise return `reply` unchanged."""
         self._crash_if_due(name_of(type(message), "reply"))
         return reply
 

@@ -44,7 +44,7 @@ class _Held(NamedTuple):
 
 
 class Holds:
-    """Reports the holds of one replica."""
+    """Reports to monitors which updates and requests one replica holds back for their dependencies."""
 
     def __init__(self, replica: Replica, recorder: Recorder, names: Names) -> None:
         self._replica = replica
@@ -53,7 +53,9 @@ class Holds:
         self._has_logged_bug = False
 
     def observe(self, turn: Callable[[], list[Output]]) -> list[Output]:
-        """Give the replica an input, report what that has held and released, and return its outputs."""
+        """Call `turn`, which gives the replica an input, and return its outputs. Report what it held
+        back or released.
+        """
         state = self._replica.state
         queue, before = state.held, self._held()
         applied: list[Record] = []

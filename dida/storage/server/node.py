@@ -221,8 +221,10 @@ class StorageNode(NodeCommands):
         self._peers.disconnect(servers.former)
 
     def leave(self) -> Deferred[Any] | None:
-        """Shut down gracefully. The Deferred fires when another node has the state, or after `drain` seconds at
-        most."""
+        """Shut down gracefully. The Deferred fires when the node may exit, which takes at most `drain` seconds.
+
+        That is normally when another node has the state. Without a `drain` time, return None.
+        """
         if self._drain is None:
             return None
         drain = self._drain

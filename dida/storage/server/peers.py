@@ -60,8 +60,7 @@ class Peers:
         self._faults = faults
         self._recorder = recorder
         self._word = token_hex(16)
-        """A random secret in this node's greetings, by which it recognizes its own connections when a peer asks it to
-        vouch."""
+        """A random secret in this node's greetings, by which it recognizes its own connections in `vouch`."""
         self._links: dict[str, ReconnectingClient] = {}
         self._accepted: dict[str, LineClient | None] = {}
         """For each peer's URL, the connection on which that peer last accepted a request."""
@@ -258,8 +257,7 @@ class Peers:
         )
 
     def _refuse(self, refusal: str) -> Reply:
-        """Return the error for an incompatible storage node, and tell the replica, so that the two form no rival
-        groups."""
+        """Return the error for an incompatible storage node, and have the replica put off starting a rival group."""
         self._replica.on_stranger(refusal, self._reactor.seconds())
         return Error(BAD_REQUEST, (refusal,), {"view": self._replica.context.view_name})
 

@@ -15,7 +15,7 @@ INTERVAL = 1.0
 
 
 class ServedMark:
-    """Touches a file in a thread, since the disk may hang."""
+    """Periodically touches a file while the node is serving. It does so in a thread, since the disk may hang."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder

@@ -293,7 +293,7 @@ class FirstView:
     def _has_waited(
         self, view: View, requests: Sequence[Join], waited: float, wait: float, why: str, now: float
     ) -> bool:
-        """Return True if this node has waited long enough for the members of a view. If not, report for whom."""
+        """Return True if this node has waited long enough for a view's absent members. If not, log who is missing."""
         lacking = _members_without_state(view, requests)
         gone = [member.id for member in lacking if self._cannot_return(member, view, requests)]
         awaited = [id for id in _missing(view, requests) if id not in gone]
@@ -358,7 +358,7 @@ class FirstView:
         return ""
 
     def _wait_for(self, missing: Sequence[str], why: str, waited: float) -> None:
-        """Report which nodes this one waits for, once that takes a while."""
+        """Record which nodes this one is waiting for, and log that once it has waited for `PATIENCE` seconds."""
         self.awaited = tuple(missing)
         if missing and waited >= PATIENCE:
             self.context.note_once(f"waits for {', '.join(missing)}: {why}")
@@ -405,16 +405,19 @@ def _witnesses_of(view: View, requests: Sequence[Join]) -> list[Join]:
 
 
 def _may_lack_updates(holder: Join, view: View) -> bool:
-    """Return True if a member may have lost updates that it had confirmed. No other member is there to supply them."""
+    """Return True if a restarted member may have lost updates that it had confirmed, because it syncs lazily.
+
+    That also holds if the view does not list its folder. In a tie-break, no other member could supply them.
+    """
     former_self = view.life_of(holder.member.folder)
     return not holder.kept_running and (former_self is None or former_self.lazy)
 
 
 def _may_witness(request: Join, view: View) -> bool:
-    """Return True if a node remembers that it has helped no later view, so that the view is still the latest.
+    """Return True if the sender of `request` may break a tie in a change of `view`, having entered no later view.
 
-    Only the folder that the view records can know that. An emptied volume has another name. A release that knows
-    nothing of witnesses does not report its last view.
+    Only the data folder that the view lists can attest to that, and an emptied volume has another name. A release
+    without tie-breaking does not report its last view, and so does not qualify.
     """
     if request.member.folder not in view.tie_breakers:
         return False

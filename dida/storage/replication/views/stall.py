@@ -41,8 +41,11 @@ class Stall:
         self.lacking = lacking
 
     def must_step_down(self, now: float) -> bool:
-        """Return True if the stall has lasted too long, and a node outside the view might form a quorum with this
-        one."""
+        """Return True if this node should leave its stalled view, to seek a quorum with nodes outside it.
+
+        The stall must have lasted for `reply_time`, and such a node must have been heard during it. A node that has no
+        disk or is shutting down never steps down.
+        """
         context = self._context
         is_due = now - self._since >= context.reply_time and self._outsider_met >= self._since
         return is_due and context.disk is not None and not context.leaves  # without a disk it would lose its state

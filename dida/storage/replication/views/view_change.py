@@ -45,8 +45,7 @@ class ViewChange:
     """The members of the old view that are leaving gracefully. The new view includes their updates."""
     begun: float
     returning: Collection[str] = ()
-    """The incarnations of restarted members of the old view, which have recovered its state and will be in the new
-    one."""
+    """The incarnations of the old view's restarted members, which have recovered its state and join the new view."""
     promises: Mapping[str, Mapping[str, Epoch]] = Factory(dict)
     """For each joiner's incarnation, the runs that were fenced since its snapshot, with their epochs."""
     era: int = 0
@@ -128,7 +127,7 @@ class ViewChange:
         self.asked.pop(peer, None)
 
     def on_fetched(self, peer: str, ranges: tuple[Range, ...], now: float) -> None:
-        """Log updates that the leader itself has lacked."""
+        """Apply the updates that this leader has fetched from `peer`. Give up the change if they go beyond `base`."""
         self.state.accept(ranges, now)
         if not covers(self.base or {}, self.state.log.have):
             self.give_up()  # a higher ballot has levelled that member meanwhile, beyond this change's base
