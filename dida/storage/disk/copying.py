@@ -12,7 +12,7 @@ from dida.base.ownership import Owner, is_for_another_account, make_new_director
 
 
 def copy_file(source: Path, target: Path, mode: int) -> None:
-    """Copy the content of a file. A new target gets that mode."""
+    """Copy the content of a file. If `target` is new, it is created with the permissions `mode`."""
     reader = open_source if is_for_another_account(target) else None
     with open(source, "rb", opener=reader) as old, open(target, "wb", opener=partial(open_file, mode=mode)) as new:
         shutil.copyfileobj(old, new)

@@ -85,7 +85,10 @@ class DataFolder:
     """A random identifier that stays the same for as long as the folder exists."""
 
     def __init__(self, path: str, role: str, id: str, replaces: str = "", **more: object) -> None:
-        """`more` has further fields of the node's identity. Like `role` and `id`, they must match on every start."""
+        """Lock the folder and check its identity file.
+
+        `more` has further fields of the identity. Like `role` and `id`, they must match on every start.
+        """
         self.path = Path(os.path.realpath(path))
         self.replaces = replaces
         """The damaged folder that this one was created to replace, or empty if there was none."""
@@ -192,7 +195,7 @@ def put_aside(path: Path, why: str) -> Path:
 
 
 def is_still_there(path: Path, opened: os.stat_result) -> bool:
-    """Return True if `path` still refers to the file that was opened, which has not been moved or removed."""
+    """Return True if `path` still refers to the file whose status is `opened`, so it was not moved or removed."""
     try:
         return os.path.samestat(os.stat(path), opened)
     except FileNotFoundError:

@@ -38,7 +38,7 @@ ALIGNMENT = 8
 PREFIX = "log-"
 SEGMENT_NAME = re.compile(PREFIX + "[0-9a-f]{16}")
 NEWEST = "newest"
-"""The file that names the newest segment, whose loss would otherwise go unnoticed. It may lag behind."""
+"""The name of the file that records which segment is the newest, so that its loss is noticed. It may lag behind."""
 SEGMENT = 2**24
 """The size in bytes at which a segment is full, and a new one is started."""
 
@@ -97,7 +97,7 @@ def frames(data: bytes, start: int, position: int) -> Iterator[Frame]:
 
 
 def later_mark(data: bytes, start: int, position: int) -> int:
-    """Return the highest synced position that any valid frame after the bad one at `position` records, or 0."""
+    """Return the highest synced position recorded in the valid frames that follow the bad one at `position`, or 0."""
     found = 0
     for at in range(position - start + ALIGNMENT, len(data) - HEADER.size + 1, ALIGNMENT):
         if int.from_bytes(data[at + 8 : at + 16], "little") == start + at:
@@ -277,7 +277,7 @@ class Log:
                     raise
 
     def write(self, content: bytes) -> int:
-        """Append a frame; return the position up to which the log must be synced for it. Raises OSError."""
+        """Append a frame, and return the position just past it, up to which a sync must reach. Raises OSError."""
         frame = memoryview(encode(self.end, self.mark, content))
         self.end += len(frame)
         while frame:

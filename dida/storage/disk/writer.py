@@ -28,7 +28,10 @@ HEADER = Struct("<I?")
 """The layout of a batch's header: its length, and whether to sync it."""
 RESERVE = "reserve"
 RESERVED = 2**26
-"""The bytes of the reserve file, which is deleted when the disk fills up. It takes at most an eighth of the disk."""
+"""The size in bytes of the reserve file, which is deleted to free space when the disk fills up.
+
+On a small disk, the file takes an eighth of the disk instead.
+"""
 IDLE = 100
 """The milliseconds without a batch after which an empty frame is written, to record that the last one is synced."""
 FAILED = 74
@@ -36,7 +39,10 @@ FAILED = 74
 
 
 def ignored_signals() -> tuple[int, ...]:
-    """Return the signals that are meant for the node, which starts this process with them blocked."""
+    """Return the signals that the writer ignores, since they are meant for the node.
+
+    The node starts the writer with them blocked.
+    """
     return signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1
 
 

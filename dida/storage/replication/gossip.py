@@ -130,7 +130,10 @@ class TimestampTable:
         return {s: min([n, *(ts.get(s, 0) for ts in known)]) for s, n in self.synced_ts.items()}
 
     def count_holders(self, record: Record) -> int:
-        """Return how many other members have logged a record and its dependencies, except removed members' ones."""
+        """Return how many other members have logged a record and its dependencies.
+
+        Dependencies on updates of removed members are ignored.
+        """
         stream, seq = record.stream, record.seq
         found = [known for m in self.context.others() if (known := self._known[m.component]).get(stream, 0) >= seq]
         if record.prev:
@@ -183,12 +186,12 @@ class GossipSender:
         """The updates that replies wait for. They are sent without delay until all members have them."""
         self._early: dict[str, None] = {}
         self._after_reply: set[str] = set()
-        """The members that were due for an early message while another was in flight."""
+        """The members that get another message as soon as they reply, because `send_early` found one in flight."""
         self._old_commits = 0
         """The number of this node's commits that are old enough for gossip. The coordinator still announces newer
         ones."""
         self._aging_commits = 0
-        """The number of this node's commits that will be old enough for gossip next, when it becomes `_old_commits`."""
+        """The number of this node's commits at the last periodic check. It becomes `_old_commits` at the next one."""
         self._aged_at = 0.0
         self.urgent_commit = 0
         """The sequence number of this node's last commit with a user's key. A member keeps that key locked until it
@@ -221,7 +224,10 @@ class GossipSender:
                 self.push(peer)
 
     def _due_updates(self, now: float) -> Timestamp:
-        """Return the timestamp of this node's updates that members should have by now, and age the newer commits."""
+        """Return the timestamp of this node's updates that are due for gossip.
+
+        Commits become due with a delay, which this also advances.
+        """
         writes, commits = self.context.incarnation, self.context.commits
         due = {writes: self._log.have.get(writes, 0), commits: self._old_commits}
         if now >= self._aged_at:
@@ -304,7 +310,10 @@ class GossipSender:
         self._hurry(peer)
 
     def on_new_view(self, streams: Collection[str]) -> None:
-        """Reset the sender after a membership change, retaining only the urgent updates that belong to `streams`."""
+        """Reset the sender after a membership change.
+
+        The updates that replies wait for are still sent without delay, if they belong to `streams`.
+        """
         self._hurried = {s: n for s, n in self._hurried.items() if s in streams}
         self._in_flight.clear()
         self._after_reply.clear()

@@ -21,11 +21,16 @@ class Config:
     ping_interval: float = 0.5
     ping_timeout: float = 2.0
     all_to_all: int = 16
-    """The largest group size at which all members exchange heartbeats. In a larger one, each does so only with the
-    lowest-numbered member."""
+    """The largest group size at which all members exchange heartbeats with each other.
+
+    In a larger group, each normally does so only with the lowest-numbered member.
+    """
     start_deadline: float = 30.0
     begin: bool = False
-    """True if a node with a disk may start a group at `start_deadline`, although a missing node may have its state."""
+    """True if a node with a disk may start its group at `start_deadline` without waiting for missing nodes.
+
+    A missing node may have the group's state.
+    """
     damaged: bool = False
     """True if the node's folder replaces a damaged one. The group had a state, so this node starts no empty group."""
     older_deadline: float = 600.0
@@ -46,7 +51,7 @@ class Config:
 
     @property
     def lease(self) -> float:
-        """The seconds for which a member's reply to a heartbeat lets this node serve clients without asking again."""
+        """The seconds after sending a heartbeat for which this node may rely on the reply to serve clients."""
         return LEASE_TIMEOUTS * self.ping_timeout
 
     @property

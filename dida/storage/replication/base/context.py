@@ -42,8 +42,10 @@ class ReplicaContext:
     """Tracks the log entries that are not synced yet. None if the node has no disk."""
     notes: list[str] = Factory(list)
     own_ids: dict[Any, int] = Factory(dict)
-    """Maps the token of each unanswered update that came without an id to the number in the id that this node gave it.
-    The lowest number is first."""
+    """Maps the token of each pending update that came without an id to the sequence number of the id generated for it.
+
+    The lowest number is first.
+    """
     stops: dict[str, float] = Factory(dict)
     """Maps each member that is shutting down, possibly this node, to the time at which this node learned that."""
     full: set[str] = Factory(set)
@@ -113,7 +115,7 @@ class ReplicaContext:
         return self.view is None and any(now >= since for since in self.kept_out_from.values())
 
     def is_only_slow(self, incarnation: str) -> bool:
-        """Return True if another member has no reason to leave but the speed of its disk."""
+        """Return True if a slow disk is the only reason for another member to leave the view."""
         if incarnation == self.leaver or incarnation in self.cut_off:
             return False
         return incarnation in self.speeds.slow_peers and incarnation not in self.full and incarnation not in self.stops
@@ -135,7 +137,7 @@ class ReplicaContext:
         return self.me.component + COMMITS
 
     def enter(self, view: View | None, base: Timestamp) -> None:
-        """Make `view` the current view, with the updates of `base`. None means that this node is in no view."""
+        """Make `view` the current view, which began with the updates up to `base`. None means being in no view."""
         self.view = view
         self.base = dict(base)
         self.kept_out_from.clear()
@@ -169,7 +171,7 @@ class ReplicaContext:
         return self.coordinator or self._by_number[self.ring.owner(key)]
 
     def second(self, key: str) -> Member | None:
-        """Return the first other member in a client's failover order for `key`, or None if it is alone."""
+        """Return the first other member in a client's failover order for `key`, or None if there is no other member."""
         mine = str(self.me.replica)
         return next((self._by_number[name] for name in self.ring.order(key) if name != mine), None)
 

@@ -1,11 +1,11 @@
-"""Tracks which entries of a replica's on-disk log are synced, and holds back the outputs that depend on the others.
+"""Tracks which entries of a replica's on-disk log are synced, and holds back the outputs that depend on unsynced ones.
 Entries are numbered, and a *mark* is such a number.
 
 Whatever must survive a crash is a log entry. The entries that one input produces leave in one `Persist` output, with
 the mark of the last one. The node writes them, and reports how far they are synced. A reply may depend on all entries
-so far, so it is held back until they are synced. Errors, reads of a synced version and replies to heartbeats need not
-wait; they describe the state as of the last synced mark. If nothing waits for an entry, as for most gossip, the node
-may buffer it for some milliseconds (see `wanted`).
+so far, so it is held back until they are synced. Most errors, reads of a synced version and replies to heartbeats need
+not wait; they describe the state as of the last synced mark. If nothing waits for an entry, as for most gossip, the
+node may buffer it for some milliseconds (see `wanted`).
 
 Without a disk there is no `Durable`, and nothing waits.
 """
@@ -57,7 +57,10 @@ class Durable:
     value_ts: Timestamp = Factory(dict)
     """The vector timestamp of the updates that were applied as of the last synced entry."""
     lasting: Timestamp | None = None
-    """The vector timestamp of the updates that are really on disk, if lazy syncing counts more as synced. Else None."""
+    """With lazy syncing, the vector timestamp of the updates that are really on disk, and otherwise None.
+
+    Lazy syncing counts entries as synced as soon as they are written.
+    """
     wanted: int = 0
     """The number of the newest entry that somebody waits for."""
     entered: int = 0
@@ -156,7 +159,7 @@ class Durable:
     def take_due(self, may_answer: bool) -> list[Output]:
         """Remove and return the held outputs whose entries are now synced.
 
-        Replies to clients also need `may_answer`.
+        Replies to clients stay held unless `may_answer` is True.
         """
         if not self._waiting:
             return []
@@ -169,7 +172,10 @@ class Durable:
         return [each.output for each in due]
 
     def on_synced(self, mark: int, for_certain: bool = True) -> None:
-        """Note that the log is synced up to `mark`. Without `for_certain`, it is only written, but counts as synced."""
+        """Record that the log is synced up to entry number `mark`.
+
+        If `for_certain` is False, the entries are only written, but lazy syncing counts them as synced.
+        """
         self.synced = max(self.synced, mark)
         while for_certain and self._unsynced and self._unsynced[0][0] <= mark:
             _, self.lasting = self._unsynced.popleft()

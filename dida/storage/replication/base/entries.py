@@ -104,7 +104,9 @@ class Entered(Struct, frozen=True, tag="view"):
     copied: str
     """The name of the view whose snapshot this replica enters with, or empty if it continues with its own state."""
     keep: bool
-    """True if the other prepared records are retained, since this replica has reported them to another view change."""
+    """True if the prepared records that this view does not commit are retained, because this replica has reported them
+    to another view change.
+    """
 
 
 class Noted(Struct, frozen=True, tag="left"):

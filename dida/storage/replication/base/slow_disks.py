@@ -20,7 +20,7 @@ from attrs import Factory, define
 SAMPLES = 5
 """The number of recent syncs whose median decides whether a disk is slow, so that one stall does not count."""
 LATEST = 3
-"""The number of recent syncs of which a member reports the slowest to the others."""
+"""How many of its latest syncs a member considers when it reports its longest sync time to the others."""
 HARMLESS = 0.1
 """The sync time in seconds up to which a disk never counts as slow, however quick the others are."""
 FAR_SLOWER = 10
@@ -37,7 +37,7 @@ It doubles with each relapse, up to `MAX_PROBATION`.
 """
 MAX_PROBATION = 300
 FORGIVEN_AFTER = 3600.0
-"""The seconds after a member's return from which stepping out again no longer lengthens its probation."""
+"""The seconds for which a returned member must stay in the view for its probation to be reset instead of doubled."""
 ALARMING = 1.0
 """The sync time in seconds from which a disk is reported as slow, even if all members' disks are equally slow."""
 
@@ -49,7 +49,7 @@ class SlowDisks:
     period: float
     """The seconds for which a member must be far slower before it steps out. This is --ping-timeout."""
     is_slow: bool = False
-    """True while this member should be left out."""
+    """True while this node's disk is so slow that it should be left out of the view."""
     slow_peers: set[str] = Factory(set)
     longest_anywhere: float = 0.0
     """The longest recent sync time of any member, in seconds. Timeouts must allow for it."""
@@ -114,7 +114,7 @@ class SlowDisks:
     def review_as_member(self, others: Collection[str], majority: int, now: float) -> None:
         """Decide whether this node's disk is so slow that it should step out of the view.
 
-        That needs `majority` of `others`, the members that intend to stay, to be far quicker.
+        It is only if at least `majority` of `others`, the members that intend to stay, sync far faster.
         """
         times = sorted(self._peers[peer] for peer in others if peer in self._peers)
         self.longest_anywhere = max([self.longest, *self._peers.values()])
@@ -145,9 +145,10 @@ class SlowDisks:
             self._set(False, now)
 
     def admits(self, seconds: float, staying: int, majority: int) -> bool:
-        """Return True if a slow node may join anyway: it is needed for a majority, or members are as slow.
+        """Return True if a node with a slow disk may join anyway.
 
-        `seconds` is the joining node's `worst` sync time.
+        It may if it is needed for a majority, or if `seconds`, its `worst` sync time, is within `COMPARABLE` times that
+        of a majority.
         """
         times = sorted([self.typical, *self._peers.values()])
         if staying < majority:

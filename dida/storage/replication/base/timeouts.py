@@ -5,8 +5,10 @@ itself and `UNCONFIRMED_TIMEOUTS`.
 """
 
 WITNESS_TIMEOUTS = 0.25
-"""How long a member of a large group must hear nothing from a suspect to confirm the suspicion, counted from when it is
-first asked."""
+"""In a large group, how long a member that is asked about a suspect must hear nothing from it to confirm the suspicion.
+
+It counts from the first question.
+"""
 DOUBT_TIMEOUTS = 0.5
 """How long a member of a large group may be silent before others are asked about it. They need time to confirm the
 silence within the ping timeout."""
@@ -18,7 +20,7 @@ UNCONFIRMED_TIMEOUTS = 4
 Two members that miss each other shift this by a few ping intervals, so that one acts first.
 """
 SUCCESSION_TIMEOUTS = 7
-"""How long the next member gets to replace a stopping hub, which all members of a large group exchange heartbeats with.
+"""How long a large group's next member gets to take over from a hub that is shutting down.
 
-That is long enough to remove a silent member too.
+The hub is the member with which all others exchange heartbeats. This is long enough to remove a silent member too.
 """

@@ -68,7 +68,7 @@ class Forwards:
             waiting.op = replace(waiting.op, lowest=next(iter(own.values())))
 
     def _own_id(self, token: Any, now: float) -> str:
-        """Return an id for an update whose client gave none; in a new session if the old one may have expired."""
+        """Generate an id for an update that has none. Start a new session for it if the old one may have expired."""
         if now - self._session_used > min(self._context.config.session_ttl, CROWDED_TTL) / 2:
             self._session += 1
         self._session_used = now

@@ -39,7 +39,10 @@ class Page(NamedTuple):
 
 
 def position_of(state: ReplicaState, applied: Timestamp) -> Timestamp:
-    """Return the watcher position for the `applied` updates. In each stream, it stops before any held-back update."""
+    """Return the position of a watcher that was sent the `applied` updates.
+
+    In each stream, it stops before the first update that is still held back.
+    """
     position = {**state.recent.ended, **applied}
     for stream, seq in state.held.records:
         if position.get(stream, 0) >= seq:

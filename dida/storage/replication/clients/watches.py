@@ -128,7 +128,7 @@ class Watches:
             self._answer(watch, {"changes": [], "gap": True, "after": current, **records})
 
     def _can_list(self, request: WatchKey, current: Timestamp) -> bool:
-        """Return True unless a listing would show versions beyond the current position."""
+        """Return True if the watched records can be listed without showing a version beyond position `current`."""
         recent = self.state().recent
         ahead = matching(replace(request, from_=None), recent.since(current, current))
         return not ahead and recent.keeps_all_since(current, current)

@@ -79,7 +79,7 @@ from dida.storage.replication.state.replica_state import ReplicaState, write_ans
 from dida.storage.replication.state.room import update_refusal, with_capacity
 
 MAX_TURN = 8 * 2**20
-"""The limit on the characters of values in the replies to queued transactions that are answered in one batch.
+"""The limit on the total characters of values in one batch of replies to queued transactions.
 
 More would delay heartbeats for too long.
 """
@@ -164,14 +164,14 @@ class Coordinator:
             self._begin_rounds(txn, now)
 
     def after_writes(self, now: float) -> None:
-        """Begin the transactions that have let plain writes go first."""
+        """Start the transactions that were held back so that waiting plain writes could go first."""
         yielding, self._yielding = self._yielding, []
         for txn in yielding:
             if txn.state == QUEUED and self.context.serving:
                 self._begin_rounds(txn, now)
 
     def _begin_rounds(self, txn: OpenTransaction, now: float) -> None:
-        """Send the record at once if the update applies to what this home has, and otherwise only lock the keys."""
+        """Start a transaction: propose its update if its condition holds here, and otherwise only lock the keys."""
         if not self._seems_to_apply(txn):
             txn.become(LOCKING)
             self._send_round(txn, now)
@@ -182,14 +182,14 @@ class Coordinator:
         return now >= txn.start_at or self.context.leaves
 
     def _seems_to_apply(self, txn: OpenTransaction) -> bool:
-        """Return True if the update applies as far as this home can tell, without asking the members."""
+        """Return True if a conditional update would succeed, judging only by this node's state."""
         op, state = txn.op, self.state
         if not (op.compares and self._applies(op) and self._is_new(op)) or update_refusal(state, op):
             return False
         return not (state.held.records and any(state.held_versions(txn.keys)))
 
     def _applies(self, op: ReplicaRequest) -> bool:
-        """Return True if the request makes a record, given the newest versions here."""
+        """Return True if the request would write something, judging by the newest versions at this node."""
         if op.transaction is not None:
             return not op.read_only and not stale_keys(op.transaction, self.state.store)
         return op.verb == "write" or (op.compares and op.applies_to(self.state.store.newest(op.key)))
@@ -317,7 +317,7 @@ class Coordinator:
             self.wants_flush = True
 
     def _take_grant(self, peer: str, wanted: Wanted, grant: Grant, have: Timestamp, now: float) -> None:
-        """Count one vote, or end the transaction if the member has executed or fenced that update before."""
+        """Count a member's vote, or end the transaction if it reports the update as executed, expired or fenced."""
         txn = self._running.get(wanted.txn)
         if txn is None or txn.round != wanted.round or txn.state not in (LOCKING, PREPARING):
             return

@@ -93,7 +93,7 @@ class CommitNotices:
             self._told.pop(peer, None)
 
     def on_tick(self) -> None:
-        """Make all commits so far due to be announced at the next tick."""
+        """Remember the newest commit, so that the next tick announces all commits up to it."""
         self._last_at_tick = self._notices[-1].seq if self._notices else 0
 
     def forget_confirmed(self) -> None:

@@ -57,7 +57,7 @@ class Locks:
     _oldest: dict[str, int] = Factory(dict)
     """For each home, the number below which all its transactions have finished."""
     _ended: dict[str, set[int]] = Factory(dict)
-    """For each home, the transactions that are known here to have finished, with numbers from its `_oldest` on."""
+    """For each home, the numbers of its finished transactions that are not below its entry in `_oldest`."""
 
     def lock(self, home: str, txn: int, round: int, keys: Sequence[str]) -> None:
         """Lock `keys` for a transaction of `home`, replacing earlier transactions' locks and prepared records."""
@@ -161,7 +161,7 @@ class Locks:
         return later or (lock.txn in pending and lock.txn != wanted.txn)
 
     def on_committed(self, home: str, key: str, id: str | None, number: int, seq: int, now: float) -> None:
-        """Log a commit that the home has reported in a reply, if its record is prepared here and comes next."""
+        """Log a commit that the home reported in a reply, if its record is prepared here and is next in sequence."""
         prepared, stream = self.state.prepared.by_key.get(key), commit_stream(home)
         if prepared is None or prepared.home != home or (prepared.record.id, prepared.record.number) != (id, number):
             return
@@ -180,7 +180,7 @@ class Locks:
         return Ok()
 
     def _note_refusal(self, id: str, key: str, words: tuple[str, ...], after: Timestamp, now: float) -> None:
-        """Cache the `no` that an update got, looking up its value locally if the message omitted it for its length.
+        """Cache the `no` reply to an update. If the message omitted a long value, look it up in this replica.
 
         If that version is gone here, nothing is cached, and only the home knows the reply.
         """

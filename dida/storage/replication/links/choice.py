@@ -22,7 +22,10 @@ def left_out(links: frozenset[Link], hub: int | None = None) -> frozenset[int]:
 
 
 def alternatives(links: frozenset[Link]) -> list[frozenset[int]]:
-    """Return sets of nodes whose removal leaves no broken link, smallest first. All minimal sets are included."""
+    """Return sets of nodes whose removal leaves no broken link, smallest first. All minimal sets are included.
+
+    Only the links among at most `MAX_ENDS` nodes are considered.
+    """
     return sorted(_covers(_considered(links)), key=len)
 
 

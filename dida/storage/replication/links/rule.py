@@ -38,7 +38,7 @@ class LinkRule:
     _reports: dict[str, tuple[str, ...]] = Factory(dict)
     """The latest report of each other member, by its incarnation."""
     _apart_until: dict[str, float] = Factory(dict)
-    """Maps the URL of each member that serves in a separate view to the time until which it is left out of reports."""
+    """Maps the URL of each member that serves in a separate view to the time until which it is not reported."""
     _choice: frozenset[str] = frozenset()
     """The members that will be cut off if nothing changes."""
     _chosen_at: float = 0.0
@@ -127,7 +127,7 @@ class LinkRule:
 
     @property
     def needs_earlier_voters(self) -> bool:
-        """True if a change needs a quorum of an earlier view too. The largest connected set may not have that."""
+        """True if a view change also needs a quorum of an earlier view, which the largest connected set may lack."""
         return self.context.config.majority and not self.context.complete
 
     def _leaves_quorum(self, members: Iterable[Member], out: Collection[int]) -> bool:
@@ -136,7 +136,11 @@ class LinkRule:
         return is_quorum(votes_of(staying), self.context.view.voters(self.context.complete))
 
     def _has_held(self, spoken_at: Iterable[float], now: float) -> bool:
-        """Return True once the choice has stood long enough for members to retract reports, and all still speak."""
+        """Return True once the choice of who must leave has been stable for a ping timeout.
+
+        That gives members time to retract their reports. Each must also have spoken in the second half of that time or
+        later, which shows that it is not merely paused.
+        """
         timeout = self.context.config.ping_timeout
         return now - self._chosen_at >= timeout and all(at - self._chosen_at >= timeout / 2 for at in spoken_at)
 

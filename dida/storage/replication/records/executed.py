@@ -35,7 +35,10 @@ SINGLE = "\0"
 REMEMBERED = 100_000
 """The maximum number of expired sessions whose names are retained."""
 MAX_IDS = 200_000
-"""The maximum number of cached replies in all sessions. At the limit, new updates are refused, and none is evicted."""
+"""The number of cached replies in all sessions at which clients' new updates with ids are refused.
+
+No reply is evicted to make room, but idle sessions expire sooner (`CROWDED_TTL`).
+"""
 TOO_MANY_ANSWERS = "too many update ids are remembered: end sessions (forget), or try again later"
 MAX_BYTES = 2**28
 """The approximate limit on the memory of cached replies. A `no` includes the record's value, which may be long."""
@@ -90,7 +93,7 @@ class _Session:
     """The numbers of the replies, as a heap."""
     bytes: int = 0
     spared: float = 0.0
-    """The idle seconds accumulated before `used`, if the session has been retained beyond its TTL."""
+    """The idle seconds accumulated before `used`, if this is a durable step's session that has outlived its TTL."""
     promised: Epoch = FIRST
     """The epoch to which the session's run is fenced. Its updates from lower epochs are rejected."""
     journals: dict[int, tuple[str, Journal]] = field(factory=dict)
@@ -193,7 +196,7 @@ class ReplyCache:
                 self._lose(session, heappop(session.numbers))
 
     def retain(self, names: tuple[str, ...], now: float) -> float:
-        """Count these sessions as used now. Return the seconds for which they are certain to be kept."""
+        """Reset the idle time of the named sessions. Return the seconds for which they are certain to be retained."""
         for name in names:
             if (session := self._sessions.pop(name, None)) is not None:
                 self._sessions[name] = session
@@ -349,7 +352,7 @@ def _bytes(answer: Reply) -> int:
 
 
 def bytes_of_journal(journal: Journal) -> int:
-    """Return the approximate bytes of memory that a run's journal uses."""
+    """Return the approximate bytes of memory used by the journal that is stored with one update of a run."""
     return 200 + len(journal.entries)
 
 

@@ -43,7 +43,10 @@ class HoldBackQueue:
         return list(added)
 
     def review(self, places: Iterable[Place], applied: Timestamp) -> None:
-        """Mark each given record as ready if `applied` covers its dependencies, or else file it under a missing one."""
+        """Mark each given record as ready if `applied` covers its dependencies.
+
+        Otherwise, make it wait for the first stream of which it lacks updates.
+        """
         for place in places:
             record = self._records.get(place)
             if record is None:

@@ -84,7 +84,7 @@ class ReplicaRequest(Struct, frozen=True, kw_only=True, gc=False):
 
     @property
     def epoch(self) -> Epoch:
-        """The number of the run's execution that made this update, or `FIRST` if it has no journal."""
+        """The epoch of the run's execution that made this update, or `FIRST` if the update has no journal."""
         return self.journal.epoch if self.journal is not None else FIRST
 
     @property
@@ -129,7 +129,7 @@ class PendingRequest:
     passed_on: bool = False
     """True if the update may already have taken effect, because it was forwarded, or prepared before a view change."""
     repeated: bool = False
-    """True if the request had already been passed on when it was last forwarded, so that an earlier copy may exist."""
+    """True if the request was forwarded when an earlier copy of it might already have taken effect."""
     parked_at: float | None = None
     """When the request began to wait for this replica to be able to answer it, or None if it is not waiting."""
 

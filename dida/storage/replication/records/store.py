@@ -30,8 +30,7 @@ KEY = 110
 """The memory overhead of a key beyond its characters and versions, in bytes."""
 
 MANY = 64
-"""The number of versions from which a key's entries are stored in a list and updated in place, instead of in a
-tuple."""
+"""The most versions of a key that are stored in a tuple. More are stored in a list, which is updated in place."""
 
 
 class Entry(Struct, gc=False):

@@ -31,14 +31,14 @@ class StreamEnds:
     final_counts: dict[str, int] = Factory(dict)
     """For each stream of a removed incarnation, how many of its updates have survived. The oldest stream is first."""
     before_heartbeats: Timestamp = Factory(dict)
-    """For each stream that ends with a scheduler's heartbeats, its length without them."""
+    """For each stream whose last commits are only a scheduler's heartbeats, its length before those commits."""
     certain: Timestamp = Factory(dict)
-    """For each stream whose last commits were decided without their coordinator, its length without them."""
+    """For each stream whose last commits were decided without their coordinator, its length before those commits."""
     last_ids: dict[str, str] = Factory(dict)
     """The id of each stream's last commit that is no heartbeat."""
 
     def counts(self, have: Timestamp) -> Counts:
-        """Return these facts as `Counts`, with the current members' streams from `have` added to the totals."""
+        """Return a copy of the streams' lengths and last commits as `Counts`, adding the live streams in `have`."""
         total = merged(self.final_counts, have)
         return Counts(total, dict(self.before_heartbeats), dict(self.certain), dict(self.last_ids))
 

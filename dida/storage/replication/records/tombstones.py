@@ -112,7 +112,10 @@ class Tombstones:
                 self._deleted.append((now, key))
 
     def take_safe(self, store: Store, prepared: PreparedTable, applied: Timestamp, now: float) -> tuple[str, ...]:
-        """Remove and return the chosen tombstones' keys, once no older version of them can still arrive."""
+        """Return the keys of the chosen tombstones once no older version can still arrive, and clear the candidates.
+
+        Keys that have been written again are omitted, and those with a prepared record are put off.
+        """
         if not self._candidates or not covers(applied, self._awaited):
             return ()
 

@@ -59,9 +59,9 @@ class Recovered:
     noted: View | None = None
     """The view that continued without this node, after its graceful shutdown or while a broken link kept it out."""
     copy: ReplicaState | None = None
-    """A snapshot from another member that this node has not entered a view with.
+    """A snapshot that was received from another member, but not yet used to enter a view.
 
-    Such a view may have begun without this node learning of it.
+    A view based on it may have begun without this node learning of that.
     """
     copied: str = ""
     """The name of the view in which the snapshot in `copy` was taken."""
@@ -94,7 +94,7 @@ class Recovery:
 
     @property
     def has_unfinished_copy(self) -> bool:
-        """True if the log has a snapshot without its last part since the node's latest start."""
+        """True if the node's latest incarnation has logged only some parts of a snapshot."""
         return self._coming is not None
 
     def go_on(self) -> None:

@@ -190,7 +190,7 @@ class ReplicaState:
         self.context.disk.put(Logged(records), (key for record in new for key in record.keys))
 
     def _is_prepared_batch(self, record: Record) -> bool:
-        """Return True if `record` commits rows of the scheduler's ledger, and is already prepared here."""
+        """Return True if `record` is a commit to the scheduler's ledger, made from the very record prepared here."""
         prepared = self.prepared.by_key.get(record.key)
         return prepared is not None and prepared.record.rows is record.rows and record.key.startswith(LEDGER)
 

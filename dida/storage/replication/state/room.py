@@ -30,8 +30,10 @@ LEDGER_BRAKE = 1.1
 """The multiple of `--max-memory` at which the scheduler starts no more work, so that its ledger still has room for
 outcomes and cancellations."""
 SHORTAGE = 60.0
-"""Seconds for which tombstones are still collected early after usage was above `WARN_AT`, so that a bulk delete frees
-all its memory."""
+"""The seconds for which memory still counts as short after usage was above `WARN_AT`.
+
+Tombstones are collected early meanwhile, so that a bulk delete frees all its memory.
+"""
 LOGGED = 500
 """The overhead in bytes of a record in the log, beyond its key, its value and the 100 bytes that the log counts."""
 ANSWERED = 600

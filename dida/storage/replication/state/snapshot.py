@@ -105,7 +105,7 @@ class Snapshot:
         return self.stream_ends.counts(self.have)
 
     def lacks(self, state: ReplicaState) -> Iterator[dict[str, str | None]]:
-        """Yield the record versions that `state` has and this snapshot lacks, including merely outdated ones."""
+        """Yield the record versions that are lost if this snapshot replaces `state`, including merely old ones."""
         keys = state.store if self.changed is None else sorted(self.changed)
         stored = ((key, entry) for key in keys for entry in reversed(state.store.versions(key)))
         unapplied = (*state.held.records.values(), *(each.record for each in state.prepared.by_key.values()))
