@@ -52,7 +52,10 @@ class WorkerStats(Request, frozen=True):
 
 
 class ReadStack(Request, frozen=True):
-    """A viewer may ask, because a stack has only what a viewer sees in the traceback of a sensitive task."""
+    """Asks for the stack of a running task.
+
+    A viewer may ask, because a stack has only what a viewer sees in the traceback of a sensitive task.
+    """
 
     usage: ClassVar[str] = "stack RUN"
     about: ClassVar[str] = "where a running task is now: its frames, without values"

@@ -10,11 +10,14 @@ from dida.base.permissions import Permission
 from dida.protocols.wire.messages import Request
 
 LIFETIME = 30
-"""The seconds after which a cut ends unless it is renewed."""
+"""The seconds after which a simulated partition heals unless it is renewed."""
 
 
 class Cut(Request, frozen=True):
-    """It replaces the earlier `cut` of its connection. So repeating it renews the cut, and one without nodes heals."""
+    """Simulates a partition between this node and the given nodes.
+
+    It replaces the earlier `cut` of its connection. So repeating it renews the cut, and one without nodes heals it.
+    """
 
     usage: ClassVar[str] = "cut [NODE…]"
     about: ClassVar[str] = f"hold this node's connections to each ID=URL for {LIFETIME} s, or until you disconnect"

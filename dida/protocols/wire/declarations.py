@@ -32,7 +32,7 @@ def is_queue_name(name: str) -> bool:
 
 
 class Declaration(Struct, frozen=True):
-    """The requests that would set a worker's queues and schedules."""
+    """The queues and schedules that a worker declares, as the requests that would set them."""
 
     queues: tuple[ChangeQueue, ...] = ()
     schedules: tuple[ChangeSchedule, ...] = ()

@@ -47,7 +47,7 @@ class PoolDefaults(Struct, frozen=True, omit_defaults=True):
     """The number of processes of all workers of a machine together."""
     steps: int = 0
     memory: int = 0
-    """The bytes of resident memory at which a process is replaced. It is also replaced after `steps` steps."""
+    """The resident memory, in bytes, at which a pool process is replaced. It is also replaced after `steps` steps."""
 
 
 class Manifest(SpecTables, frozen=True, dict=True):
@@ -72,7 +72,7 @@ class Manifest(SpecTables, frozen=True, dict=True):
     has_databases: bool = False
     """True if the application has a `dida.sql` database, whose outbox the workers must relay."""
     aliases: dict[str, str] = {}
-    """The operator for each `CallInfo.full_name` that is not an operator's name."""
+    """Maps a task's `CallInfo.full_name` to its operator's name, where the two differ."""
     defaults: str = ""
     """The application's `defaults` setting. It is empty if the worker is too old to know it."""
     suits_forking: bool = False
@@ -213,8 +213,7 @@ class Inspect(Request, frozen=True):
     version: CodeVersion
     url: str
     late: bool = False
-    """True if the bundle is already deployed. A broken file in an operators folder then fails only its own
-    operators."""
+    """True if the bundle is already deployed. A broken file of a folder then fails only its own operators."""
 
 
 class TryImport(Request, frozen=True):

@@ -29,7 +29,7 @@ NO_QUEUE = "there is no queue {0}: create it with dida queue set {0}"
 MISSING_QUEUE = "missing_queue"
 """The JSON field of the `NO_QUEUE` error that holds the queue's name."""
 UNDECLARED_QUEUE = "undeclared_queue"
-"""The field of a reply to `run` which says that the run has created its queue, and is held until that is declared."""
+"""The field of a reply to `run` which says that the run's queue is new, so the run waits until it is declared."""
 LABEL_IGNORED = "the scheduler is too old for a queue's label, and has set only its limits: upgrade it"
 NO_RUNS_ON_DEMAND = "the scheduler is too old to run a schedule on demand: upgrade it, or use dida run"
 Stage = Literal["active", "reserved", "scheduled"]
@@ -48,7 +48,7 @@ class ListQueues(Request, frozen=True):
 
 
 class ChangeQueue(RepeatableChange, frozen=True):
-    """`set` creates the queue if need be, and changes only the limits that are given."""
+    """Changes a queue. The action `set` creates it if need be, and changes only the limits that are given."""
 
     usage: ClassVar[str] = "queue ACTION NAME"
     about: ClassVar[str] = (
@@ -65,7 +65,7 @@ class ChangeQueue(RepeatableChange, frozen=True):
     declared: bool = False
     """True if the change comes from `dida up` or `dida deploy`. No `dida worker` changes such a queue."""
     fair: bool | None = None
-    """True if the queue alternates between its keys when it starts runs."""
+    """True if the queue starts runs round-robin across their `queue_key` values."""
     per_key_rate: Rate | None = None
 
     @property
@@ -75,7 +75,10 @@ class ChangeQueue(RepeatableChange, frozen=True):
 
     @property
     def sharing_limit(self) -> str:
-        """`fair` or `per-key-rate` if the request sets one, else empty. Schedulers before format 6 ignore both."""
+        """The name of the newer limit that the request sets, `fair` or `per-key-rate`, or an empty string.
+
+        Schedulers before ledger format 6 ignore both.
+        """
         return "fair" if self.fair else "per-key-rate" if self.per_key_rate else ""
 
     def __post_init__(self) -> None:
@@ -84,7 +87,10 @@ class ChangeQueue(RepeatableChange, frozen=True):
 
 
 class ChangeQueueIf(ChangeQueue, frozen=True):
-    """A separate verb, because an older scheduler would ignore a condition in `queue` and make the change."""
+    """Changes a queue only if its ETag meets a condition.
+
+    It is a separate verb, because an older scheduler would ignore a condition in `queue` and make the change.
+    """
 
     usage: ClassVar[str] = "queue-if ACTION NAME"
     about: ClassVar[str] = "as queue, if its etag is in {if_match} and not in {if_none_match}; {id}"
@@ -124,7 +130,7 @@ class ChangeSchedule(RepeatableChange, frozen=True):
 
 
 class ChangeScheduleIf(ChangeSchedule, frozen=True):
-    """See `ChangeQueueIf`."""
+    """Changes a schedule only if its ETag meets a condition. It is a separate verb, as `ChangeQueueIf` is."""
 
     usage: ClassVar[str] = "schedule-if ACTION NAME"
     about: ClassVar[str] = "as schedule, if its etag is in {if_match} and not in {if_none_match}; {id}"
@@ -161,7 +167,10 @@ class Retry(Request, frozen=True):
 
 
 class Retryable(Retry, frozen=True):
-    """A verb of its own, because an older scheduler would ignore a flag and retry the run."""
+    """Asks whether `retry` would accept a run, without retrying it.
+
+    It is a separate verb, because an older scheduler would ignore a flag and retry the run.
+    """
 
     usage: ClassVar[str] = "retryable RUN"
     about: ClassVar[str] = "ok RUN if retry would accept the run, or else its error; {fresh, continue}"
@@ -200,8 +209,10 @@ class Revoke(RepeatableChange, frozen=True):
     kill: bool = False
     """True to give terminated tasks no time to clean up."""
     spare_native: bool = False
-    """True to cancel only runs that a framework has sent (those with an epilogue), since others may have the same
-    tag."""
+    """True to cancel only runs that a framework such as Celery has sent (those with an epilogue).
+
+    DIDA's native runs may have the same tag.
+    """
 
 
 class ListTasks(Request, frozen=True):

@@ -38,7 +38,10 @@ SHOWN = 60
 INLINE = "inline"
 """The `name` with which release 0.3 marked the result event of a call that has no run of its own."""
 TURN_WAIT = 0.25
-"""The most seconds for which a worker delays a step's report to finish the turn that was sent along with the step."""
+"""The seconds for which a worker delays a step's report, so that it can include the flow's next turn.
+
+Running atomic steps ahead in that turn may add to the delay.
+"""
 TURN_SECONDS = 5.0
 """The longest that a flow's code may take for one page of events."""
 
@@ -69,7 +72,7 @@ class Event(Struct, frozen=True, array_like=True, omit_defaults=True, tag="e", g
 
 
 def _in_call(name: str, option: Option) -> Option:
-    """Adapt a run option for a flow's call: it keeps its own name, and None inherits the flow's value if it can."""
+    """Adapt a run option for a flow's call. It keeps its own name, and defaults to None if calls inherit it."""
     option = replace(option, member=name)
     return replace(option, type=option.type | None, default=None) if option.inherited else option
 
@@ -103,19 +106,20 @@ class Command(Struct, frozen=True, omit_defaults=True):
     error: tuple[str, str] | None = None
     trace: str = ""
     rewind: tuple[int, int] | None = None
-    """The point to which a retry rewinds: the counts of events and commands before the event that made the flow
-    fail."""
+    """Where a retry rewinds the history to: the counts of events and commands before the event that failed the flow."""
     cleanup: tuple[tuple[int, int], ...] | None = None
     """The ranges of the calls that the flow made after the event that made it fail; None if the worker does not say."""
     planned: tuple[tuple[int, int], ...] = ()
-    """The ranges of the calls that follow the failure but are no reaction to it: items of a `map` that had begun
-    before."""
+    """The ranges of the calls that come after the failure but are not cleanup.
+
+    They are items of a `map` that had begun before it.
+    """
     call: CallInfo | None = None
     undo_call: CallInfo | None = None
     atomic: bool = False
-    """True if the worker may execute the call within the turn.
+    """True if the call qualifies for execution within the turn (see `RunAhead`).
 
-    The call is atomic, needs nothing of its queue, and is all that the flow waits for.
+    Such a call is atomic, needs nothing of its queue, and is all that the flow waits for.
     """
     failure_kind: str = ""
     """For `raise`, the key by which similar failures are grouped. Release 0.5 sends none."""
@@ -126,8 +130,10 @@ class Command(Struct, frozen=True, omit_defaults=True):
     failed_operator: str = ""
     """For `raise`, the operator of the failed call whose error the flow has not caught."""
     start: float = 0.0
-    """The wall-clock start of a call whose `delay` is a datetime. It overrides the seconds, since the turn may be
-    late."""
+    """The wall-clock start of a call whose `delay` is a datetime.
+
+    It overrides the delay in seconds, since the turn may be late.
+    """
 
 
 class RunAhead(Struct, frozen=True, array_like=True, gc=False):
@@ -148,10 +154,9 @@ class Progress(Struct, frozen=True, array_like=True, gc=False):
     """The furthest point that a flow has reached in its history (`dida.functions.flows.outputs`)."""
 
     reached: tuple[int, int] = (0, 0)
-    """The number of the first event whose outputs are not all recorded, and how many of its stream items are
-    recorded."""
+    """The first event whose outputs are not all recorded: its number, and its count of recorded stream items."""
     patches: dict[str, int] = {}
-    """The number of the event from which each patch applies."""
+    """For each patch (a named change of the flow's code), the number of the event from which it applies."""
 
 
 class Output(Struct, frozen=True, omit_defaults=True, gc=False):
@@ -174,7 +179,10 @@ class Output(Struct, frozen=True, omit_defaults=True, gc=False):
 
 
 class Turn(Request, frozen=True):
-    """The reply is `no` if the worker has not got the session at that point; the leader then begins another one."""
+    """Gives a flow its new events, and asks for its next commands.
+
+    The reply is `no` if the worker does not have the session at that point. The leader then begins a new session.
+    """
 
     usage: ClassVar[str] = "turn RUN FLOW"
     only_from: ClassVar[str] = "scheduler"
@@ -198,9 +206,9 @@ class Turn(Request, frozen=True):
     root: ClientId = ""
     """The id of the outermost run, unless that is this flow itself."""
     blobs: str = ""
+    """The location of the blob store."""
     blobs_paused: bool = False
-    """True while an older worker is present, so that no new value may go to the blob store, whose location is
-    `blobs`."""
+    """True if no new value may go to the blob store, because a worker of an older release is present."""
     queue: str = ""
     """The flow's queue. A leader before format 6 leaves it out."""
     hides_errors: bool = False
@@ -217,7 +225,7 @@ class AtomicStep(Struct, frozen=True, array_like=True, gc=False):
     printed: str = ""
     reads: tuple[Access, ...] = ()
     written: tuple[str, ...] = ()
-    """The keys that the step has written. Their versions are not known until the commit."""
+    """The keys to which the step has given a value. Their versions are not known until the commit."""
 
 
 class AtomicSteps(Struct, frozen=True, array_like=True, gc=False):
@@ -229,7 +237,7 @@ class AtomicSteps(Struct, frozen=True, array_like=True, gc=False):
     """The successive values of each key."""
     after: Timestamp
     then: Turned
-    """The flow's answer to the last result."""
+    """The flow's reply to the result of the last step."""
 
 
 class Turned(Struct, frozen=True, omit_defaults=True):
@@ -241,7 +249,7 @@ class Turned(Struct, frozen=True, omit_defaults=True):
     problem: str = ""
     """Why the flow's code cannot be loaded."""
     fatal: str = ""
-    """Why the turn was stopped."""
+    """The reason why the turn was aborted, if it was."""
     defaults: Sequence[tuple[int, str]] = ()
     """The numbers of events, each with the defaults that were generated for it in this turn."""
     warnings: Sequence[str] = ()

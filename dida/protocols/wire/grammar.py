@@ -58,7 +58,7 @@ Like `_BEGIN`, it lets an unclosed string run to the end of the line, since sear
 would take too long.
 """
 MAX_TYPED = 4096
-"""Bytes of the longest line that may have been typed on a terminal, with deleted characters."""
+"""The longest line, in bytes, in which terminal editing keys such as backspace are still applied."""
 MAX_IGNORED = 100
 """The most ignored fields that one reply names."""
 MAX_NAME = 100
@@ -270,7 +270,7 @@ def _usual_string(text: str, start: int) -> tuple[str, int] | None:
 
 
 def _any_string(text: str, start: int) -> tuple[str, int] | None:
-    """Return the word in quotes at a column, and its end. Return None if it is malformed."""
+    """Parse the quoted word at `start`, and return it with its end. Return None if it is malformed."""
     try:
         word, end = _scan_json(text, start)
         if not word.isascii():
@@ -519,7 +519,7 @@ def to_json(value: Any) -> bytes:
 
 
 def decoder_of(shape: Any) -> msgspec.json.Decoder[Any]:
-    """Return a decoder that reverses `to_json` for that type."""
+    """Return a cached decoder that reverses `to_json` for the type `shape`."""
     return _shape_decoder(shape)
 
 

@@ -49,7 +49,7 @@ ONCE_HINT = (
 MAX_CALLS = 1_000_000
 """The most storage calls of one step of a run."""
 LONG = 4096
-"""The length from which the journal stores only a value's hash."""
+"""The length in characters from which the journal stores only a value's hash."""
 LONG_KEY = 64 * 1024
 """The length in characters from which the journal stores only a key's beginning and hash."""
 MAX_NOTED = 64 * 1024
@@ -174,7 +174,7 @@ class History:
     """Records and replays the storage calls of one execution of a step. Each attempt starts with `begin`."""
 
     def __init__(self, request: Execute, known: Mapping[int, Kept] | None = None) -> None:
-        """`known`: the entries of an earlier execution, as `resume` returns them."""
+        """Start the history of a request's next step. `known` has an earlier execution's entries, from `resume`."""
         self.run = request.meta.run
         self.position = request.next
         self.last = request.next + 1 == request.size
@@ -216,7 +216,7 @@ class History:
 
     @property
     def kept(self) -> list[Kept]:
-        """The entries that some shard lacks."""
+        """The journal entries that some storage shard has not received yet."""
         if self._before is None:
             self._before = _kept_by(self._request)
             self._kept = list(self._before)
@@ -342,7 +342,7 @@ class History:
             self._add([*entry, str(found[0])], found[1])
 
     def checked(self, call: Call, stale: Mapping[str, Version | None], unpinned: Mapping[str, Version | None]) -> None:
-        """Note that a commit was refused, or had nothing to write."""
+        """Record a commit that was refused, or that had nothing to write."""
         self._add(["s", call.number, "", versions_text(stale), versions_text(unpinned)], None)
 
     def failed(self, call: Call, problem: DidaError) -> None:
@@ -363,7 +363,7 @@ class History:
         self.prune(shards)
 
     def carried(self, some: Iterable[Kept], shard: int) -> None:
-        """Note that a shard has these entries."""
+        """Record that a shard has stored the entries in `some`."""
         for kept in some:
             kept.carried.add(shard)
 
@@ -407,8 +407,10 @@ class History:
         return last[6], last[7], tuple(access for kept in mine for access in _access(kept.entry))
 
     def end(self, output: str) -> Mark:
-        """Finish the step, and return the run's mark. Raises not-deterministic if an earlier attempt made more
-        updates."""
+        """Finish the step, and return the run's `Mark`.
+
+        Raises not-deterministic if an earlier attempt made more updates.
+        """
         made, following = self._first + self._made, self._first + MAX_CALLS
         more = [number for number, kept in self._known.items() if kept.entry[0] == "u" and made < number < following]
         if more:
@@ -441,7 +443,10 @@ class Hole(Exception):
 
 
 def borne_out(mark: Mark, shards: Sequence[Fenced]) -> bool:
-    """Return True if an outcome's mark matches the updates in the storage, so that both come from one execution."""
+    """Return True if the storage has exactly the updates that an outcome's `Mark` (fingerprint) describes.
+
+    The outcome then comes from the execution whose updates count.
+    """
     journals = [update.journal for shard in shards for update in shard.updates]
     # who was not told that an update was made did not count it
     untold = {entry[1] for journal in journals for entry in decoded(journal.entries) if entry[0] == "x"}

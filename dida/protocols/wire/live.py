@@ -22,7 +22,10 @@ MAX_ONCE = 256 * 1024
 BEGUN = "\nbegun"
 """The name of the `once` record which says that an at-most-once step has begun. No user can choose this name."""
 DECISION, DELIVERED = "\ndecision", "\ndelivered"
-"""The names of the `once` records for how a step ends, and for its ending's effects being done. They need format 5."""
+"""The names of the `once` records that store a step's chosen ending, and that its effects were carried out.
+
+They need ledger format 5.
+"""
 IGNORED = "ignored "
 """The prefix of the `DECISION` record of a step that succeeds only because it has dropped its task."""
 IN_DOUBT, COMMITTED, ROLLED_BACK = "\nin doubt", "\ncommitted", "\nrolled back"
@@ -38,7 +41,7 @@ ITEM_BYTES = 32
 """The overhead in bytes that each stream item adds towards the size limits, besides its value."""
 NEEDS_UPGRADE = "{0} needs a newer release on every scheduler: upgrade them"
 HAS_OLDER_SCHEDULER = "has_older_scheduler"
-"""The JSON field that identifies the `NEEDS_UPGRADE` error for a feature of running runs, such as `upgrade`."""
+"""The JSON field that identifies the leader's `NEEDS_UPGRADE` error, as for an `upgrade` request."""
 NEEDS_FORMAT = "needs a newer release on every scheduler and worker: upgrade them"
 LEDGER_FORMAT = 7
 """The newest format of the ledger that this release knows. From release 0.2 on, release 0.N has format N."""
@@ -46,11 +49,12 @@ TASKS_FORMAT = 4
 """The ledger format that postponed steps and a framework's tasks need."""
 DECISIONS_FORMAT = 5
 SHARING_FORMAT = 6
-"""The ledger format that every scheduler needs for fair queues, per-key and per-operator rates, and reserved
-workers."""
+"""The ledger format that all schedulers need for fair queues, key and operator rates, and reserved workers."""
 NO_ROOM = {"full": True}
-"""The fields of the leader's `unavailable` error when it has no room for a record. Unlike an outage, this fails a
-step."""
+"""The fields of the leader's `unavailable` error when it has no room for a record.
+
+Unlike an outage, this error fails a step.
+"""
 PACKS_FORMAT = 7
 """The ledger format in which finished runs, results and keys are compressed. Workers need not know it."""
 WORKERS_FORMAT = 6
@@ -69,8 +73,10 @@ Kind = Literal["item", "superseded", "gap"]
 
 
 class Items(Struct, frozen=True, omit_defaults=True, gc=False):
-    """Consecutive items of a stream, from `offset` on, or a `gap` or `superseded` notice with one offset and no
-    values."""
+    """A batch of consecutive stream items, starting at `offset`.
+
+    It may instead be a `gap` or `superseded` notice, which has one offset and no values.
+    """
 
     offset: int
     kind: Kind = "item"
@@ -159,8 +165,7 @@ class Once(FromAttempt, frozen=True, kw_only=True):
     value: str | None = None
     """The result to record, or None to only read the record."""
     failed: bool = False
-    """True if the function given to `ctx.once` has raised, so that the items that it has emitted are no longer
-    valid."""
+    """True if the function given to `ctx.once` has raised, which invalidates the items that it has emitted."""
     arguments: ClientId = ""
     """A digest of the function's arguments. It is empty if the worker is too old to send one."""
 

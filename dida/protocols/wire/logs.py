@@ -10,7 +10,7 @@ from dida.base.permissions import Permission
 from dida.protocols.wire.messages import Counter, Name, Request
 
 STDOUT, STDERR, GAP = "STDOUT", "STDERR", "GAP"
-"""The levels of lines that do not come from `logging`. A gap says what is missing."""
+"""The levels of lines that do not come from `logging`. GAP marks a notice that lines are missing."""
 
 
 class LogLine(Struct, frozen=True, gc=False):

@@ -28,8 +28,10 @@ DURABLE_TTL = 7 * 86_400.0
 PORT_IS_CLOSED = "port_is_closed"
 """The field of an `Unreachable` error which says that the machine has refused the connection."""
 IN_DOUBT = "in_doubt"
-"""The field of an `unavailable` or `timed-out` error whose request may have been applied, and can be resent
-unchanged."""
+"""The field of an `unavailable` or `timed-out` error which says that the request may have been applied.
+
+The request can be resent unchanged.
+"""
 DEFAULT_DEADLINE = 10.0
 """Default deadline of a request, in seconds."""
 
@@ -80,7 +82,7 @@ class Journal(Struct, frozen=True, array_like=True, gc=False):
     by: Annotated[str, Meta(max_length=300)]
     """Who began the execution. With `number`, it forms the epoch."""
     call: Counter
-    """The position of the step and the number of the call within the step."""
+    """The number of the storage call, which combines the step's position and the call's number within the step."""
     digest: Digest
     """A hash chain over the input, the calls so far and the outputs."""
     verb: JournalVerb
@@ -296,9 +298,9 @@ NODE = (Help, Ping, Status, Crash, Debug, Auth, Quit, System)
 
 
 class Several(Request, frozen=True):
-    """Requests of one turn, each with a verb and an object: they share a line and, where it is a plain `ok`, the reply.
+    """Batches the requests of one reactor iteration, each a verb and an object, into one line.
 
-    Every other reply has the tag of its request: the first one's is `first`, the next one's is one more.
+    Those that get a plain `ok` share one reply. Every other reply has the tag of its request, counting up from `first`.
     """
 
     usage: ClassVar[str] = "several"
@@ -403,7 +405,7 @@ class Note(Dependent, frozen=True):
 
 
 class Fence(Request, frozen=True):
-    """All members promise to execute nothing more of the run in a lower epoch; then the reply has what they know."""
+    """Makes all replicas promise to reject a run's updates from lower epochs. The reply has the run's journal."""
 
     usage: ClassVar[str] = "fence RUN"
     about: ClassVar[str] = "return a run's journal and reject epochs below {epoch: [NUMBER, BY]}"
@@ -454,7 +456,10 @@ class LedgerCommit(Commit, frozen=True):
     max_keys: ClassVar[int] = 5000
     user_checks: dict[str, Version | None] = {}
     user_writes: dict[str, Annotated[list[str | None], Meta(min_length=1)]] = {}
-    """Each key's successive values. If a user's key is locked or in another group, the reply is `no` and names it."""
+    """The successive values to write to each of the users' keys.
+
+    If such a key is locked or in another storage group, the reply is `no` and names it.
+    """
 
 
 class LedgerRead(Read, frozen=True):
@@ -476,7 +481,7 @@ class WatchKey(Request, frozen=True):
     after: Timestamp | None = None
     """The timestamp after which the client wants changes, or None for changes from now on."""
     paged: bool = False
-    """True if the client understands `skipped`, and a gap whose `records` come in pages."""
+    """True if the client understands the reply's `skipped` field, and a gap whose `records` come in pages."""
     from_: str | None = None
     """The key at which a paged listing of `records` continues."""
     wait: Seconds | None = None
@@ -542,7 +547,10 @@ class View(Struct, frozen=True):
 
 
 class SchedulerAt(Request, frozen=True):
-    """Sent every few seconds, to storage nodes, too; a scheduler that stops sending it is forgotten."""
+    """Announces a scheduler's address to a node.
+
+    It is sent every few seconds, to storage nodes too. A scheduler that stops sending it is forgotten.
+    """
 
     usage: ClassVar[str] = "scheduler ID URL"
     only_from: ClassVar[str] = "scheduler"

@@ -33,7 +33,10 @@ def check_topic(word: str) -> str:
 
 
 class Monitor(Request, frozen=True):
-    """Without a tag, the events follow the reply as lines. With one, the reply is the next `Events`."""
+    """Asks a node to report its messages as they happen.
+
+    Without a tag, the events follow the reply as lines. With one, the reply is the next `Events`.
+    """
 
     usage: ClassVar[str] = "monitor [TOPIC…]"
     about: ClassVar[str] = f"show this node's messages until the next line; topics: {', '.join(TOPICS)}"
@@ -52,7 +55,10 @@ class Monitor(Request, frozen=True):
 
 
 class Caller(Request, frozen=True):
-    """A monitored node sends this once on each of its connections, so that both ends describe its messages alike."""
+    """Names a connection and its sender, so that both ends describe its messages alike.
+
+    A monitored node sends it once on each of its connections.
+    """
 
     usage: ClassVar[str] = "caller ID LINK"
     about: ClassVar[str] = "from a monitored node: name this connection for monitors"

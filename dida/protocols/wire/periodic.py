@@ -17,7 +17,7 @@ _IN_IMAGE = " (dida worker)"
 class Periodic(Struct, frozen=True, omit_defaults=True):
     """An application's periodic tasks, as a worker reports them.
 
-    An application that has disabled them still reports its name, so that its schedules are removed.
+    An application without `beat = true` still reports its name, so that its earlier schedules are removed.
     """
 
     application: str = ""

@@ -17,7 +17,7 @@ REFERRAL = "referral"
 The `leader` field alone would not tell, since every forwarded reply has it.
 """
 CANNOT_REPORT = "cannot_report"
-"""The member by which a worker's reply to `scheduler` says that its own link to that scheduler is broken."""
+"""The field of a worker's reply to `scheduler` which says that its own link to that scheduler is broken."""
 
 
 class TryReach(Request, frozen=True):

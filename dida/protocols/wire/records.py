@@ -65,8 +65,10 @@ class StepMeta(Meta):
 
 @attrs_compatible
 class Mark(Struct, frozen=True, array_like=True, gc=False):
-    """A fingerprint of what a run has done so far. Equal marks mean equal executions
-    (`dida.protocols.wire.journal`)."""
+    """A fingerprint of what a run has done so far.
+
+    Equal marks mean equal executions (`dida.protocols.wire.journal`).
+    """
 
     digest: Digest = 0
     """A hash chain over the input, the calls so far and the outputs."""

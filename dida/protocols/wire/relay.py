@@ -1,5 +1,7 @@
-"""The requests with which a relay process submits an SQL outbox's rows as runs, and finds which receipts (stored
-results of SQL steps) are still needed."""
+"""The requests with which a relay process submits an SQL outbox's rows as runs.
+
+It also asks which receipts (stored results of SQL steps) are still needed.
+"""
 
 from __future__ import annotations
 

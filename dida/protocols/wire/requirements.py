@@ -47,7 +47,7 @@ class Line(Struct, frozen=True):
     """The normalized name of the package, or empty if the line does not show it."""
     pinned: bool = False
     path: str = ""
-    """The file or directory of the project that it refers to."""
+    """The file or directory of the project that the line refers to, if any."""
 
     @property
     def place(self) -> str:

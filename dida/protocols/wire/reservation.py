@@ -11,7 +11,7 @@ DEFAULT_QUEUE = "default"
 
 
 def parse_queues(text: str) -> list[str]:
-    """Return the names in `checkout,mail`. Raises UserError."""
+    """Parse a comma-separated list of queue names, such as `checkout,mail`. Raises UserError."""
     names = [name.strip() for name in text.split(",")]
     for name in names:
         if not is_queue_name(name):

@@ -16,7 +16,7 @@ from dida.protocols.wire.options import Delay
 MAX_KEYS = 500
 MAX_KEY = 500
 SMALL_VALUE = 256
-"""The longest value that may use the reserve space once the results of unfinished groups have filled their budget."""
+"""The longest result that is still accepted, from a reserve, once unfinished groups have used up their budget."""
 ResultKey = Annotated[str, Meta(max_length=MAX_KEY)]
 MAX_WITH_OUTCOME = 8192
 """The most characters of a result that is sent along with its step's outcome."""

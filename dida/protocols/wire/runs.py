@@ -69,8 +69,10 @@ TASK_ID = "task_id"
 MAP_TAG = "map"
 KEY_ORDER = "(the order of a dictionary's keys counts too)"
 EARLIER = "earlier"
-"""The reply field with the phase of a map item's run, if an earlier start of the map has left one. Otherwise it is
-empty."""
+"""The reply field that tells a map item about its run from an earlier start of the same map.
+
+It has the run's phase, or `dropped` if that is no longer stored. It is empty if there is no such run.
+"""
 
 
 class Input(NamedTuple):
@@ -96,20 +98,18 @@ class CallInfo(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     awaits_operator: bool = False
     """True if the run waits while no worker knows its operator, and is neither refused nor failed."""
     epilogue: ClientId = ""
-    """An operator to run on the input if the run finishes without its step's involvement.
+    """An operator that gets the input if the run is cancelled or fails in a way that its step cannot report.
 
     See `dida.scheduler.ledger.queueing.epilogues`.
     """
     ending: tuple[str, str] | None = None
-    """How the task has ended, as a kind and a description. It is set for an epilogue, and for a step that is being
-    settled."""
+    """How the task has ended, as a kind and a description. It is set for an epilogue, and for a step being settled."""
     arguments: Annotated[str, msgspec.Meta(max_length=MAX_ARGUMENTS)] = ""
     """The task's arguments for display, written as in a call, without the values that the sender has hidden."""
     sent_by: ClientId = ""
     """The id of the run whose step has submitted this run."""
     full_name: Annotated[str, msgspec.Meta(max_length=1000)] = ""
-    """A stable name for a durable run's only operator, in case its name changes. Workers list it as a name or an
-    alias."""
+    """A stable name for a durable run's only operator, in case it is renamed. Workers list it as a name or alias."""
     sensitive: bool = False
     """True if the run's arguments and results must not be shown (`dida.protocols.wire.sensitive`)."""
     carries: Annotated[tuple[ClientId, ...], msgspec.Meta(max_length=MAX_CARRIED)] = ()
@@ -128,7 +128,7 @@ class CallInfo(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """Identifies one start of a map that has a key."""
 
     def vouches_for(self, operator: str) -> bool:
-        """Return True if the operator's name cannot be misspelt, so a durable run waits for a worker that has it.
+        """Return True if the operator's name is known not to be a typo, so a durable run may wait for a worker with it.
 
         Only a sender that has the function knows its file or its full name.
         """
@@ -252,7 +252,10 @@ class ListRuns(Request, frozen=True):
     application: ClientId | None = None
     """Lists only runs of this application. An empty string selects runs without an application name."""
     since: Annotated[float, msgspec.Meta(ge=0)] | None = None
-    """Lists only runs that began at this time or later, in seconds since 1970 on the scheduler's clock."""
+    """Lists only runs that began at this time or later, in seconds since 1970 on the scheduler's clock.
+
+    If `selects_by_end`, this and the other time filters apply to when runs failed.
+    """
     record: str | None = None
     """Lists only runs that have changed the record with this key, each with the versions that it `wrote`."""
     from_: Annotated[str, msgspec.Meta(max_length=200)] = ""
@@ -274,7 +277,10 @@ class ListRuns(Request, frozen=True):
     sent_by: Name | None = None
     """Lists only runs that were submitted by the run with this full id."""
     expected: bool | None = None
-    """Whether to include the runs that failed with an expected error. By default, only a search by cause does not."""
+    """Whether to include runs that failed with an expected error.
+
+    By default they are included, except in a search by cause and in `failures`.
+    """
 
     @property
     def lists_expected(self) -> bool:
@@ -356,7 +362,7 @@ class Drain(Request, frozen=True):
 
     @property
     def seconds(self) -> float:
-        """The minimum time that each step gets to finish."""
+        """The minimum seconds that each running step gets to finish."""
         return 120.0 if self.within is None else self.within
 
 

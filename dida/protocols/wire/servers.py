@@ -62,7 +62,10 @@ class ServerList(Struct, frozen=True):
 
 
 class ChangeServers(Request, frozen=True, kw_only=True):
-    """It is sent to all members again and again, until the list in a reply shows the change."""
+    """Asks the storage for the cluster's list of servers, or to add or remove one.
+
+    It is sent to all storage nodes repeatedly, until the list in a reply shows the change.
+    """
 
     usage: ClassVar[str] = "servers"
     about: ClassVar[str] = "from a server's PCS: the committed list of servers; {add} or {remove} begins a change"

@@ -18,8 +18,10 @@ class TaskSpec(Struct, frozen=True, omit_defaults=True):
     """The options of one task, operator or flow. A durable run starts only once its spec is complete."""
 
     is_complete: bool = True
-    """False until a worker has imported the task and found it valid. Until then, the spec has only what its source
-    shows."""
+    """False until a worker has imported the task and found it valid.
+
+    Until then, the spec has only what the source text shows.
+    """
     problem: str = ""
     """Why the spec stays incomplete, if a worker has tried to import the task."""
     is_flow: bool = False
@@ -107,11 +109,14 @@ class SpecTables(Struct, frozen=True, omit_defaults=True, kw_only=True):
 _FLAGS = {"flows": "is_flow", "sql_steps": "is_sql_step", "pooled": "is_pooled", "sensitive": "sensitive"}
 _VALUES = {"labels": "label", "engines": "engine", "rates": "rate", "failure_hooks": "on_failure"}
 _IN_REPLY = {name: "on" if name == "labels" else name for name in SpecTables.__struct_fields__ if name != "engines"}
-"""The field name of each table in a worker's reply, where `labels` and `engines` mean the worker's own."""
+"""Maps each table of `SpecTables` to its field in a worker's reply.
+
+That reply uses the names `labels` and `engines` for the worker's own.
+"""
 
 
 def tables_of(specs: Specs, operators: Collection[str], patterns: Iterable[str] = ()) -> dict[str, Any]:
-    """Return the fields of the `SpecTables` that `read` turns into these specs."""
+    """Convert specs to the fields of a `SpecTables`. This is the inverse of `SpecTables.read`."""
     tables: dict[str, Any] = {}
     for table, field in _FLAGS.items():
         tables[table] = tuple(name for name, spec in specs.items() if getattr(spec, field))

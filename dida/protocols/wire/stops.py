@@ -30,7 +30,10 @@ class StopSettings(NamedTuple):
     """The user's own limit, in seconds."""
     waits_for_tasks: bool = False
     finishes_all: bool = False
-    """True if the stop has no limit of its own, as for `dida worker`, whose platform sets one."""
+    """True if the stop waits for steps indefinitely, as for `dida worker`, whose platform sets the limit.
+
+    `seconds_for` has the exceptions, such as a step that may never end.
+    """
 
 
 BY_DEFAULTS = {

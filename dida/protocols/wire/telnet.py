@@ -22,7 +22,7 @@ TIMING_MARK = 6
 _SUBNEGOTIATION = rb"\xfa (?: (?!\r\n)[^\xff] | \xff\xff ){0,512}"
 """The pattern of a telnet subnegotiation.
 
-One that is longer, or runs past a CRLF, counts as text. Its line is then refused, and the next one works.
+One that exceeds 512 bytes, or runs past a CRLF, counts as text. Its line is then refused, and the next one works.
 """
 _COMMAND = re.compile(
     rb"""\xff (?: [\xfb-\xfe].             # WILL, WONT, DO or DONT, and an option

@@ -34,8 +34,7 @@ class WorkPage(Struct, frozen=True, gc=False):
     """The reply to `worklog`."""
 
     recording: str
-    """The id of the worker's current recording. It changes after a restart, or if nobody has read the log for a
-    while."""
+    """The id of the worker's current recording. It changes after a restart, or after a while without readers."""
     next: int
     """The cursor to send as `after` in the next request."""
     events: list[WorkEvent] = []

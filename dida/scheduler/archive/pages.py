@@ -52,8 +52,7 @@ def expanded(db: sqlite3.Connection, reader: str, start: int, end: int, size: in
 
 
 def as_stored(db: sqlite3.Connection, reader: str, start: int, end: int, size: int) -> tuple[object, int]:
-    """Return a page of `StoredEntry` objects as JSON, and its last row number. SQLite builds the JSON without
-    Python."""
+    """Return a page of `StoredEntry` objects as JSON that SQLite builds by itself, and its last row number."""
     sizes = db.execute(_SIZES, {"reader": reader, "start": start, "end": end}).fetchone()[0]
     for count, (number, length) in enumerate(sorted(json.decode(sizes)), 1):
         size -= length

@@ -16,7 +16,7 @@ from dida.storage.disk.folder import DataFolder, is_still_there
 
 FILE = "runs.sqlite"
 MAX_NAMES = 100_000
-"""The most evicted runs whose ids are still stored."""
+"""The most rows that retain only the id of an evicted or removed run."""
 WAIT = 1.0
 """Seconds to wait for another process that writes to the file, as somebody may do by hand."""
 
@@ -45,11 +45,11 @@ class Row(NamedTuple):
     id: str
     ended: bool
     run: str | None
-    """The run as JSON, or None if it was evicted and only its id is left."""
+    """The run as JSON, or None if only its id is left, because it was evicted, deleted or handed over."""
 
 
 class NotNow(Exception):
-    """Nothing was saved, and it may be tried again; the text says why."""
+    """Raised if a save has failed without changing the file, so that it may be retried. The text says why."""
 
 
 def _code(problem: Exception) -> int:
@@ -76,8 +76,7 @@ class RunTable:
         self._new_bytes = 0
 
     def load(self) -> Iterator[Row]:
-        """Yield all runs, with the finished ones in the order of finishing. Raises UserError if the file is
-        unusable."""
+        """Yield all runs, the finished ones in the order of finishing. Raises UserError if the file is unusable."""
         try:
             connection = self._open()
             self._drop(connection)

@@ -1,7 +1,7 @@
-"""The archive's `times` column, from which SQLite sums operators' timings without reading details or delaying the
-reactor.
+"""The archive's `times` column, from which SQLite sums operators' timings.
 
-It is null in the entries that earlier releases have written, so those are counted from their details.
+That needs no details of runs, and does not delay the reactor. The column is null in the entries that earlier releases
+have written, so those are counted from their details.
 """
 
 from __future__ import annotations

@@ -28,7 +28,7 @@ class WorkerDirectory(Sized, Protocol):
 
     @property
     def silent(self) -> Collection[str]:
-        """The workers that are connected but do not reply."""
+        """The workers that are connected, but do not reply or cannot send their reports."""
 
     @property
     def lost_at(self) -> Mapping[str, float]:

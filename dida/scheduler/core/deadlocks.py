@@ -49,8 +49,10 @@ class Deadlocks:
         self._runs = waits.runs
         self._searched_at = -inf
         self._confirmed_at = -inf
-        """The time of the last search before which waiting steps had a chance to lend their slots, as they lack during
-        a commit."""
+        """The time of the last search that counts towards a deadlock's duration.
+
+        A search counts only if the ledger could lend slots since the previous one, which it cannot during a commit.
+        """
         self._ledger_ticks = 0
         self._stuck_since: dict[RunRecord, float] = {}
 

@@ -29,8 +29,10 @@ def waiting_without_slot(ledger: Ledger) -> Counter[str]:
 def has_waiting_work(
     runs: Runs, ledger: Ledger | None, workers: Collection[str], with_limited_queues: bool = True
 ) -> bool:
-    """Return True if some work is due and none of `workers` is executing it. Delayed runs and sleeping flows are not
-    due."""
+    """Return True if some work is due that none of `workers` has been given.
+
+    Delayed runs and sleeping flows are not due.
+    """
     if any(run.unassigned or (run.current is not None and run.current.worker not in workers) for run in runs.open):
         return True
     if ledger is None:

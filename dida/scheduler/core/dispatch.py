@@ -44,8 +44,10 @@ class Dispatcher:
         self._workers = context.workers
         self._on_ended = on_ended
         self._sending: set[RunRecord] = set()
-        """The runs whose `Execute` awaits a reply. They are not stored by id, since a postponed step's next attempt
-        reuses it."""
+        """The runs whose `Execute` awaits a reply.
+
+        The set holds records instead of ids, since the next attempt of a postponed step has the same id.
+        """
         self._recovered = context.now()
         self.on_storage_change()
 
@@ -126,8 +128,10 @@ class Dispatcher:
                 self._runs.await_confirmation(run, step.position, now)
 
     def _refused(self, run: RunRecord, step: Assignment, code: str, why: str, sure: bool) -> None:
-        """Reassign a step that its worker has not accepted, or fail the run. `sure` means that the step has not
-        begun."""
+        """Handle a step that its worker has not accepted: reassign it, leave it for the next tick, or fail the run.
+
+        `sure` means that the worker has certainly not begun the step.
+        """
         if run.state != GOING_ON or run.current is not step:
             return
         run.redispatch_reason = f"{step.worker} did not accept it: {why}"

@@ -84,8 +84,10 @@ class SaveRun(Query, eq=False):
 
 
 class Wait(Query, eq=False):
-    """Wait for a `Tasks.notify` of `key`, or for `seconds`. The driver sees only waits with `seconds`, and times
-    them."""
+    """Wait for a `Tasks.notify` of `key`, for at most `seconds` if given.
+
+    The driver sees only the waits with `seconds`, and resumes them on timeout.
+    """
 
     key: Hashable = None
     seconds: float | None = None
@@ -113,8 +115,10 @@ class TellWorkers(Struct):
 
 
 class Introduce(Struct):
-    """Announce this scheduler's new role to the workers. `all_reported` is false until they have reported their
-    steps."""
+    """Announce this scheduler's new role to the workers.
+
+    `WorkerDirectory.all_reported` is then false until they have reported their steps, or have had the time to.
+    """
 
     report: ReportTo
     expected: int = 0

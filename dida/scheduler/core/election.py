@@ -257,7 +257,7 @@ class Election:
         return Address.parse(url).host in self._storage_hosts - living
 
     def release(self, seconds: float = RELEASE_TIMEOUT) -> Work[None]:
-        """Stop leading, commit the last changes, and let a standby take over at once."""
+        """Stop leading, and commit the last changes so that a standby can take over at once. Wait at most `seconds`."""
         if self.state.ledger is not None:
             self.state.release()
             self.wake()
@@ -284,8 +284,10 @@ class Election:
         return not self.active and (self._exists is False or self._context.storage.unknown)
 
     def check_code(self) -> None:
-        """Raise NotLeading unless this scheduler is sure to know the current deployment. Only another leader could
-        change it."""
+        """Raise NotLeading unless this scheduler is sure to know the current deployment.
+
+        Only another leader could change the deployment.
+        """
         if self.unsure:
             raise NotLeading("the storage has not said yet whether code is deployed: check that it is running")
         if (self._exists or self.state.leader) and (self.state.ledger is None or self._others):
@@ -364,10 +366,10 @@ class Election:
             raise NotLeading(f"{feature} waits until the other schedulers have said which release they are: try again")
 
     def check_format(self, feature: str, on_workers: bool) -> None:
-        """Raise BadRequest if a scheduler is too old for a feature of ledger format 4, and NotLeading while that is
-        unknown.
+        """Raise BadRequest if a scheduler is too old for a feature of ledger format 4.
 
-        With `on_workers`, the workers must be new enough too.
+        With `on_workers`, the workers must be new enough too. Raise NotLeading while the schedulers' formats are
+        unknown.
         """
         catalog = self.environment.catalog
         if catalog.has_outdated_scheduler or (on_workers and catalog.offers.outdated_workers):
@@ -376,10 +378,9 @@ class Election:
             raise NotLeading(f"{feature} waits until the other schedulers have said which release they are: try again")
 
     def check_limit(self, limit: str) -> None:
-        """Raise BadRequest if a scheduler is too old for a limit of ledger format 6, and NotLeading while that is
-        unknown.
+        """Raise BadRequest if a scheduler is too old for a limit of ledger format 6, which it would silently ignore.
 
-        An older leader would silently ignore the limit.
+        Raise NotLeading while the schedulers' formats are unknown.
         """
         if self._lacks(SHARING_FORMAT):
             raise BadRequest(NEEDS_UPGRADE.format(limit))
@@ -408,8 +409,10 @@ class Election:
         return list(dict.fromkeys([*running, *self._joined]))
 
     def _forget_old_answers(self) -> None:
-        """On a standby, forget other schedulers' formats that are older than the leader's row says, as they have
-        upgraded."""
+        """On a standby, forget any cached format of another scheduler that is lower than the leader's row says.
+
+        The leader has heard of that scheduler's upgrade since.
+        """
         leader = self.state.leader
         if leader is None or self.state.ledger is not None:
             return
@@ -420,8 +423,8 @@ class Election:
     def _check_others(self) -> None:
         """Work out which ledger format every possible successor supports, and poll them when that is due.
 
-        Newer rows are allowed only while every other scheduler could take them over. One that does not reply counts as
-        before.
+        Newer rows are allowed only while every other scheduler could take them over. If one does not reply, its last
+        known format counts.
         """
         environment = self.environment
         leader = self.state.leader
@@ -484,8 +487,7 @@ class Election:
         raise UnknownOutcome(LEADER_CHANGED)
 
     def acknowledged(self, effect: Acknowledge) -> Work[bool]:
-        """Wait until the batch with `effect` is committed and return True, or return False if the lead is lost
-        first."""
+        """Return True once the batch with `effect` is committed, or False if the lead is lost first."""
         self._unacknowledged[effect] = None
         committed: bool = yield Wait(effect)
         del self._unacknowledged[effect]

@@ -24,7 +24,7 @@ from dida.scheduler.runs import placement
 from dida.scheduler.runs.run_record import RunRecord
 
 MAX_DEPTH = 8
-"""The most times in a row that a slot may be lent on."""
+"""The longest chain of loans of one slot, in which each borrower lends it to another run."""
 
 
 class Loan(NamedTuple):
@@ -40,7 +40,7 @@ class Loans:
 
     def __init__(self, waits: Waits, stopping: StoppingWorkers) -> None:
         self.offers: dict[RunRecord, None] = {}
-        """The waiters that await a queued run, and lend it their slot once that is free."""
+        """The waiting steps that await a queued run, and will lend it their slot once that is free."""
         self.active: set[RunRecord] = set()
         """The waiters that have made a loan since the last search for deadlocks."""
         self._waits = waits
@@ -144,12 +144,12 @@ class Loans:
         return [run.id for run in queued if run is not None and self.lender_of(run.public_id)]
 
     def depth_of(self, run: RunRecord) -> int:
-        """Return how many times a step's slot has been lent on, or 0 if the slot is its own."""
+        """Return the number of loans through which a step has got its slot, or 0 if the slot is its own."""
         loan = self._by_borrower.get(run.public_id)
         return loan.depth if loan else 0
 
     def expire(self) -> None:
-        """Forget the loans whose slot has been returned, and the offers to lend of steps that have finished."""
+        """Forget the loans whose slot has been returned, and the pending offers from steps that have finished."""
         for waiter in [each for each in self.offers if not self._waits.is_open(each)]:
             del self.offers[waiter]
         for loan in list(self._by_borrower.values()):
