@@ -11,7 +11,10 @@ if not WINDOWS:
     import fcntl
 
 _CANNOT_SYNC = (errno.EACCES, errno.EPERM, errno.EROFS, errno.EINVAL, errno.ENOTSUP)
-"""The errno values that mean that a directory cannot be synced, say because it is read-only, not that a disk fails."""
+"""The errno values for a directory that cannot be synced, such as an unreadable or read-only one.
+
+They do not indicate a failing disk.
+"""
 
 
 def sync_file(descriptor: int, data_only: bool = False) -> None:

@@ -1,5 +1,7 @@
-"""Distinguishes a broken network link from a peer that has stopped, is paused or is slow. A scheduler or worker that
-gets no reply probes the address in rounds: it pings it, and asks other nodes, the witnesses, to try it too.
+"""Distinguishes a broken network link from a peer that has stopped, is paused or is slow.
+
+A scheduler or worker that gets no reply probes the address in rounds. In each round it pings the address, and asks
+other nodes, the witnesses, to try it too.
 
 **A link is broken only if, in several rounds in a row, a witness got an answer and this node did not.** A witness
 begins later and waits less, so a node that is merely slow fails the witness first. A restart or the end of a pause can
@@ -18,20 +20,20 @@ from msgspec import Struct
 PING_TIMEOUT = 2.0
 """How many seconds a node waits for the reply to its own ping."""
 WITNESS_TIMEOUT = 1.0
-"""How many seconds a witness waits for the probed address to answer."""
+"""How many seconds a witness, a third node that is asked to try an address, waits for the answer."""
 ROUND_PAUSE = 2.0
 """The pause before each round of probes, in seconds."""
 ROUNDS = 3
-"""How many consecutive rounds decide an outage.
+"""How many consecutive rounds of probes must agree on the cause of an outage.
 
-The link is broken if a witness reached the peer in each of them. The peer counts as stopped if none did in any.
+If another node reached the peer in each of them, the link is broken. If none did, the peer counts as stopped.
 """
 MAX_WITNESSES = 3
-"""The maximum number of witnesses that are asked in one round."""
+"""The maximum number of other nodes that are asked to try an unresponsive address in one round of probes."""
 DELAY_WINDOW = 10.0
-"""For how many seconds a link is reported as delaying work after work last had to wait for it."""
+"""How long a link is still reported as delaying work after the last delay, in seconds."""
 FORGET_AFTER = 30.0
-"""For how many seconds after the last failed request a node keeps probing an address that no witness reaches."""
+"""How long an address that no node can reach is still probed after the last failed request to it, in seconds."""
 
 
 class LinkOutage(Struct):

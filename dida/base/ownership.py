@@ -214,8 +214,11 @@ def _open_link_within_account(link: AnyPath, flags: int, mode: int) -> int | Non
 
 
 def _open_existing(parent: int, name: str, flags: int, mode: int) -> int:
-    """Open an existing file. Another account's symbolic link must lead to its own file, a FIFO or a character
-    device."""
+    """Open an existing file in the directory `parent`.
+
+    A symbolic link that root does not own must lead to a file of the link's owner, a FIFO or a character device.
+    Otherwise PermissionError is raised.
+    """
     entry = os.lstat(name, dir_fd=parent)
     if not stat.S_ISLNK(entry.st_mode):
         return os.open(name, flags | os.O_NOFOLLOW, mode, dir_fd=parent)

@@ -71,7 +71,7 @@ class Ring:
 
 
 class Shards:
-    """Splits replica numbers into groups of `factor`, and maps keys to groups. If it is None, there is one group."""
+    """Splits replica numbers into groups of `factor`, and maps keys to groups. Without `factor`, there is one group."""
 
     def __init__(self, named: Iterable[int], factor: int | None) -> None:
         self._named = sorted(set(named))

@@ -23,7 +23,7 @@ Free-threaded Python otherwise copies the current context into each new thread, 
 to the task that happened to start it.
 """
 _GIVEN_INHERIT_CONTEXT = "_DIDA_GIVEN_INHERIT_CONTEXT"
-"""The environment variable that tells a node that the user had set `INHERIT_CONTEXT` before DIDA overrode it."""
+"""The environment variable that tells a node that the user had enabled `INHERIT_CONTEXT`, which DIDA disables."""
 
 
 def asks_to_inherit_contexts(variables: Mapping[str, str]) -> bool:

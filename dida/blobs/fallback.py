@@ -13,7 +13,10 @@ T = TypeVar("T")
 
 
 class FallbackStore(BlobStore):
-    """A blob store that uses the directory, and falls back to the HTTP gateway whenever access is denied."""
+    """A blob store that uses the directory, and falls back to the HTTP gateway if access is denied.
+
+    An upload that has already read from its source cannot fall back.
+    """
 
     def __init__(self, directory: BlobStore, gateway: Callable[[], BlobStore]) -> None:
         self.where = directory.where

@@ -28,14 +28,17 @@ A process compares the id to verify that it sees the same directory as the sched
 LAST_STORE = "blob-store"
 """The name of the file in a scheduler's data directory that holds the path of the blob store it last used."""
 HEADROOM = 256 * 2**20
-"""The bytes of disk space that blobs must leave free, since records and logs often share the disk.
+"""The bytes of disk space that blobs must leave free, or a quarter of the disk if that is less.
 
-On a small disk, a quarter of its size applies instead.
+Records and logs often share the disk.
 """
 SPARE_INODES = 10_000
-"""The number of inodes that blobs must leave free. Small blobs use up inodes first, and a deletion needs one."""
+"""The number of inodes that blobs must leave free, or a quarter of all inodes if that is fewer.
+
+Small blobs use up inodes first, and the garbage collection needs a free one to delete a blob.
+"""
 PIECE = 4 * 2**20
-"""The maximum number of bytes in one read or write. Free space is checked before each write."""
+"""The chunk size of writes and streamed reads, in bytes. Free space is checked before each chunk is written."""
 RESOLUTION = 1.0
 """The maximum number of seconds by which a backend rounds a file's modification time down."""
 

@@ -22,7 +22,10 @@ _EXPIRING = f'"reference":"{PREFIX}file:'
 _KEPT = re.compile(f'"reference":"({PREFIX}kept:[0-9a-f:]+)"')
 
 current_store: StepVariable[Callable[[], BlobStore] | None] = StepVariable("current_store", None)
-"""A function that returns the blob store of the running step or flow. It is None outside them."""
+"""A function that returns the running step's blob store.
+
+In a flow, which may not read blobs, the function raises InvalidValue. Outside steps and flows, the value is None.
+"""
 
 
 @dataclass(frozen=True)

@@ -52,7 +52,7 @@ FIRST_PAUSE = 0.25
 MAX_PAUSE = 2.0
 """The longest pause between two attempts at a request, in seconds."""
 RECENT = 2.0
-"""For how many seconds after a file was touched `refresh` skips touching it again."""
+"""The minimum age of a file's last touch, in seconds, before `refresh` touches the file again."""
 PART = 8 * 2**20
 """The size in bytes of one part of an upload. Parts are larger if there would be more than MAX_PARTS."""
 MAX_PARTS = 10_000

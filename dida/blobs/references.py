@@ -1,8 +1,9 @@
-"""References: short strings that stand for blobs in protocol messages and stored runs. To pack a large value is to
-replace it with a reference that carries the content in memory. Nothing here does I/O.
+"""Defines references, the short strings that stand for blobs in protocol messages and stored runs.
 
 A reference is `dida-blob:KIND:SHA256:SIZE`. The kind `text` stands for the content as UTF-8, and `bytes` for the JSON
 of the content, which is a base64 string. `file` is a `dida.Blob`, and `kept` one that lasts until it is deleted.
+
+To *pack* a large value is to replace it with a reference that carries the content in memory. Nothing here does I/O.
 """
 
 from __future__ import annotations

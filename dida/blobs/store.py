@@ -48,7 +48,7 @@ POLL = 0.25
 HOLD = "dida-backup-"
 """The name prefix of the file by which a running backup prevents all deletions of blobs."""
 HOLD_SECONDS = 180.0
-"""The age at which a backup's `HOLD` file counts as abandoned."""
+"""The age at which the file by which a backup blocks the deletion of blobs counts as abandoned."""
 
 Source = bytes | bytearray | memoryview | BinaryIO
 
@@ -131,7 +131,10 @@ class FileStore(BlobStore):
         self.where = files.where
 
     def _claim(self, digest: str) -> None:
-        """Protect a blob from deletion: renew its lease, and wait for any sweep that is about to delete it."""
+        """Protect a blob from deletion by renewing its lease.
+
+        If a sweep is about to delete the blob, wait for that sweep, for at most `DOOMED_SECONDS`.
+        """
         self.files.touch(digest + LEASE)
         doomed = self.files.modified(digest + DOOMED)
         if doomed is None:
@@ -234,7 +237,7 @@ def prepare(place: str) -> str:
 
 
 substitutes: dict[str, FileStore] = {}
-"""Test stores that exist only in this process, by location. `store_at` returns them instead of real ones."""
+"""The stand-in stores of `dida debug`, by location. `store_at` returns them instead of the real ones."""
 
 
 @lru_cache(maxsize=16)

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 Meta = dict[str, Any]
 LONGEST_WAIT = 1.0
-"""The maximum seconds of one long poll for results. `on_interval` is called after each."""
+"""The maximum duration of one long poll for results, in seconds. `on_interval` is called after each poll."""
 
 
 class Backend(KeyValueStoreBackend):  # type: ignore[misc]
@@ -47,8 +47,9 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         return ResultStore(destination_of(self.url, options, "result_backend"))
 
     def as_uri(self, include_password: bool = False) -> str:
-        """Return the backend's URL, by default with any password masked. Such a URL is invalid, but may
-        be displayed.
+        """Return the backend's URL, by default with any password masked.
+
+        A URL with a password is refused when it is used, but may be displayed before that.
         """
         url = str(self.url or SCHEME)
         return url if include_password else without_password(url)

@@ -28,7 +28,10 @@ from dida.celery.store import MAX_GROUP_KEY as MAX_GROUP_KEY
 from dida.celery.store import GroupsFull, ResultStore, Value, short_key
 
 COMPLETE = 2**32
-"""The total weight of a complete chord's entries. Each task adds 1, and the `SIZE` entry makes up the rest."""
+"""The sum of weights at which a chord is complete.
+
+Each finished header task adds 1, and the entry that records the chord's size adds `COMPLETE - size`.
+"""
 SIZE = "~size"
 """The name of the entry that records a chord's size.
 
@@ -36,7 +39,7 @@ It sorts last, so a reader that gets it has read all other entries before the gr
 """
 CLOSED = "closed"
 HAS_FAILED = "dida_has_failed"
-"""The header that marks a retry which a hook sent after a chord's task had failed.
+"""The message header that marks a retry of a chord's task, if a hook has sent it after the task had failed.
 
 Such a retry does not revive the failed chord; only `dida retry` does.
 """
@@ -124,9 +127,9 @@ class Chord:
         return maybe_signature(request.chord, app=self._backend.app)
 
     def _abandon(self) -> None:
-        """Close the chord's group before it is complete.
+        """Give up on an incomplete chord by storing `CLOSED` as the value of its group of results.
 
-        The closing value is `interim`, and so is evicted last, lest the remaining tasks reopen the group.
+        The value is stored as `interim`, which the ledger evicts last, so the remaining tasks do not reopen the group.
         """
         self._store.put(self._group, CLOSED, self._ttl, finality="interim")
 

@@ -29,7 +29,7 @@ _pending: ContextVar[tuple[_Setup, ...]] = ContextVar("chord_setups", default=()
 
 
 def defer_opening(chord: str, shape: Any, body: Any) -> None:
-    """Attach a chord's opening, and the result of `Chord.shape_of`, to the messages that are sent next."""
+    """Make the next messages tell their workers to initialize a chord. `shape` is the result of `Chord.shape_of`."""
     _add(_Setup({"chord": chord, "opening": uuid4().hex}, ref(body)))
     if shape is not None:
         _add(_Setup({"chord": chord, "shape": shape}))

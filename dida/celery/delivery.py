@@ -59,7 +59,10 @@ from dida.worker.core.effects import StepFailed
 from dida.worker.runner.quoted_errors import without_quoted_errors
 
 MAX_SHOWN = 16_384
-"""The maximum characters of a result that are stored as its run's output, unless a caller awaits that output."""
+"""The maximum length of a JSON result that is stored whole as its run's output, in characters.
+
+A longer one is replaced by a short `repr`, unless a direct caller needs the result.
+"""
 BEGUN_BEFORE = "the task had begun on a worker that was lost, and without acks_late it must not begin again"
 UNRECORDED = "the task's process was lost, and there was no room to record how the task goes on"
 
@@ -117,7 +120,10 @@ class Delivery:
         return self._complete(request, outcome)
 
     def _begin(self, request: Any) -> Outcome | None:
-        """Record the task's start and return None, or return the outcome (timeout, loss or expiry) that prevents it."""
+        """Record that the task starts, and return None.
+
+        If it must not start, because of a timeout, a lost process or its expiry, return that outcome instead.
+        """
         if self._has_committed():
             decisions.begin(self._context, self._hard_limit(request), is_repeatable=True)
             return None
@@ -158,7 +164,7 @@ class Delivery:
         return request.time_limits[0] or self._task.time_limit or self._task.app.conf.task_time_limit or None
 
     def _complete(self, request: Any, outcome: Outcome) -> str:
-        """Carry out an outcome that was decided without a result from this attempt, such as an earlier attempt's."""
+        """Finish the task with an outcome that is already decided, such as a timeout or an earlier attempt's result."""
         kind, values = outcome.kind, outcome.values
         if kind == "timeout":
             return self._after_timeout(request)

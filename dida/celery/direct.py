@@ -1,8 +1,8 @@
-"""Supports direct calls, in which a flow, a schedule or a client runs a Celery task and expects its result as the
-output.
+"""Supports direct calls, in which a flow, a schedule or a client runs a Celery task as a DIDA operator.
 
-If such a task replaces itself, the tasks of the replacement get a stamp. The one that has the final result, or the
-first that fails, stores the outcome under that stamp. The original run waits for it in the ledger.
+The caller expects the task's result as the run's output. If such a task replaces itself, the tasks of the replacement
+get a stamp. The one that has the final result, or the first that fails, stores the outcome under that stamp. The
+original run waits for it in the ledger.
 """
 
 from __future__ import annotations

@@ -109,7 +109,7 @@ class Ending:
     def call_body(self, body: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Call the task's body or replay its recorded outcome, and record a new outcome before Celery acts on it.
 
-        Raises Ignore if this attempt may not decide. A success that at most stores a result needs no record.
+        A success is not recorded unless `_success_has_effects`. Raises Ignore if this attempt may not decide.
         """
         self.has_entered = self._is_in_body = True
         try:
@@ -197,7 +197,7 @@ class Ending:
     def mark(self, method: str, act: Callable[[], object], request: Any, problem: BaseException | None) -> None:
         """Call `act`, the backend's `mark_as_*` method, unless this attempt may not decide the outcome.
 
-        That method stores the result, notifies the chord and calls the errbacks.
+        That method stores the result, notifies the chord and, for a failure, calls the errbacks.
         """
         if self.outcome is None and problem is not None:  # it was raised outside the body
             self.decide(Outcome.of_exception(self.task, problem))
@@ -238,7 +238,7 @@ class Ending:
     def before_put(self, request: PutResult) -> PutResult | None:
         """Intercept a write to DIDA's result backend, and return the request to send.
 
-        Return None for a small successful result, which is stored with the run's last commit instead.
+        Return None for the small result of a success without other effects. The run's last commit stores it instead.
         """
         identity = self._link.identity
         if identity is None or self._link.ended or not self._has_own_backend:

@@ -96,7 +96,7 @@ def harmless_settings(conf: Any) -> Iterator[str]:
 
 
 def operator_options(tasks: list[Any]) -> dict[str, list[Any]]:
-    """Map each option of `dida.operator` to the Celery tasks that set it, where it is a mere attribute."""
+    """Map each option of `dida.operator` to the Celery tasks that set it. On a Celery task, it is a mere attribute."""
     found: dict[str, list[Any]] = {}
     for option in sorted(Options.__annotations__.keys() - {"name", "queue", "priority"}):  # Celery has these too
         for task in tasks:

@@ -18,7 +18,10 @@ HEADER = "dida_options"
 Celery copies it into the retries, some of which become separate runs.
 """
 KEPT_BY_RETRIES = ("queue_key", "tags")
-"""The options that a retry inherits. With `unique`, it would join the run that sends it, and be lost."""
+"""The `dida.task_options` that a task's retry inherits.
+
+`unique` is left out, because the retry would be dropped as a duplicate of the run that sends it.
+"""
 UNLOCK = "celery.chord_unlock"
 
 

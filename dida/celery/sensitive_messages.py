@@ -15,11 +15,15 @@ from dida.celery.sending import current_series
 from dida.protocols.wire.runs import MAX_CARRIED
 
 HEADER = "dida_sensitive"
-"""The header that marks a message sent by a sensitive task's canvas, which may have the task's result
-as an argument.
+"""The header that marks a message as sensitive, because a sensitive task's canvas has sent it.
+
+The message may have that task's result as an argument.
 """
 MAX_NAME = 200
-"""The length to which a name in `CallInfo.carries` is cut. An argument that resembles a signature may exceed it."""
+"""The maximum length of an operator name in `CallInfo.carries`. Longer ones are truncated.
+
+They can come from arguments that merely resemble a Celery signature.
+"""
 
 in_sensitive_task: ContextVar[bool] = ContextVar("in_sensitive_task", default=False)
 

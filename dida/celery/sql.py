@@ -131,8 +131,9 @@ class TaskStep(SqlStep):
         return None
 
     def _check_deliverable(self, result: object) -> None:
-        """Raise EncodeError before the commit if the result cannot be serialized for the backend,
-        caller or next task.
+        """Raise EncodeError if the result cannot be serialized for the backend, the caller or the next task.
+
+        Otherwise that error would fail the task after its commit.
         """
         task, request = self._task, self._task.request
         if result is None:

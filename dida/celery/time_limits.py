@@ -80,7 +80,10 @@ class TimeLimits:
 
     @contextmanager
     def paused(self) -> Iterator[None]:
-        """Suspend both time limits while the task waits for the leading scheduler, as during a failover."""
+        """Keep both time limits from firing while the task waits for the leading scheduler, as during a failover.
+
+        The hard limit's clock stops. The soft limit's keeps running, but its signal is blocked until the block exits.
+        """
         left = None if self._hard_deadline is None else max(SHORTEST, self._hard_deadline - monotonic())
         if left:
             self._link.on_begin(MAX_DELAY, self._is_repeatable)

@@ -49,8 +49,9 @@ NO_CONSUMERS = "DIDA has no consumers or events: run tasks with dida up, and wat
 
 _logger = get_logger("kombu.transport.dida")
 _replies: ContextVar[Replies] = ContextVar("replies")
-"""The replies to the caller's last remote command. kombu collects them on a different connection from the one that sent
-it.
+"""The replies to the caller's last remote command.
+
+kombu sends a command on one connection, and collects the replies on another.
 """
 
 
@@ -71,7 +72,11 @@ class Channel(virtual.Channel):
         return QueueLengths(self)
 
     def basic_publish(self, message: dict[str, Any], exchange: str, routing_key: str, **options: Any) -> None:
-        """Publish a task by storing its run or inserting its outbox row. A remote command is executed instead."""
+        """Publish a task as a run or an outbox row, or execute a remote command.
+
+        It returns once the run is stored or the row is inserted. The exceptions are a send within `dida.bulk`, which
+        may be buffered, and a task's own retry, which continues the current run.
+        """
         headers, properties = message["headers"], message["properties"]
         if "task" not in headers or "id" not in headers:
             self._publish_other(message, exchange)
@@ -207,9 +212,9 @@ class Channel(virtual.Channel):
 
 
 def _submit_in_series(client: Client, request: Run) -> str:
-    """Submit a run within `sent_once`. Return its id, or an empty string on IdInUse.
+    """Submit a run within `sent_once`, and return its id, or an empty string if a different run has its key.
 
-    An earlier attempt may have sent the message under the same key, with another sender in its headers.
+    That happens if an earlier attempt has sent the same message with another sender in its headers.
     """
     with suppress(IdInUse):
         return submit(client, request)
@@ -312,7 +317,10 @@ class Transport(virtual.Transport):
         return super().establish_connection()
 
     def verify_connection(self, connection: Any) -> bool:
-        """Return False if the connection is unchecked, as after a failed send, so that a health check contacts DIDA."""
+        """Return False if the connection was opened only for sends and none has succeeded, except within a send.
+
+        A health check then contacts DIDA, although a failed send has left the connection open.
+        """
         return self.is_checked or _is_inside_publish()
 
     def drain_events(self, connection: Any, timeout: float | None = None, **options: Any) -> None:

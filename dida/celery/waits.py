@@ -26,9 +26,15 @@ from dida.protocols.wire.chains import MAX_AWAITED
 
 Method = Callable[..., Any]
 EARLIEST = MAX_AWAITED // 2
-"""How many of the earliest unfinished tasks are in every report of a wait. The later ones are reported in rotation."""
+"""How many of the earliest unfinished tasks a waiting step names in every report to its worker.
+
+The later ones are reported in rotation.
+"""
 _UNFINISHED = "_dida_unfinished"
-"""The attribute of a result that caches its `_Unfinished`, for polls of the results that depend on it."""
+"""The name of the attribute in which a Celery result caches its `_Unfinished`.
+
+Polls of all the results that come later in the canvas share it.
+"""
 _TURNS = "_dida_turns"
 """The attribute that counts how often a result was polled."""
 
@@ -81,8 +87,9 @@ def _earlier_than(result: Any) -> list[str]:
 
 
 class _Wait:
-    """Reports the tasks that one wait for a result depends on. Pass its `options` to the backend for
-    periodic reports.
+    """One wait for a Celery result, which tells the worker what tasks the step is waiting for.
+
+    Pass `options` to the backend, so that the report is repeated at each polling interval.
     """
 
     def __init__(self, result: Any, options: dict[str, Any]) -> None:

@@ -218,8 +218,9 @@ class Worker(Lifecycle):
         self.on_stopped()
 
     def _set_up_logging(self) -> None:
-        """Set up task logging and send Celery's logging signals. Unlike Celery, leave the root logger and streams
-        alone.
+        """Set up task logging, and send Celery's logging signals.
+
+        Unlike Celery, this leaves the root logger and the standard streams as they are.
         """
         conf = self.app.conf
         type(self.app.log)._setup = True

@@ -21,12 +21,13 @@ from dida.protocols.security.variables import secret_from
 
 
 class _Backup(click.Group):
-    """The `dida backup` group, which also accepts `dida backup FOLDER FILE`, even if FOLDER is named
-    like a subcommand.
+    """The `dida backup` command group.
+
+    It also accepts `dida backup FOLDER FILE`, even if a node's data folder is named like a subcommand.
     """
 
     def resolve_command(self, context: click.Context, words: list[str]) -> Any:
-        """Choose the single-node backup if the first word is a node's data folder or no subcommand."""
+        """Choose the single-node backup if the first word is not a subcommand, or is a storage node's data folder."""
         from dida.storage.disk.folder import IDENTITY
 
         if words[0] not in self.commands or os.path.isfile(os.path.join(words[0], IDENTITY)):

@@ -28,7 +28,10 @@ def restart(what: str, no_check: bool = False) -> None:
 
 @contextmanager
 def _postponing_signals(notice: str) -> Iterator[None]:
-    """Defer termination signals until the block is done, and print `notice`. A second Ctrl-C takes effect at once."""
+    """Defer termination signals until the block is done, and print `notice` when one arrives.
+
+    A second Ctrl-C takes effect at once.
+    """
     from dida.supervisor.running import ENDING
 
     received: list[int] = []

@@ -47,7 +47,7 @@ def discarded_helpers(function: Callable[..., Any]) -> list[str]:
 
 
 def forgotten_await(function: Callable[..., Any], name: str) -> str:
-    """Return a message about the first `flow.call` or the like that is certainly never awaited, or an empty string."""
+    """Return a message about a `flow.call` or the like that is certainly never awaited, or an empty string."""
     calls, parents = _calls_in(_tree_of(function))
     for call in calls:
         if all(_is_dropped(use, parents) for use in _uses(call, parents)):
