@@ -1,4 +1,4 @@
-"""Context variables that tell code which sends a run whether it is in a step, a flow or a transaction.
+"""Context variables that say where a run is being sent from: a step, a flow or a transaction.
 
 A run records which run has sent it, so that their pages can link to each other.
 """

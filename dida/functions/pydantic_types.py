@@ -219,7 +219,7 @@ def _paths(field: Schema) -> list[list[Any]]:
 
 
 def _new_key(field: Schema) -> list[Any] | None:
-    """Return the path from which pydantic reads a field, or None if it also reads the key that it writes."""
+    """Return the path to which a serialized field must move for pydantic to read it, or None if it can stay."""
     paths = _paths(field)
     return None if [_written(field)] in paths else min(paths, key=len)
 

@@ -297,7 +297,7 @@ class Signature:
         return SoleArgument(texts, (*forms, "text", "json", ""))
 
     def _could_be_spread(self, text: str) -> bool:
-        """Return True if an input might be read as several arguments, when its form names no parameter."""
+        """Return True if a text is a JSON array or object that could be mistaken for several arguments."""
         if not text.lstrip().startswith(("[", "{")):
             return False
         if has_surplus(text, tuple(self._parameters), len(self._positional)):  # splitting it all takes much memory
@@ -474,8 +474,8 @@ class Signature:
     def _readings(self, text: str, form: str) -> list[Callable[[], dict[str, _Argument]]]:
         """Return functions that each split an input into arguments in one possible way, best first.
 
-        A form from a known signature allows only one way. With any other form, the ways for a formless input may apply
-        too.
+        If the sender knew the signature, there is only one way. Otherwise the input may also be read as if it had no
+        form.
         """
         kind, _, name = form.partition(":")
         count, opening = len(self._parameters), text.lstrip()[:1]
@@ -562,9 +562,9 @@ def _is_from_older_release(form: str, shape: str) -> bool:
 
 
 def _restore_unset(given: dict[str, Any], arguments: Mapping[str, _Argument], form: str, shape: Shape) -> None:
-    """Mark the Pydantic fields that the sender left unset in the decoded arguments.
+    """Mark as unset the fields of the decoded Pydantic models that the sender had not set.
 
-    Without a form, the shape describes the input as one value, although it may have held several arguments.
+    If the input has no `form`, `shape` describes it as one value, although it may have held several arguments.
     """
     if form:
         restore_unset(list(given.values()), shape.unset)

@@ -74,7 +74,7 @@ class SqlStep:
         return self.checked(self._codec.encode_large(result, "result"))
 
     def checked(self, output: str) -> str:
-        """Return an output with its blobs inlined, since a receipt outlives them. Raises if it is no valid output."""
+        """Validate a step's output, and return it with its blobs inlined, since its SQL receipt outlives them."""
         whole = expanded(output)
         output_of(pack(output, "the result") if link_of_context(self.context).room else whole)
         return whole

@@ -25,7 +25,7 @@ FAILED_WITH = "failed: "
 MAX_TEXT = 500
 """The length limit for an exception's message, in characters."""
 MAX_TRACE = 8000
-"""The length limit for a traceback, in characters. A longer one keeps its start and a shorter end."""
+"""The length limit for a traceback, in characters. A longer one loses its middle."""
 MAX_FRAMES = 20
 MAX_REASON = 4000
 """The length limit for a run's failure reason, in characters."""

@@ -28,8 +28,8 @@ BACKOFF, MAX_BACKOFF = 0.004, 0.1
 class Backoff(Request, frozen=True):
     """A local request, never sent to a node, to pause after a conflict. Its result is the current time.
 
-    In a run the result is None, since the step's timeout applies. There it waits until the transaction is next in the
-    queue, or raises `IN_LINE` if an atomic step is to wait in the ledger.
+    In a run the result is None, since the step's timeout applies. There the transaction may queue for the conflicting
+    records, for a limited time. An atomic step may get `IN_LINE` instead, and then waits in the scheduler's ledger.
     """
 
     seconds: Seconds
@@ -120,7 +120,9 @@ async def transact(
     seconds: float,
     commit: Callable[[AsyncTransaction, T], Commit] = lambda tx, result: Commit(tx.checks, tx.writes),
 ) -> T:
-    """Run `body` as a transaction, and retry it after conflicts for up to `seconds`.
+    """Run `body` as a transaction, and retry it after conflicts. Raises timed-out if they last for `seconds`.
+
+    In a run, the step's timeout applies instead. Either way, it gives up after `MAX_CONFLICTS` tries.
 
     An exception from `body` propagates only if its reads were current. Storage errors and cancellations always do.
     """

@@ -133,8 +133,8 @@ def _has_default(model: Any, name: str) -> bool:
 def written_to_validate(value: Any, write: Callable[[Writer], str]) -> str:
     """Serialize and validate a value with `write`. If that fails, try again without the models' unset fields.
 
-    Pydantic does not validate defaults, so a model may refuse its own unset fields. Any other value keeps its whole
-    text, on which run ids and replays depend.
+    Pydantic does not validate defaults, so a model may refuse its own unset fields. They are omitted only in that case,
+    since run ids and replays depend on the full text.
     """
     try:
         return write(dump)

@@ -12,7 +12,10 @@ MAX_WARNINGS = 10
 """The most warnings that are kept for one step or flow."""
 MAX_LENGTH = 500
 NO_RECEIPT = "has no receipt, because"
-"""The phrase that identifies a warning about a `@db.transaction` helper, which tests log but must not fail on."""
+"""The phrase in every warning that a `@db.transaction` helper may commit twice.
+
+Such warnings are logged. `dida.testing` filters them out by this phrase, so that they fail no test.
+"""
 
 collector: StepVariable[Callable[[str], None] | None] = StepVariable("warnings", None)
 """The callback that receives the warnings of the current step or flow, or None outside one."""

@@ -9,7 +9,7 @@ from twisted.internet.interfaces import IPushProducer
 from zope.interface import implementer
 
 PATIENCE = 10.0
-"""How long a client's write buffer may stay full before it is disconnected, in seconds."""
+"""How long an event stream's write buffer may stay full before its client is disconnected, in seconds."""
 
 
 @implementer(IPushProducer)

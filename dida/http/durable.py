@@ -49,7 +49,10 @@ def in_body(name: str, option: Option) -> Option:
 
 
 class QueueSettings(Struct, forbid_unknown_fields=True):
-    """A queue's settings. An omitted limit is unchanged, and 0 removes one. A rate is per second, or like `100/m`."""
+    """A queue's settings. An omitted limit is unchanged, and 0 removes one.
+
+    A rate is a number per second, or a text like `100/m`.
+    """
 
     concurrency: Limit | None = None
     rate: Annotated[float, Meta(ge=0)] | str | None = None

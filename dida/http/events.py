@@ -79,7 +79,7 @@ class StreamEvents:
         self._first = yield from self._reader.read(0.0)
 
     def next(self) -> Call[list[Event]]:
-        """Wait briefly for new items, and return their events, if any. The last of all is END, with the outcome."""
+        """Wait briefly for new items, and return their events, if any. The final event is END, with the outcome."""
         if self._reader.ended and not self._first:
             self.ended = True
             return [Event(END, END, (yield from self._talk.progress(self._run, 0.0)))]
@@ -88,7 +88,10 @@ class StreamEvents:
 
 
 def last_seen(headers: Mapping[str, str]) -> int | None:
-    """Return how many steps a client has seen, from `Last-Event-ID`: None for the end, and 0 for an invalid id."""
+    """Return how many steps a client has seen, according to its `Last-Event-ID` header.
+
+    Return None if it has seen the last event, and 0 if the id is missing or invalid.
+    """
     last = headers.get("last-event-id", "")
     if last == END:
         return None

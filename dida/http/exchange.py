@@ -45,7 +45,7 @@ class Response:
     """The body: bytes, or a value to encode as JSON."""
     headers: dict[str, str] = field(factory=dict)
     events: RunEvents | StreamEvents | None = None
-    """The source of the server-sent events that make up the body, if it is one run's stream."""
+    """The source of the body's server-sent events, if the response streams one run's steps or items."""
     live: bool = False
     """True if the body is the stream of all changes to runs and nodes."""
     download: Download | None = None
@@ -54,7 +54,7 @@ class Response:
 
 @frozen
 class Exchange:
-    """A validated HTTP request, and the client conversation (`talk`) through which its handler asks the nodes."""
+    """A validated HTTP request. Its handler calls the nodes through the client `talk`."""
 
     talk: Conversation
     words: tuple[str, ...]
@@ -68,7 +68,7 @@ class Exchange:
     private: bool = False
     """True if the request came over TLS, or over loopback and without a proxy's headers."""
     stored_input: str = ""
-    """For a large body, its `input` in the form to send, usually a blob reference."""
+    """The `input` of a large body, usually as a blob reference. It is empty for any other request."""
 
     def prefers(self, preference: str) -> bool:
         """Return True if the `Prefer` header has a preference, such as `return=minimal`."""

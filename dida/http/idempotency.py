@@ -25,7 +25,7 @@ from dida.protocols.wire.journal import commit_text
 from dida.protocols.wire.messages import Commit
 
 MAX_KEY = 200
-"""The length limit for an idempotency key with its token prefix. It is that of a run's id."""
+"""The length limit for an idempotency key, including its token prefix. Run ids have the same limit."""
 KEY_HEADER = {"Idempotency-Key": r"^[!-~]{1,200}$"}
 
 
@@ -58,7 +58,10 @@ def key_of(request: Exchange) -> str | None:
 
 
 def call_key_of(request: Exchange) -> str | None:
-    """Return the request's idempotency key for the `once` field of a change. A key that is too long is hashed."""
+    """Return the request's idempotency key, scoped to the caller's token, for a scheduler request's `once` field.
+
+    Unlike in `key_of`, a key that is too long is hashed instead of refused.
+    """
     key = request.headers.get("idempotency-key")
     if not key:
         return None

@@ -19,7 +19,8 @@ T = TypeVar("T")
 def filtered(call: Call[T], caller: Caller, with_arguments: bool = False, with_errors: bool = False) -> Call[T]:
     """Wrap a call so that the nodes' replies are redacted to what the HTTP caller may see.
 
-    Even with the runner permission, sensitive arguments and error messages need `with_arguments` and `with_errors`.
+    Even a caller with the runner permission sees a sensitive run's arguments only if `with_arguments` is set, and its
+    error messages only if `with_errors` is.
     """
     try:
         effect = next(call)
@@ -40,7 +41,7 @@ def filtered(call: Call[T], caller: Caller, with_arguments: bool = False, with_e
 def _refusal(effect: object, caller: Caller) -> Error | None:
     """Return an error if a local account without the admin role makes an admin request.
 
-    The nodes cannot check that, since they would take the request for the owner's.
+    The nodes cannot check that, since the request reaches them from the gateway, which runs as the system's owner.
     """
     is_for_admins = isinstance(effect, Ask) and effect.request.permission is Permission.ADMIN
     if is_for_admins and caller.account and Permission.ADMIN not in caller.granted:

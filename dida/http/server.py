@@ -94,7 +94,7 @@ class BoundedChannel(HTTPChannel):
         self.is_known = False
         """True if the client of the latest request had any permission."""
         self.visit: Visit | None = None
-        """The gate's record of this connection, which limits it until it authenticates. None without a gate."""
+        """The connection's authentication state, which limits it until it authenticates. None on an open system."""
         self._deadline: IDelayedCall | None = None
 
     @property
@@ -134,7 +134,7 @@ class BoundedChannel(HTTPChannel):
         super().requestDone(request)
 
     def upload_route(self) -> Route | None:
-        """Return the route of the request that is coming in, if its body may be collected in a file."""
+        """Return the incoming request's route if it accepts a blob or a large input, or else None."""
         path = self._path.partition(b"?")[0].decode("latin-1")
         if not (path.startswith("/v1/blobs") or path == "/v1/runs"):
             return None
@@ -272,16 +272,17 @@ class Gateway(Site):
         return MAX_BODY if known else MAX_BYTES
 
     def refusal_of_account(self, request: Request) -> Response | None:
-        """Return a 403 response if the client's local account lacks the runner permission, or else None.
+        """Return a 403 response if the client is a local OS account without the runner permission, or else None.
 
-        For an oversized body, that explains more than a 413.
+        It replaces the 413 for an oversized body, since it names the real cause.
         """
         caller = self.guard.gate.shown(request.transport, "") if self.guard.gate else None
         return lacking(Permission.RUNNER, caller.granted, caller.account) if caller and caller.account else None
 
     def admit_upload(self, request: BoundedRequest, route: Route) -> Response | None:
-        """Check a request's headers, and give it an `Upload` for its body. Return an error response if
-        it is refused.
+        """Give a request an `Upload` for its body.
+
+        Return an error response instead if its headers fail the access checks, or too many uploads are under way.
         """
         try:
             refusal = self.guard.refusal(request, route.method, route.upload)
@@ -553,9 +554,7 @@ class _Api(Resource):
         return await self._drive(filtered(route.answer(asked), caller, with_arguments, with_errors))
 
     async def _store_input(self, talk: Conversation, upload: Upload) -> tuple[Any, str]:
-        """Move a large body's input to the blob store. Return the rest of the body, and the input in
-        the form to send.
-        """
+        """Parse a large body in a thread. Return its other fields, and its input, usually as a blob reference."""
         if self._has_garbage:
             self._has_garbage = False
             gc.collect()

@@ -99,8 +99,9 @@ class Download:
     size: int
 
     async def send(self, request: Request, reactor: Any) -> None:
-        """Write the body as fast as the client reads. After an error, abort the connection so that the
-        client notices.
+        """Write the body as fast as the client reads.
+
+        After an error, or if the client stalls for `PATIENCE`, abort the connection so that it notices.
         """
         request.registerProducer(backpressure := Backpressure(reactor, PATIENCE), True)
         try:

@@ -21,7 +21,10 @@ from dida.functions.warnings import warn
 from dida.protocols.wire.flows import Event
 
 AS_WRITTEN = "as written"
-"""A key in a start event's recorded defaults: the flow got its arguments as the sender wrote them."""
+"""A flag that is stored among the defaults in a flow's start event.
+
+It means that the flow got its arguments by position or by keyword as the sender wrote them, so replays must too.
+"""
 
 
 @overload

@@ -59,7 +59,7 @@ class Outputs:
         return self._closed or (self._progress is not None and self._event < self._progress.reached[0])
 
     def require(self, feature: str) -> None:
-        """Record a feature as `refused` if the schedulers are too old for it. The flow then awaits an upgrade."""
+        """Note that the flow uses a feature. If the schedulers are too old for it, the flow awaits their upgrade."""
         if self._progress is None:
             self.refused = self.refused or feature
 
@@ -110,8 +110,10 @@ class Outputs:
         return self._event >= self._patches.get(name, self._event + 1)
 
     def close(self, failed: bool = False) -> None:
-        """Stop accepting outputs. If the flow has `failed`, record where, since a retry may resume
-        within this event.
+        """Stop accepting outputs.
+
+        If the flow has `failed`, record how many items it emitted for this event, since a retry may resume in the
+        middle.
         """
         if failed and self._progress is not None and not self._closed:
             self._others["failed", ""] = Output("failed", number=self._event, count=self._count)

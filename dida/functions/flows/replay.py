@@ -89,7 +89,7 @@ class Replay:
         self.unsaved: dict[Reference, bytes] = {}
         """The blobs that must be stored before its commands are sent."""
         self.converting: AbstractContextManager[object] = nullcontext()
-        """A context manager around encoding, hashing and decoding, whose time is not charged to the flow."""
+        """A context manager that exempts encoding, hashing and decoding from the limit on a turn's time."""
         self.targets: dict[Any, None] = {}
         """The functions that the flow has called, so that tests can run them wherever they are defined."""
         self.may_run_ahead: Callable[[object], bool] = may_run_ahead
@@ -107,7 +107,11 @@ class Replay:
         """Maps a command's number to the number of the event that completed it, and that event."""
         self._mailbox = Mailbox()
         self._callers: list[tuple[int, float, float]] = []
-        """For each call: its command number, its task's `Task.known`, and the `since` that `outcome` was given."""
+        """What a retry needs to know about each call, to tell planned calls from cleanup after a failure.
+
+        Each entry has the call's command number, its task's `Task.known`, and the event count when its `map` began.
+        Outside a map, that count is infinite.
+        """
         self._unanswered: tuple[int, int] | None = None
         """The event and command counts just before the first failed call, to which a retry may rewind.
 
@@ -271,7 +275,7 @@ class Replay:
     def caused(self, error: E, task: Task | None = None) -> E:
         """Tag an exception with the point before the current event, to which a retry rewinds, and return it.
 
-        Also update `known` in `task` (by default the current one) and its ancestors.
+        Also record that `task` (by default the current one) and its ancestors may have seen the exception.
         """
         vars(error)["_dida_rewind"] = self._before
         for each in lineage(task or self._current):
@@ -287,7 +291,10 @@ class Replay:
         return self.caused(error)
 
     def keep_defaults(self, number: int, event: Event, defaults: str) -> None:
-        """Add the defaults generated for an event's value to the reply, unless the history has them already."""
+        """Report the defaults that were generated for an event's value, unless the history has them already.
+
+        The next reply carries them, so that replays can reuse them.
+        """
         if defaults and not event.defaults:
             self._defaults.append((number, defaults))
 

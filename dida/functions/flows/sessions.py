@@ -52,7 +52,7 @@ class Sessions:
         """The expiry time of each flow that is cached beyond the recent ones, by run id."""
         self._bytes = 0
         self._fitting_bytes = 0
-        """The peak of `_bytes` while the cache could still grow. Extra flows must fit within it."""
+        """The cache's peak size while there was memory to grow. It caps the flows beyond the recent ones."""
 
     def take(self, turn: Turn) -> Replay | None:
         """Remove and return the flow that a turn continues, if it is here."""
@@ -90,7 +90,7 @@ class Sessions:
             self.trim(TRIMMED_PER_TURN)
 
     def trim(self, most: int) -> None:
-        """Evict up to `most` extra flows that have expired, or for which there is no room."""
+        """Evict up to `most` of the flows beyond the recent ones, if they have expired or memory is short."""
         for _ in range(min(most, len(self._extra))):
             run, expires_at = next(iter(self._extra.items()))
             if self._now() < expires_at and self._has_room():
@@ -112,7 +112,10 @@ class Sessions:
             self._evict_run(run)
 
     def _evict_surplus(self) -> None:
-        """Evict the newest extra flows until the rest fit. In a batch, the turns of the oldest come first."""
+        """Shrink the cache to `_fitting_bytes` by evicting flows from `_extra`.
+
+        The newest go first, since in a batch the oldest are needed soonest.
+        """
         if self._may_grow():
             self._fitting_bytes = min(MAX_BYTES, max(self._fitting_bytes, self._bytes))
         while self._extra and self._bytes > self._fitting_bytes:

@@ -41,7 +41,10 @@ class Mailbox:
             heappush(self._matches, (self._unread[name][0][0], name))
 
     def admit_next(self) -> int | None:
-        """Find the oldest awaited signal, allow its oldest wait to `take` it, and return that wait, or None."""
+        """Choose the wait that may `take` a signal next, and return it, or None.
+
+        That is the oldest wait for the oldest signal that any task awaits.
+        """
         self._admitted = None
         while self._matches and self._admitted is None:
             number, name = heappop(self._matches)

@@ -28,9 +28,10 @@ LIFETIME = 3600.0
 
 
 def exchange(folder: MachineFolder, token: Token | None, request: Certify, peer: str, now: datetime) -> Certified:
-    """Answer a worker's `Certify` request with its id, the cluster's settings and, for a host, a certificate.
+    """Answer a worker's `Certify` request with its id, the cluster's settings and, if it names a host, a certificate.
 
-    `token` is the valid token that it presented, if any, and `peer` its IP address. Raises DidaError.
+    `token` is the valid token that it presented, if any, and `peer` its IP address. The settings are left out if its
+    digest of them is current. Raises DidaError.
     """
     if token is None or not token.is_for_workers:
         what = f"the token {token.name} has the role {token.role}" if token else "no valid token was shown"

@@ -28,7 +28,7 @@ REVOKED = "revoked"
 TOKENS = "tokens"
 """The name of the file of access tokens. Changes that `dida token` makes on a server go into the roster."""
 MAX_SETBACK = 60.0
-"""How far the clock may go back before the certificates' issue time without causing a renewal, in seconds."""
+"""Certificates are renewed if the clock is more than this many seconds behind their issue time."""
 
 
 class Machine(Struct, frozen=True):
@@ -48,7 +48,7 @@ class Machine(Struct, frozen=True):
     """The flags of `dida join` that every later `dida up` uses."""
     removed: bool = False
     valid_from: float = 0.0
-    """The certificates' own "not before" time, or 0 if an earlier release has stored them."""
+    """The "not before" time in the machine's certificates, or 0 if an earlier release has stored them."""
 
     def is_due(self, now: float) -> bool:
         """Return True if the certificates need renewal: half their lifetime is over, or they date from the future."""
@@ -103,7 +103,10 @@ class MachineFolder:
         return found
 
     def dated_machine(self) -> Machine:
-        """Return `machine`, with the dates read from its certificate if an earlier release took them from the clock."""
+        """Return the content of `machine.json`, with validity times that agree with the machine's certificate.
+
+        Earlier releases took those times from the local clock. They stay uncorrected if the certificate cannot be read.
+        """
         machine = self.machine
         if not machine.valid_from:
             with suppress(OSError, ValueError, ImportError):  # a client may lack the cryptography package
@@ -131,8 +134,9 @@ class MachineFolder:
         write(self.path / STATE, msgspec.json.encode(machine), 0o600)
 
     def store(self, machine: Machine, enrolment: Enrolment, workers: int, now: float) -> None:
-        """Store an enrolment's certificates and roster. `machine.json` is written last, so it implies
-        the other files.
+        """Store the certificates and the roster that a join or a renewal has returned.
+
+        `machine.json` is written last, so if it exists, the other files do too.
         """
         self.update_roster(lambda roster: roster.merged(enrolment.roster))
         with alone_in(self.path):
@@ -159,7 +163,7 @@ class MachineFolder:
             raise UserError(f"cannot read {self.path / ROSTER} ({problem}): copy it from a server") from None
 
     def update_roster(self, change: Callable[[Roster], Roster]) -> Roster:
-        """Apply `change` to the stored roster, rewrite the token and revocation files to match, and return it."""
+        """Apply `change` to the stored roster, update the token and revocation files, and return the new roster."""
         with alone_in(self.path):
             roster = change(self._with_local_tokens(self.roster()))
             tokens = "".join(f"{line}\n" for line, valid in sorted(roster.tokens.items()) if valid)

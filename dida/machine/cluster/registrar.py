@@ -64,7 +64,10 @@ def join_request(key: Any, token: str, name: str, workers: int) -> JoinCluster:
 
 
 def renew_request(folder: MachineFolder, workers: int) -> Renew:
-    """Return a signed request to renew this machine's certificates. A replay is harmless: they are not secret."""
+    """Return a signed request to renew this machine's certificates.
+
+    Replaying the request is harmless, since certificates are not secret.
+    """
     certificate = folder.certificate(folder.machine.own_id).read_text()
     signature = sign(authority.load_key(folder.path / KEY), _RENEW, certificate.encode(), bytes([workers]))
     return Renew(certificate=certificate, workers=workers, signature=signature)
@@ -145,8 +148,9 @@ class Registrar:
         return invitation, next((it for it in rivals if it.name == name and invitation.role in WITH_NODES), None)
 
     def admit(self, request: JoinCluster, now: datetime) -> Enrolment:
-        """Add a machine to the roster, and return its certificates and settings. A replaced machine's
-        key is revoked.
+        """Add a machine to the roster, and return its certificates and settings.
+
+        If it replaces another machine, that one's key is revoked.
         """
         role, key = (invitation := self.check(request, now)[0]).role, authority.parse_public_key(request.key)
 
@@ -189,7 +193,7 @@ class Registrar:
         return Enrolment(member.role, certificates, settings.lifetime)
 
     def note_contact(self, roster: Roster, key: str, now: datetime) -> None:
-        """Record that a member is still there, unless the roster has a recent contact."""
+        """Record in the roster that a member has just been in contact, unless it has a recent entry."""
         if key in roster.members and now.timestamp() >= roster.last_contact(key) + CONTACT_INTERVAL:
             news = Roster(contacts={key: now.timestamp()})
             with suppress(UserError, OSError):  # a full disk must not prevent a renewal

@@ -233,7 +233,7 @@ class Report(Struct, frozen=True):
     founding: str = ""
     generation: tuple[int, str] = (0, "")
     invitation: str = ""
-    """A member's invitation for the asker. There is none if the asker's name was removed."""
+    """An invitation with which the asking server can join. Only a member gives one, and not to a removed server."""
 
 
 Survey = Mapping[str, Report | str]
@@ -273,10 +273,10 @@ def report_of(facts: Facts, incarnation: str) -> Report:
 
 
 def next_step(facts: Facts, survey: Survey, previous: Survey, is_invited: bool = False) -> Start | Found | Join | Wait:
-    """Return what `dida server` does after a survey. Raises DidaError if only an admin can help.
+    """Decide whether `dida server` starts, founds a cluster, joins one or waits, given the other servers' reports.
 
     `previous` is the survey that the same process finished before it began this one. `is_invited` is True if an admin
-    has given the server an invitation.
+    has given the server an invitation. Raises DidaError if only an admin can help.
     """
     standing = standing_of(facts)
     if facts.role not in (None, "server"):
@@ -310,7 +310,7 @@ def next_step(facts: Facts, survey: Survey, previous: Survey, is_invited: bool =
 
 
 def is_conclusive(facts: Facts, survey: Survey) -> bool:
-    """Return True if a partial survey already lets a member start, whatever the remaining servers answer."""
+    """Return True if this server may start although some others have not answered yet, whatever they answer."""
     if standing_of(facts) is not Standing.MEMBER:
         return False
     missing = [name for name in facts.listed if name != facts.name and name not in survey]
@@ -330,9 +330,9 @@ def _obstacle(name: str, report: Report | str | None, listed: tuple[str, ...]) -
 
 
 def _start_step(facts: Facts, members: list[Report]) -> Start | Wait:
-    """Decide that a member starts, or waits if most listed servers belong to a separately founded cluster.
+    """Decide that a member starts, or that it waits because most listed servers belong to another cluster.
 
-    That cluster has the same certificate authority, so it would accept this stray volume's scheduler.
+    That cluster was founded with the same certificate authority, so it would wrongly accept this server's scheduler.
     """
     others = [each.name for each in members if each.founding not in ("", facts.founding)]
     if facts.founding and 2 * len(others) > len(facts.listed):

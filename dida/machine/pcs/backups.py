@@ -34,7 +34,7 @@ from dida.protocols.wire.messages import Ok
 
 SCHEDULE_STATE = StateFolder(Path()).backup_state.name  # earlier releases export this name
 VISIBLE_FOR = 600.0
-"""How long after its last contact the status still reports a machine that must rejoin, in seconds."""
+"""How long the status warns that a machine must rejoin the cluster, in seconds from its last contact."""
 ROSTER_DELAY = 5.0
 """The time allowed for this server to learn of a machine that has joined through another one, in seconds."""
 
@@ -46,7 +46,7 @@ class ScheduleState(Struct, frozen=True):
 
     to: str
     since: float
-    """The time of the newest backup, or at which backups were set up, in seconds since 1970."""
+    """The Unix time of the newest backup, or else of when backups were set up."""
     allowed: float
     """The seconds after `since` at which the next backup becomes overdue."""
     problem: str = ""
@@ -56,7 +56,7 @@ class ScheduleState(Struct, frozen=True):
     seen: tuple[str, ...] = ()
     """The names of the newest backups that the destination has had."""
     vanished_at: float | None = None
-    """When the backups in `seen` were found to be missing, or None if they are not."""
+    """When the backups in `seen` were found missing. It is reset once they are back, or a manual backup is made."""
     pruning_problem: str = ""
     """Why this machine could not delete old backups."""
     defects: tuple[str, ...] = ()
@@ -66,7 +66,10 @@ class ScheduleState(Struct, frozen=True):
 
 
 def schedule_state(folder: Path) -> ScheduleState | None:
-    """Read the state of scheduled backups from a project's `.dida`. Return None if it is missing or unreadable."""
+    """Read the state of scheduled backups from a project's `.dida`.
+
+    Return None if this machine makes no backups, or the file is unreadable.
+    """
     with suppress(OSError, msgspec.DecodeError):
         return decoding.decode(StateFolder(folder).backup_state.read_bytes(), type=ScheduleState)
     return None

@@ -1,4 +1,4 @@
-"""Checks that the name of a joining machine leads to that machine, which answers with a nonce while it joins."""
+"""Checks that a joining machine is reachable under its name, by connecting to it and expecting its nonce."""
 
 from __future__ import annotations
 

@@ -30,13 +30,16 @@ from dida.protocols.wire import grammar
 from dida.protocols.wire.messages import Ok, Request
 
 WATCH_TIME = 3.0
-"""How long one long poll for the node table stays open, in seconds. A much later reply counts as none."""
+"""How long the PCS may hold one long poll for its table of nodes, in seconds.
+
+If no reply comes within a grace period after that, the PCS counts as silent.
+"""
 RETRY_INTERVAL = 0.5
 """Pause before the next request to a PCS that did not answer, in seconds."""
 OWN_TIME = 60.0
-"""How long one `own` request, the lease that keeps an owner's nodes running, stays open, in seconds."""
+"""How long one `own` request stays open, in seconds. It is the lease that keeps an owner's nodes running."""
 OWN_INTERVAL = 20.0
-"""Seconds between two `own` requests. It is below `OWN_TIME`, so that one is always open."""
+"""Seconds between two renewals of an owner's lease (`own`). It is below `OWN_TIME`, so that leases overlap."""
 
 _FAILED_EXIT = re.compile(r"exit status [1-9]|signal (?!SIGTERM)")
 _LOGGED_ERROR = re.compile(r'#(?:error|critical)\] (.*)|"level": "(?:error|critical)".*"event": "(.*)"')
@@ -64,7 +67,8 @@ def stop_error(entry: NodeEntry, lines: list[str]) -> str:
 def joint_activity(status: Mapping[str, Any], ids: Iterable[str], cpu_seconds: dict[str, float]) -> Activity:
     """Return the combined CPU activity of nodes that start together, and may wait for each other.
 
-    The PCS's `status` lists only nodes that are slow to start, so `cpu_seconds` remembers the time of those now ready.
+    The PCS's `status` lists only nodes that are slow to start. So `cpu_seconds` is updated to remember each node's CPU
+    time, which still counts once that node is ready.
     """
     reported = status.get("activity", {})
     found = {id: Activity(*reported[id]) for id in ids if id in reported}

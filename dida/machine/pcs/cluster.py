@@ -197,8 +197,8 @@ class ClusterPort:
     def roster(self, digest: str, visit: Visit | None, servers: ServerList | None = None) -> Ok:
         """Answer `roster` with the member list and the servers, unless the asker's `digest` is current.
 
-        Another server's newer `servers` are adopted. That updates a server that was off while all its peers were
-        replaced.
+        If another server asks with a newer list of `servers` from the same generation, adopt it. A server thus catches
+        up even if all its peers were replaced while it was off.
         """
         roster = self._folder.roster()
         if visit is not None and visit.key:
@@ -224,7 +224,10 @@ class ClusterPort:
         return ok(servers=self.servers)
 
     async def remove(self, name: str) -> Ok:
-        """Answer `remove`: unlist a machine, and then revoke its keys. The storage may need its vote until then."""
+        """Answer `remove`: take a machine off the list of servers, and then revoke its keys.
+
+        The keys go last, since the storage may need the machine's vote to change the list.
+        """
         if name == self._machine.name:
             raise BadRequest(f"{name} cannot remove itself: run dida leave there, or ask another server")
         await self.unlist(name)

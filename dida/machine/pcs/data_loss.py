@@ -9,7 +9,8 @@ from typing import Any
 class DataLoss:
     """Detects and reports storage groups that have lost their records.
 
-    A group gets a new lineage id only when it starts empty, which one without disks does after all its nodes have died.
+    A loss shows as a new lineage id, which a group gets only when it starts empty. A group without disks does so after
+    all its nodes have died.
     """
 
     def __init__(self) -> None:

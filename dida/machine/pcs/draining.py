@@ -19,7 +19,7 @@ LOOK_INTERVAL = 0.5
 REPORT_TIME = 5.0
 """Seconds for the outcomes of the last durable steps to reach the scheduler."""
 LAST_SECOND = 1
-"""The `drain_left` at which a worker is about to interrupt its steps."""
+"""A stopping worker is about to interrupt its steps once it reports at most this many seconds left."""
 RAISE_DRAIN = "to allow more time, raise drain under [worker] in dida.toml"
 ONLY_DURABLE = "only durable runs are awaited, and dida down --wait lets all runs finish"
 DEADLOCKED = "a step is waiting for work that no worker can do during this stop; dida down --wait lets runs finish"
@@ -35,11 +35,11 @@ class DrainWatch:
     _say: Callable[[str], None]
     _began: float
     is_waiting: bool = False
-    """True if the last status showed steps that are awaited."""
+    """True if the worker's last status showed steps for which the stop waits."""
     must_hurry: bool = False
-    """True once the worker is held up only by work that is not awaited."""
+    """True once the worker is held up only by work for which the stop does not wait."""
     waiting_for: list[str] = Factory(list)
-    """The awaited steps in the last status."""
+    """The steps for which the stop waits, as of the worker's last status."""
     _report_time: float = REPORT_TIME
     _last_waited: float | None = None
     _running: list[str] = Factory(list)
@@ -48,7 +48,10 @@ class DrainWatch:
     _named_unrepeatable: list[str] = Factory(list)
 
     def on_status(self, status: Mapping[str, Any] | None, now: float) -> None:
-        """Update the wait from the worker's status, which is None if it is silent, as while its runners exit."""
+        """Process a stopping worker's status, and tell the user which steps are awaited or will be interrupted.
+
+        `status` is None if the worker does not answer, as happens while its runners exit.
+        """
         if status is None:
             self.is_waiting = False
             self.waiting_for = []

@@ -25,7 +25,7 @@ class KeptEntry:
 
     entry: NodeEntry
     start_time: str
-    """See `dida.machine.pcs.processes.start_time`."""
+    """The process's start time, which tells it from a later process with the same pid."""
     words: list[str] = field(factory=list)
     """Its command line, without the parts that differ from process to process."""
     drain: float = DRAIN

@@ -48,7 +48,7 @@ class NodeEntry:
     ended: str = ""
     """How it ended: `exit status 1`, `signal SIGKILL`."""
     asked: bool = False
-    """True if a `stop` or `crash` command has told the node to exit."""
+    """True if the PCS has told the node to exit, as for `stop`, `crash` or a shutdown."""
     line: str = ""
     """The newest line of its output, once it has ended."""
     log: str = ""
@@ -93,11 +93,11 @@ class Start(Request, frozen=True):
     replica: Replica = 0
     """A storage node's replica number. With 0, it gets its number in `storage`, or else the next one."""
     storage: Members = []
-    """The storage nodes, each as `R=ID@URL`. Storage nodes, schedulers and gateways need them."""
+    """The storage nodes, each as `R=ID@URL`. A new worker ignores them."""
     worker: Members = []
-    """The workers, each as `ID=URL`. A scheduler needs them."""
+    """The workers, each as `ID=URL`. Only a new scheduler uses them."""
     owner: Owner = ""
-    """The node's owner, if any. The node stops once that owner has no `own` request open."""
+    """The node's owner, if any. The node is stopped if that owner's keep-alives (`own`) cease for a while."""
     fresh: bool = False
     """True to start with an empty data folder. An existing one is renamed."""
     options: Members | None = None
@@ -136,11 +136,11 @@ class Stop(Request, frozen=True):
     forget: bool = False
     """True if the node is no longer needed, so that it is not reported as dead."""
     back_within: Seconds | None = None
-    """If the stop is part of a worker's restart, the seconds that this may take after the process exits."""
+    """For a worker's restart, how long the status may show it as restarting after its exit, in seconds."""
     replaced_within: Seconds | None = None
-    """The seconds that a storage node's or scheduler's restart may take after the process exits.
+    """For a storage node's or scheduler's restart, how long the status may show it as restarting, in seconds.
 
-    It is separate from `back_within`, because an earlier release would take any restarting node for a worker.
+    The time counts from its exit. An earlier release would take any node with `back_within` for a worker.
     """
     deadline: Seconds = STOP_DEADLINE
     permission: ClassVar[Permission] = Permission.ADMIN
@@ -154,7 +154,7 @@ class Shutdown(Request, frozen=True):
     hurry: bool = False
     """True if workers are to wait only for the steps that cannot run again."""
     force: Members = []
-    """With `hurry`, the workers that end at once."""
+    """The ids of the workers that are to exit at once. It applies only with `hurry`."""
     permission: ClassVar[Permission] = Permission.ADMIN
 
 

@@ -38,7 +38,7 @@ PROBE_TIMEOUT = 2.0
 REFRESH_INTERVAL = 2.0
 """Seconds between two polls of a gateway's status, which has its problems."""
 STEADY = 60.0
-"""Uptime after which a failure counts as the first one again, in seconds."""
+"""The uptime after which a node's count of consecutive failures starts again, in seconds."""
 LAST_LOOKS = 4
 """How many polls in a row must show no unrepeatable steps before a stopping worker is forced to exit.
 
@@ -224,8 +224,8 @@ class NodeProcess:
     def end(self, within: float | None = None) -> Deferred[None]:
         """Stop the process gracefully. The Deferred fires when it has exited.
 
-        After `within` seconds, a second signal stops it at once. After its `--drain`, it is killed once it makes no
-        progress. Both wait while a worker has steps that cannot run again.
+        After `within` seconds, a second signal stops it at once. After its `--drain`, it is killed if it makes no
+        progress. Both are postponed while a worker has steps that cannot run again.
         """
         if not self.alive:
             return succeed(None)
@@ -261,7 +261,7 @@ class NodeProcess:
         self._signal("KILL")
 
     async def _await_drain(self) -> None:
-        """Wait for the node's `--drain` time. The wait restarts whenever a worker reports more time left than that."""
+        """Wait for the node's `--drain` time. Start over whenever a worker reports that its steps have longer left."""
         ends = self.reactor.seconds() + self.drain
         while (left := ends - self.reactor.seconds()) > 0:
             await deferLater(self.reactor, min(left, 1.0))
