@@ -89,7 +89,7 @@ class Replay:
         self.unsaved: dict[Reference, bytes] = {}
         """The blobs that must be stored before its commands are sent."""
         self.converting: AbstractContextManager[object] = nullcontext()
-        """A context manager that exempts encoding, hashing and decoding from the limit on a turn's time."""
+        """A context manager around encoding, hashing and decoding. Up to a cap, that time extends a turn's limit."""
         self.targets: dict[Any, None] = {}
         """The functions that the flow has called, so that tests can run them wherever they are defined."""
         self.may_run_ahead: Callable[[object], bool] = may_run_ahead
