@@ -23,7 +23,10 @@ if TYPE_CHECKING:
     from dida.supervisor.control import Control
 
 STOP_TIMEOUT = 120.0
-"""Seconds to wait for a stopping system that makes no progress. It exceeds its nodes' and PCS's times combined."""
+"""Seconds to wait for a stopping system that makes no progress.
+
+It is longer than its nodes and then its PCS take to stop.
+"""
 DISCARDED = "this system was memory-only: its records and runs are discarded"
 
 

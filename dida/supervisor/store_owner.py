@@ -1,5 +1,6 @@
-"""Marks a blob store with the cluster that uses it, so that no second cluster is founded on it and
-deletes its blobs.
+"""Marks a blob store with the cluster that uses it.
+
+This prevents founding a second cluster on the store, which would delete the first one's blobs.
 """
 
 from __future__ import annotations
@@ -26,9 +27,7 @@ def _files(place: str) -> Files:
 
 
 class Claim(Duty):
-    """A periodic duty that writes the names of the cluster's servers to the `OWNER` file in the blob
-    store at `place`.
-    """
+    """A periodic duty that writes the names of the cluster's servers to the blob store's `OWNER` file."""
 
     name = "mark the blob store as this cluster's"
     grace = 90.0  # a new store exists only once the scheduler has started

@@ -32,7 +32,7 @@ def try_imports(
 ) -> bool:
     """Have the running workers test-import the new code. Return True if an import failed on a busy port or lock.
 
-    The running worker presumably holds that itself. Raises Unavailable if an import fails for another reason.
+    The worker's old code presumably holds that port or lock. Raises Unavailable if an import fails for another reason.
     """
     tried: set[tuple[str, ...]] = set()
     has_conflict = False

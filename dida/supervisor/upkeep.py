@@ -1,4 +1,4 @@
-"""Sets up the supervisor's background jobs (duties) that maintain a machine's cluster membership."""
+"""Sets up the supervisor's periodic background duties that maintain a machine's cluster membership."""
 
 from __future__ import annotations
 

@@ -153,9 +153,7 @@ class NotDeterministic(Exception):
 
 
 class _WithoutScheduler(Surroundings):
-    """The test workers' environment for a chain that runs without a scheduler. Steps may still call
-    `emit` and `once`.
-    """
+    """The test workers' environment for a chain without a scheduler. Steps may still call `emit` and `once`."""
 
     def __init__(self, storage: MemoryStorage, operators: Sequence[policy.Operator], crash: Crash | None) -> None:
         super().__init__(lambda: storage.node.now, lambda: START)

@@ -134,7 +134,7 @@ class _Conversation(Conversation):
 
 
 def _as_received(request: Request) -> Request:
-    """Encode and decode a request whose key or id is normally validated by the wire format. Raises BadRequest."""
+    """Pass a request through the wire format, if only that validates its key or run id. Raises BadRequest."""
     if isinstance(request, Result) or (isinstance(request, Run) and not isinstance(request.id, str)):
         kind = type(request)
         return grammar.decode(grammar.encode(request).rstrip(), {form_of(kind).verb: kind})[1]
@@ -328,8 +328,9 @@ class LocalSystem(Driver):
         raise TimedOut(f"run {run.id} is waiting for {waiting_for or 'a step'}", object={"hopeless": True})
 
     def _await_results(self, request: GetResults) -> Reply:
-        """Advance virtual time for each unfinished run until a requested result exists, since any of
-        them may store it.
+        """Advance virtual time until a requested result exists, or until more time cannot help.
+
+        It waits for each unfinished run in sequence, since any of them may store the result.
         """
 
         def is_there() -> bool:

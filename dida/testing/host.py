@@ -47,7 +47,10 @@ class InTest:
         self.after_call: Callable[[m.Call], BaseException | None] = lambda call: None
         """A hook called after each storage call. If it returns an exception, that call and all later ones raise it."""
         self.after_sql_commit: Callable[[], BaseException | None] = lambda: None
-        """A hook called after an SQL step commits. If it returns an exception, that is raised to simulate a crash."""
+        """A hook called after an SQL step commits. To simulate a crash, it returns an exception.
+
+        The commit and all later storage calls then raise that exception.
+        """
         self.receipt_suffix = ""
         self._operator = operator
         self._client = client

@@ -126,9 +126,7 @@ class LocalCatalog(Catalog):
         self._specs = {}
 
     def spec_of(self, name: str) -> TaskSpec:
-        """Return the named operator's spec, or `UNLISTED`. It is cached, as the scheduler asks dozens of times per
-        step.
-        """
+        """Return the named operator's spec, or `UNLISTED`. It is cached, since each step needs it dozens of times."""
         if name not in self._specs:
             try:
                 target = self.target(name)
@@ -141,9 +139,7 @@ class LocalCatalog(Catalog):
         return self._specs[name]
 
     def target(self, name: str, file: str = "") -> Target:
-        """Return the named operator's class or definition. `file` picks among several of that name.
-        Raises DidaError.
-        """
+        """Return the named operator's class or definition. `file` picks among namesakes. Raises DidaError."""
         rivals = self._by_file.get(name, {})
         given = rivals[file] if len(rivals) > 1 and file in rivals else self.given.get(name, name)
         if not isinstance(given, str):  # this needs no search for the project

@@ -29,9 +29,7 @@ class MemoryLive:
         """Drop an item."""
 
     def once(self, call: RecordOnce, seconds: float) -> str | None:
-        """Return the value first stored under the call's name. If there is none, store the call's
-        value, if it has one.
-        """
+        """Return the value first stored under the call's name. If there is none, store the call's value, if any."""
         key = self._position, call.name
         record = self._records.get(key) if call.value is None else self._records.setdefault(key, call)
         if record is None:
@@ -55,9 +53,7 @@ class LeaderLive:
             self._outbox.on_stored(message)
 
     def once(self, call: RecordOnce, seconds: float) -> str | None:
-        """Return the value first stored under the call's name. If there is none, store the call's
-        value, if it has one.
-        """
+        """Return the value first stored under the call's name. If there is none, store the call's value, if any."""
         reply = self._ask(self._outbox.once(call))
         if isinstance(reply, No):
             raise DidaError(SUPERSEDED, "the run has ended, or another attempt has taken over this step")

@@ -24,7 +24,10 @@ from dida.worker.runner.stacks import current_frames
 RECHECK_SECONDS = 0.01
 """How often a waiting thread checks that it still waits for the right lock."""
 ADMIT_AFTER_SECONDS = 2.0
-"""How long a thread started by a step is locked out if the step does not visibly wait. It may be polling the thread."""
+"""How long a thread that a step has started waits for the step's lock, if the step's stack shows no wait.
+
+The thread is then admitted, because the step may be polling for its result.
+"""
 _WAITS = frozenset({"Condition.wait", "Thread.join"})
 _NOT_WAITS = frozenset({"Thread.start", "InTest._run_on_asyncio"})
 """These functions block the step's thread although the step's code does not wait for anything."""
@@ -42,8 +45,9 @@ class _Step:
         self._is_open = False
 
     def admits_threads(self) -> bool:
-        """Return True once the step has been seen waiting, or `ADMIT_AFTER_SECONDS` after the first call. It stays
-        True.
+        """Return True if the threads that the step has started may use its lock.
+
+        They may from the moment the step is seen waiting, or `ADMIT_AFTER_SECONDS` after the first call.
         """
         if self._admit_at is None:
             self._admit_at = monotonic() + ADMIT_AFTER_SECONDS
@@ -72,8 +76,9 @@ class SystemLock:
 
     @contextmanager
     def lent(self) -> Iterator[None]:
-        """Give a step its own lock during the block, for the threads that copy the current context. Others keep
-        waiting.
+        """Give a step its own lock during the block.
+
+        Threads with a copy of the current context use that lock. All others keep waiting for the system's.
         """
         lock = RLock()
         self._lent[lock] = _Step()

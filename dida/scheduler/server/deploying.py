@@ -277,7 +277,7 @@ class Deploying:
     async def _let_standbys_notice(self) -> None:
         """Wait long enough for any other scheduler to learn that a ledger now exists.
 
-        It learns this at its next announcement, and starts runs by itself until then.
+        A standby learns this at its next announcement, and starts runs by itself until then.
         """
         storage = self._storage
         for member in storage.replicas.living[:1]:

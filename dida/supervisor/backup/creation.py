@@ -57,7 +57,7 @@ _NEW_BYTES = "SELECT total(size) FROM (SELECT * FROM wanted EXCEPT SELECT * FROM
 def is_made(repository: Repository, system: str, scheduled: float, has_passphrase: bool) -> bool:
     """Return True if the system's newest scheduled backup is already the one due at the time `scheduled`.
 
-    If it lacks keys that an earlier backup had, it does not count for a server with the passphrase, which repeats it.
+    With `has_passphrase`, return False if the backup lacks the keys that an earlier one had, so that it is repeated.
     """
     times = (it.scheduled for it in backups_of(repository, system) if it.scheduled is not None)
     if next(times, None) != scheduled:
@@ -166,8 +166,9 @@ class Creation:
         return manifest
 
     def _open(self, stack: ExitStack, setup: Setup) -> Callable[[], None]:
-        """Name the backup, take its lease, and wait for any pruning to finish. Return a function that
-        checks the lease.
+        """Name the backup, take its lease, and wait for any pruning to finish. Return a function that checks the lease.
+
+        Raises Unavailable if the pruning takes too long.
         """
         repository = self._repository
         if warning := possibly_unmounted(repository.where):

@@ -12,8 +12,9 @@ from dida.supervisor.backup.repository import Manifest, sequence_of
 
 
 def lost_keys(newest_first: Iterable[Manifest], where: str) -> str:
-    """Return a warning if the latest scheduled backups lack keys that an earlier backup has; otherwise
-    an empty string.
+    """Return a warning if scheduled backups have stopped including the cluster's keys, or else an empty string.
+
+    The warning clears as soon as a later backup has the keys.
     """
     keyless = None
     for backup in newest_first:

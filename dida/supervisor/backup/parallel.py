@@ -40,8 +40,9 @@ class Copiers:
             yield pending.popleft().result()
 
     def interruptible(self, chunks: Iterable[bytes]) -> Iterator[bytes]:
-        """Yield the chunks, but raise CancelledError once the pool is closing, so that an error or Ctrl-C does not wait
-        for a large blob.
+        """Yield the chunks, but raise CancelledError once the pool is closing.
+
+        An error or Ctrl-C then does not have to wait for a large blob.
         """
         for chunk in chunks:
             if self._has_ended:

@@ -27,7 +27,7 @@ def prune(repository: Repository, system: str, keep: int) -> None:
     """Delete a system's scheduled backups except for the newest `keep`, and then the files that no backup uses.
 
     Manual backups and those of other systems stay. So do the newest backup with keys, and the last one before the
-    storage restarted empty, as it does without its disk. Unused files stay while a backup is being written.
+    storage restarted empty, as after losing its disk. Unused files stay while a backup is being written.
     """
     files = repository.files
     own = [it for it in repository.newest_first() if it.scheduled is not None and it.setup.system == system]

@@ -39,8 +39,9 @@ FAILOVER_TIMEOUT = 15.0
 
 
 def _despite_failover(attempt: Callable[[], T]) -> T:
-    """Retry `attempt` after Unavailable or TimedOut, for `FAILOVER_TIMEOUT`. New `progress` in an error restarts the
-    timer.
+    """Retry `attempt` after Unavailable or TimedOut, and raise Unavailable once `FAILOVER_TIMEOUT` has passed.
+
+    The timeout restarts whenever the error reports new `progress`.
     """
     ends = monotonic() + stretched(FAILOVER_TIMEOUT)
     progress = None

@@ -94,7 +94,7 @@ class VanishedBlobs:
         return self._db.execute("SELECT vanished.name, digest, size FROM vanished JOIN stored ON stored.name = digest")
 
     def summary(self) -> Mapping[str, Any]:
-        """Return the manifest's fields about vanished blobs: their number, and the missing files of one
+        """Return the manifest's fields about vanished blobs: their number, and one blob's missing files
         as an example.
         """
         count, first = self._db.execute(

@@ -58,7 +58,10 @@ class Follower:
             self._batches.put(Batch())
 
     def take(self, timeout: float | None) -> Batch | None:
-        """Return the next batch, an empty batch after `timeout` seconds, or None once stopped and drained."""
+        """Return the next batch of events, or None once the follower is stopped and drained.
+
+        If none arrives within `timeout` seconds (`LIST_INTERVAL` for None), return an empty batch.
+        """
         is_stopped = self._stopped.is_set()
         try:  # on Windows, Ctrl-C does not interrupt the wait
             return self._batches.get(not is_stopped, LIST_INTERVAL if timeout is None else timeout)

@@ -45,9 +45,7 @@ class ServerAddresses:
         self._known: dict[str, set[str]] = {}
 
     def abandoned(self, names: Iterable[str]) -> set[str]:
-        """Resolve the names, and return the addresses that they had at the last call but no longer
-        have. This blocks.
-        """
+        """Resolve the host names, and return the IP addresses that they have lost since the last call. This blocks."""
         before = self._known
         self._known = {name: _resolve(name) or before.get(name, set()) for name in names}
         earlier = {address for name in self._known for address in before.get(name, ())}

@@ -96,9 +96,9 @@ class Output:
 
 
 def _write_some(descriptor: int, data: bytearray, timeout: float | None) -> int:
-    """Write once the descriptor is writable, and return the number of bytes written, or discarded after an error.
+    """Write part of `data`, and return the number of bytes written, or discarded after an error.
 
-    A writable pipe takes PIPE_BUF bytes without blocking.
+    Return 0 if the descriptor is not writable within `timeout`. A writable pipe takes PIPE_BUF bytes without blocking.
     """
     try:
         _, writable, _ = select.select([], [descriptor], [], timeout)

@@ -9,7 +9,7 @@ from dida.services.short_requests import ShortRequests
 
 
 class Probes(ShortRequests):
-    """Serves `/healthz` and `/readyz`. `obstacle` returns why the worker is not ready, or nothing."""
+    """Serves `/healthz` and `/readyz`. `obstacle` returns why the worker is not ready, or an empty string."""
 
     def __init__(self, reactor: Any, obstacle: Callable[[], str]) -> None:
         super().__init__(reactor)

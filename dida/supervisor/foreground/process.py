@@ -1,4 +1,4 @@
-"""The life of `dida worker`: it gets a certificate, imports the application, registers, works and drains.
+"""Runs `dida worker`: it gets a certificate, imports the application, registers, works and drains.
 
 The reactor runs from the beginning, so that probes and signals are answered in every phase. The worker's port opens
 only after the import, because a scheduler may still be calling a predecessor that had the same address.
@@ -54,7 +54,7 @@ class WorkerProcess:
         output: Output,
     ) -> None:
         self.error: BaseException | None = None
-        """The error that stopped the worker, or None after a requested stop."""
+        """The error that stopped the worker. After a requested stop it is None, unless Ctrl-C cut the drain short."""
         self.must_restart = False
         """True if the worker has stopped in order to restart, because the cluster was recovered."""
         self._reactor = reactor
@@ -206,9 +206,7 @@ class WorkerProcess:
         self._stop()
 
     def _on_recovery(self) -> None:
-        """Restart the worker after the cluster was recovered, since its terms and views may now be
-        lower than before.
-        """
+        """Restart the worker after a recovery of the cluster, whose term and view numbers may now be lower."""
         if not self._is_stopping:
             _log.warn("the cluster was recovered from a backup: this worker starts again")
             self._publish_servers()

@@ -73,9 +73,7 @@ class Terminal:
         self._outputs = {STDOUT: output, STDERR: errors}
 
     def close(self) -> None:
-        """Flush the remaining output. Output to a stream that nobody reads is discarded, so that it cannot block the
-        exit.
-        """
+        """Flush the remaining output. If nobody reads a stream, discard its output so that it cannot block the exit."""
         if self._follower is not None:
             self._follower.stop()
         if self._printer.is_alive():

@@ -32,7 +32,10 @@ def is_forming(folder: MachineFolder) -> bool:
 def await_majority(
     folder: MachineFolder, pcs: PcsProcess, storage_id: str, each_turn: Callable[[], None], reporter: Reporter
 ) -> None:
-    """Block until this server's storage node is serving, with a majority of the servers alive in its view."""
+    """Block until this server's storage node is serving, with a majority of the servers alive in its view.
+
+    The wait also ends if the server list is no longer the one with which the cluster was founded.
+    """
     notice = WaitingNotice(reporter)
     started = monotonic()
     while awaited := awaited_for_majority(folder.machine.settings.server_list, _serving(pcs.control, storage_id)):

@@ -61,11 +61,11 @@ def _is_local(address: str | None) -> bool:
 
 
 def address_to_bind(name: str | None, servers: tuple[str, ...]) -> str:
-    """Return the address on which the supervisor's HTTP port listens.
+    """Return the address on which `dida server` and its nodes listen.
 
     It is normally the wildcard, since platforms may probe or forward to any address. If `name` resolves to loopback, or
-    other servers share this machine, it is the address that the nodes bind. It is empty while `name` does not resolve,
-    which leaves the address family open.
+    other servers share this machine, `listening_address` decides. It is empty while `name` does not resolve, which
+    leaves the address family open.
     """
     address = address_of(name) if name else None
     if name is None or address is None:

@@ -88,7 +88,7 @@ class ServerPort(ThreadingTCPServer):
     def __init__(
         self, host: str, port: int, cipher: Cipher, report: Callable[[str], Report], obstacle: Callable[[], str]
     ) -> None:
-        """`obstacle` returns why the server is not ready, or nothing."""
+        """`obstacle` returns why the server is not ready, or an empty string if it is."""
         self.cipher = cipher
         self.report = report
         self.obstacle = obstacle

@@ -1,4 +1,4 @@
-"""Follows whether a server's storage node serves, for the server's log and for `/readyz`.
+"""Monitors whether a server's storage node is serving, for the server's log and for `/readyz`.
 
 An unready server holds up no other. Kubernetes starts `Parallel` pods whatever the state of their peers, the headless
 Service publishes the names of unready pods, and only `/healthz` decides on a restart. Readiness merely counts for the

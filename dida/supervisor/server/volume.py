@@ -36,9 +36,7 @@ class Volume:
         self.incarnation = token_hex(8)
 
     def facts(self) -> Facts:
-        """Return the volume's state, from which `dida.machine.cluster.standing` decides what to do.
-        Raises UserError.
-        """
+        """Return the volume's state, from which the `standing` module decides what to do. Raises UserError."""
         facts = facts_for(self.folder, Action.UP)
         return evolve(
             facts,

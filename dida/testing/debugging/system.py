@@ -34,7 +34,7 @@ MAX_SHOWN = 1000
 class DebugSystem(LocalSystem):
     """A local system that reads from the real one (`source`) but keeps all changes in memory.
 
-    Runs, signals and cancellations are printed through `say` instead of being sent.
+    New runs, signals, cancellations and deletions of runs are printed through `say` instead of being sent.
     """
 
     def __init__(self, source: Client, say: Callable[[str], None]) -> None:

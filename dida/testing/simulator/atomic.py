@@ -43,7 +43,7 @@ class AtomicSteps:
     # --- workers --------------------------------------------------------------------------------
 
     def answer(self, worker: Process, turn: Turn, then: Callable[[dict[str, Any] | None], None]) -> None:
-        """Run a workflow's turn and any speculative steps, then call `then` with the reply's fields."""
+        """Run a workflow's turn and any speculative steps, then call `then` with the reply's fields, or None."""
         world = self._world
         members = world.followers.take(worker, turn)
         if members is None or turn.ahead is None:

@@ -94,9 +94,7 @@ class Audit:
         self._batches: dict[tuple[int, Version | None], float] = {}
         """When the first attempt at each batch was sent."""
         self._clocks: dict[str, Callable[[], float]] = {}
-        """The wall clock of each leader incarnation. A batch may show as committed only after its
-        leader has restarted.
-        """
+        """The wall clock of each leader incarnation, since a batch may be seen committed after its leader restarts."""
         self._last_starts: dict[str, float] = {}
         self._first_ticks: dict[str, float] = {}
 
@@ -178,8 +176,9 @@ class Audit:
         self.after_commit()
 
     def _check_wait(self, old: Job, job: Job, new: Postponed | None) -> None:
-        """Assert that a postponed step is not launched early, and record its update count, which must not grow
-        meanwhile.
+        """Assert that a postponed step is not launched early.
+
+        Also record its number of updates, which must not grow while it waits.
         """
         if new is not None:
             self.failed[old.child] = job.updates
@@ -316,8 +315,9 @@ class Audit:
         return wrong if self.open else [*wrong, *chain(*at_rest)]
 
     def _writes(self) -> Iterator[str]:
-        """Yield each write of a finished step that was lost, or that a later step missed. Only the ledger's group is
-        checked.
+        """Yield a violation for each write of a finished step that was lost, or that a later step missed.
+
+        Only keys in the ledger's storage group are checked.
         """
         for job in self.jobs.values():
             written: dict[str, Version] = {}
@@ -331,9 +331,7 @@ class Audit:
                         yield f"{key} {version} is lost, though a finished step of {job.id} wrote it"
 
     def _counters(self) -> Iterator[str]:
-        """Yield a violation if counter x or y disagrees with the ledger. Each transfer decrements x,
-        then increments y.
-        """
+        """Yield a violation if counter x or y disagrees with the ledger. A transfer decrements x, then increments y."""
         world = self.world
         made = Counter(self.failed.get(child, 2) for child, names in world.started.items() if names == ("transfer",))
         for key, change in (("x", -made[1] - made[2]), ("y", made[2])):

@@ -233,8 +233,9 @@ class Teller:
         return checks, amounts
 
     def commit(self, checks: Checks, amounts: dict[str, int], ledger: bool = False) -> Script[bool]:
-        """Send a transaction, and return True if it was applied. A refusal counts as an atomic read of all checked
-        keys.
+        """Send a transaction, and return True if it was applied.
+
+        A refusal is recorded as an atomic read of all checked keys.
         """
         writes = {key: f"{amount} {self.tag}" if amount else None for key, amount in amounts.items()}
         self.bank.written[self.tag] = {key for key in writes if writes[key] and key in self.bank.accounts}

@@ -164,9 +164,7 @@ def chain(history: History, initial: str | None) -> list[str]:
 
 
 def _back_in_time(history: History, place: dict[str | None, int]) -> list[str]:
-    """Report stale replies: those that show an earlier value than a reply that arrived before their
-    request was sent.
-    """
+    """Report stale replies, which show an older value than one that was returned before their request was sent."""
     wrong = []
     answers = []
     for event in history:

@@ -39,9 +39,7 @@ class CheckpointStarts:
         self._wrong = wrong
 
     def recover(self, node: Node, config: Config, me: Member, now: float) -> Recovered:
-        """Recover a node's state through checkpoints, and report each field that differs from a replay of its whole
-        log.
-        """
+        """Recover a node's state through checkpoints, and report each field that differs from a full log replay."""
         recovery = Recovery(config, me, now)
         ends_with_held_records = []
         for begin, end in pairwise([0, *node.write_ends]):
@@ -75,9 +73,7 @@ class CheckpointStarts:
 def through_checkpoints(
     entries: Sequence[Entry], ends: Sequence[int], config: Config, me: Member, now: float
 ) -> Recovered:
-    """Write entries to a real log, with a checkpoint at each index in `ends`, and return the state
-    recovered from it.
-    """
+    """Write entries to a real log, with a checkpoint at each index in `ends`, and return the recovered state."""
     with TemporaryDirectory(dir=MEMORY_DISK if MEMORY_DISK.is_dir() else None) as name:
         folder = Path(name)
         with closing(Log(folder, Found(), segment=1)) as log:  # each sync ends a segment

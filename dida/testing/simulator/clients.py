@@ -53,8 +53,9 @@ def is_deleted_now_and_then(key: str) -> bool:
 
 @define(eq=False)
 class Session:
-    """A simulated client's state. It sends one operation at a time, with its causal timestamp, and reuses ids on
-    retries.
+    """The state of one simulated client.
+
+    It sends one operation at a time, with its causal timestamp, and retries with the same id.
     """
 
     number: int
@@ -161,9 +162,7 @@ class Clients:
         self.stopping = True
 
     def settle(self) -> None:
-        """Start the final, fault-free phase, in which each session does a few more operations and none
-        may be refused.
-        """
+        """Start the final, fault-free phase. Each session does a few more operations, and none may be refused."""
         self.stopping = False
         self.calm = True
         for session in self.sessions:
@@ -218,9 +217,7 @@ class Clients:
         self._try(session)
 
     def _choose(self, event: Event, roll: float, value: str, old: str | None, version: Version | None) -> None:
-        """Choose an operation on a key that is repeatedly deleted. `old` and `version` are what the
-        session last saw.
-        """
+        """Choose an operation on a key that is repeatedly deleted. The session last saw `old` and `version`."""
         if roll < 0.25:
             event.verb, event.value = "create", value
         elif roll < 0.35:
@@ -233,9 +230,7 @@ class Clients:
             event.latest = True
 
     def _may_be_plain(self, event: Event) -> bool:
-        """Return True if an operation needs no options: an ordinary read, or a write that need not
-        reach all replicas.
-        """
+        """Return True for an operation that needs no options: an ordinary read, or a write without `concern=all`."""
         if event.verb == "read":
             return not event.latest and event.wanted is None
         return event.verb == "write" and not event.everywhere

@@ -18,7 +18,7 @@ from dida.testing.simulator.runs import SimulatedRuns
 class DecidingClients:
     """Starts Celery-style runs, cancels some, and checks that each acts on exactly one outcome.
 
-    The run's epilogue counts as one outcome.
+    Starting the run's epilogue, its handler for cancellations and unreported failures, counts as an outcome.
     """
 
     def __init__(self, world: SimulatedRuns, submit: Submit) -> None:

@@ -181,8 +181,9 @@ class DurableRuns(SimulatedRuns):
     # --- faults ---------------------------------------------------------------------------------
 
     def _choose(self, nodes: list[Node]) -> Node:
-        """Choose a storage node that is up, if any, as clients do. A standby that keeps timing out would never take
-        over.
+        """Choose a storage node that is up, if there is one, as clients do.
+
+        Otherwise a standby could keep timing out, and would never take over.
         """
         return super()._choose([node for node in nodes if node.replica and not node.paused] or nodes)
 
@@ -191,9 +192,10 @@ class DurableRuns(SimulatedRuns):
         return self.rng.choice(leaders if leaders and self.rng.random() < 0.07 else list(self.workers.values()))
 
     def on_update(self, worker: Process, run: str, call: int, asked: float) -> None:
-        """Handle a step's update, and sometimes partition the leader and its worker off while the step is half done.
+        """Handle a step's update, and sometimes start a network partition while the step is half done.
 
-        A client then cancels the run through the leader's successor.
+        The leader is cut off from the storage, and the step's worker from the standby. A client then cancels the run
+        through the leader's successor.
         """
         super().on_update(worker, run, call, asked)
         standby, leader = self._by_role()
@@ -233,7 +235,10 @@ class DurableRuns(SimulatedRuns):
         leader.tasks.start(stop())
 
     def _depose(self) -> None:
-        """Inject a random leader fault: kill, stop or pause it, make it seem dead, or cut it off from the storage."""
+        """Inject a random leader fault: kill, stop or pause it, make it seem dead, or cut it off from the storage.
+
+        In the last case, each worker may also lose its link to one of the two schedulers.
+        """
         if self.calm or self.staged:
             return
         standby, leader = self._by_role()

@@ -1,1 +1,1 @@
-"""Handles broken links between live storage nodes. Read `rule` first; `reach` has the evidence that it uses."""
+"""Handles broken links between live storage nodes. Read `rule` first; `reach` tracks which peers answer."""
