@@ -31,8 +31,6 @@ def import_without_tls(*modules: str) -> None:
 
 
 def import_twisted_lightly(*more: str) -> None:
-    """Import Twisted's core and the modules in `more` without TLS support. Do nothing if pyOpenSSL is
-    already loaded.
-    """
+    """Import Twisted's core and the modules in `more` without TLS support, unless pyOpenSSL is already loaded."""
     if "OpenSSL" not in sys.modules:
         import_without_tls(*TWISTED_CORE, *more)

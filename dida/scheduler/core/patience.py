@@ -64,7 +64,10 @@ class Patience:
         return is_connecting or self._is_verifying(run)
 
     def resolve_doubts(self, now: float) -> None:
-        """For each durable step that may not have reached its worker, ask that worker if it is available."""
+        """Check up on each durable step that may not have reached its worker, by asking that worker whether it has it.
+
+        A worker that is not available is not asked.
+        """
         lost_at, there = self._workers.lost_at, self._workers.there
         for run in list(self._runs.children.values()):
             if run.state != GOING_ON or run.redispatch_reason or (step := run.current) is None:
@@ -83,9 +86,7 @@ class Patience:
                 self._runs.await_confirmation(run, doubt[0], now)
 
     def _ask(self, run: RunRecord) -> Work[None]:
-        """Ask a worker whether it has a step, and have the step sent again unless it confirms that or reports an
-        outcome.
-        """
+        """Ask a worker whether it has a step. Unless it confirms that or reports the outcome, have the step resent."""
         question = replace(self._request(run), repeated=True, ask=False)
         worker = question.assignment.worker
 
@@ -121,7 +122,7 @@ class Patience:
     def hold_deadlines(self, now: float, is_leading: bool) -> None:
         """Extend the default deadline of each durable step that is waiting for DIDA, by the time since the last call.
 
-        An overdue step on a live worker also gets `LATE_OUTCOME` more seconds.
+        A step on a live worker that reaches its default deadline also gets `LATE_OUTCOME` more seconds, once.
         """
         seconds, self._ticked = max(0.0, now - self._ticked), now
         is_absent = not (is_leading and self._workers.all_reported)

@@ -184,8 +184,9 @@ class PlainRuns:
             self._context.tasks.notify(run)
 
     def hand_over(self, leader: Leader, now: float) -> None:
-        """As a standby, offer the leader the open runs of earlier incarnations, since workers now
-        report those to it.
+        """As a standby, offer the leader the open runs that earlier incarnations of this scheduler started.
+
+        Workers now send their reports on those runs to the leader.
         """
         if self._context.url in leader.urls and now >= self._handed_over + HAND_OVER_INTERVAL:
             self._handed_over = now

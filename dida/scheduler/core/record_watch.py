@@ -26,9 +26,7 @@ WATCH_INTERVAL, GAP_INTERVAL = 0.005, 0.25
 
 
 class RecordWatch:
-    """Watches the records that steps are waiting for. It is active only while there are any, and
-    `ledger`'s term lasts.
-    """
+    """Watches the records that steps are waiting for. It stops when no step waits, or the leader's term ends."""
 
     def __init__(self, context: Context, election: Election, ledger: Ledger) -> None:
         self._context = context
@@ -39,9 +37,7 @@ class RecordWatch:
         self._readers = 0
 
     def check(self) -> None:
-        """If steps are waiting, start a watch on each storage group that lacks one, and read the
-        records that are due.
-        """
+        """If steps are waiting, watch every storage group for changes, and read the records that may have changed."""
         if not self._is_needed():
             return
         for group in set(range(max(1, len(self._context.storage.groups)))) - self._watched:

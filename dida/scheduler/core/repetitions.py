@@ -60,8 +60,8 @@ class FirstReplies:
         return reply if isinstance(reply, Error) else Ok(reply.words, {**expect_ok(reply).object, REPLAYED: True})
 
     def keep(self, request: Request, reply: Ok | Error) -> bool:
-        """Store a reply in the ledger's next batch, or in memory if there is no ledger. Return False if it is not
-        eligible.
+        """Store a request's first reply, in the ledger's next batch or else in memory. Return False if it is not
+        stored.
 
         A refusal is stored only if the client generated the id, since users repeat a request with their own key until
         it is accepted.

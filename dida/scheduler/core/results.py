@@ -53,8 +53,8 @@ class ResultRequests:
         return key in self._readers
 
     def get(self, request: GetResults) -> Work[Ok]:
-        """Return the requested results that the client lacks. If there are none, wait a limited time for one if asked
-        to.
+        """Return the requested results that the client lacks. With `request.wait`, wait a limited time
+        for the first.
         """
         page = self._election.ledger().results.page(request)
         if request.wait and not page["results"]:

@@ -35,7 +35,10 @@ class _Task(NamedTuple):
 
 
 def stall_notes(runs: Runs, ledger: Ledger | None, environment: LedgerEnvironment) -> list[str]:
-    """Return status notes that name the oldest task behind each stalled queue. `ledger` is None on a standby."""
+    """Return status notes that name the oldest task behind each stalled queue.
+
+    `ledger` is None unless this scheduler leads.
+    """
     now, limit = environment.wall(), environment.stalled_after
     stalled: dict[str | None, set[_Place]] = {}
     if ledger is not None:
@@ -93,7 +96,7 @@ def _stalled_queues(ledger: Ledger, now: float, limit: float) -> Iterator[Backlo
 
 
 def _lacking_places(runs: Runs, jobs: Jobs, backlog: Backlog) -> set[_Place]:
-    """Return which of "thread" and "process" a queue's runs are waiting for. Other queues may be using them."""
+    """Return which of "thread" and "process" a queue's runs are waiting for. Runs outside it may be using them."""
     places = _awaited_places(runs, filter(None, map(jobs.tasks.execution_of, backlog.running)))
     for need in filter(None, map(jobs.labels.need_of, backlog.set_aside())):
         if not jobs.labels.has_place(need):
@@ -102,7 +105,10 @@ def _lacking_places(runs: Runs, jobs: Jobs, backlog: Backlog) -> set[_Place]:
 
 
 def _lacking_for_plain_runs(runs: Runs, since: float) -> set[_Place]:
-    """Return which of "thread" and "process" plain runs have awaited since `since`; neither if one has ended since."""
+    """Return which of "thread" and "process" plain runs have been waiting for since the time `since`.
+
+    The set is empty if a plain run has ended in that time.
+    """
     if runs.last_plain_end > since:
         return set()
     return _awaited_places(runs, (run for run in runs.open if run.parent is None and run.current_since <= since))

@@ -15,7 +15,10 @@ from dida.scheduler.runs.run_record import RunRecord
 
 
 class StoppingWorkers:
-    """Decides, from stopping workers' reports, which awaited runs they should still take and which waits cannot end."""
+    """Handles the steps that wait for other runs while their worker is stopping.
+
+    It decides which awaited runs such a worker should still take, and which waits can never end.
+    """
 
     def __init__(self, waits: Waits, workers: WorkerDirectory) -> None:
         self._waits = waits
@@ -66,7 +69,7 @@ class StoppingWorkers:
     def may_be_working(self, step: RunRecord) -> bool:
         """Return True if a step is polling a run that in turn waits for the step, such as its own workflow.
 
-        That run cannot end first, so the step is presumably working rather than waiting.
+        That run cannot end first, so the step is presumably still working. A wait with a timeout counts as polling.
         """
         if step.wait is None or not step.wait.is_bounded:
             return False

@@ -17,8 +17,9 @@ Work = Generator[Query, Any, T]
 
 
 class Tasks:
-    """Runs generator-based coroutines (procedures), and tracks the query that blocks each. `perform`
-    executes effects.
+    """Runs generator-based coroutines (procedures), and tracks the query on which each one is blocked.
+
+    `perform` executes their queries and other effects.
     """
 
     def __init__(self, perform: Callable[[Effect], None]) -> None:

@@ -28,7 +28,10 @@ PAGE = 1000
 
 
 def outdated(ledger: Ledger, request: ListOutdated) -> Ok:
-    """Return a page of the open flows that are not pinned to the current deployment, or of all if there is none."""
+    """Return a page of the open flows that are not pinned to the current deployment.
+
+    Without a deployment, all open flows count as outdated.
+    """
     jobs, top = ledger.jobs, ledger.job(request.run) if request.run else None
     found = (
         job
@@ -98,8 +101,9 @@ class Upgrades:
         return ledger.jobs.code, job.generation, len(history.events), len(history.commands), history.progress
 
     def _missing(self, ledger: Ledger, job: Job, code: str) -> str:
-        """Return a message if the code lacks the flow, a later step of its chain or a needed compensation; otherwise
-        "".
+        """Return a message if the version `code` lacks a task that a flow needs, or else an empty string.
+
+        It needs the flow itself, the later steps of its chain, and the compensations that it has registered.
         """
         catalog, workers = self._context.runs.catalog.of(code), self._context.workers.reachable
         owed = {each.undo[0] for each in _family(ledger, job) if each.undo and each is not job}
@@ -116,8 +120,9 @@ class Upgrades:
         return ""
 
     def _replay(self, ledger: Ledger, job: Job, code: str) -> Work[str | None]:
-        """Replay a flow on `code`, and return why it does not match its history: "" if it does, or None
-        to try again.
+        """Replay a flow on the version `code`, and return the reason why it does not match the flow's history.
+
+        The result is empty if it matches, and None if the replay must be repeated.
         """
         flows, history = ledger.jobs.flows, ledger.jobs.flows.histories[job.id]
         catalog = self._context.runs.catalog

@@ -26,11 +26,14 @@ from dida.scheduler.runs.reported import on_outcome
 from dida.scheduler.runs.run_record import RunRecord
 
 SUPERSEDED = Ok(("superseded",))
-"""The reply to a worker whose outcome is ignored, because another execution has superseded it."""
+"""The reply to a worker whose reported outcome is ignored, as when a later execution has superseded it."""
 STALE_AFTER = 1.0
 """The seconds after which the reply to a fence request may be out of date, so that the request is repeated."""
 MAX_FENCES = 3
-"""The most fence requests in a row whose replies are late. After that, the storage is assumed to be merely slow."""
+"""The most times that a fence request is sent while its replies are late.
+
+After that, the storage is assumed to be merely slow.
+"""
 
 
 class Verifier:
@@ -86,8 +89,9 @@ class Verifier:
         return shards
 
     def _fence_through_outages(self, run: RunRecord, sealed: Epoch) -> Work[list[Fenced] | DidaError]:
-        """Fence a run. For a durable step, retry transient errors while it is open, since a worker drops a refused
-        report.
+        """Fence a run. For a durable step, retry after transient storage errors for as long as the step is open.
+
+        Its outcome would otherwise be lost, since a worker drops a report that is refused.
         """
         while True:
             shards = yield from self._fence(run, sealed)

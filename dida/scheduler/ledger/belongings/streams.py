@@ -23,7 +23,10 @@ PAGE_BYTES = 100_000
 MAX_RANGES = 1000
 """The most ranges of offsets that one `superseded` notice may list."""
 MAX_NOTICES = 100
-"""The most dropped notices whose offsets a stream remembers, to count missing items. Beyond that, neighbours merge."""
+"""The most dropped notices (entries without items) whose offsets a stream remembers, to count its missing items.
+
+Beyond that, the counts of neighbouring notices are merged.
+"""
 
 
 def _size(items: Items) -> int:
@@ -127,7 +130,10 @@ class Streams:
         self._bytes -= freed
 
     def supersede(self, run: str, source: Job, after: int, is_void: Callable[[Chunk], bool]) -> None:
-        """Append notices which tell readers to disregard the chunks after the offset `after` that `is_void` selects."""
+        """Append notices that tell readers to disregard earlier chunks of a stream.
+
+        They cover the chunks after the offset `after` for which `is_void` returns True.
+        """
         ranges: list[tuple[int, int]] = []
         chunks = list(self._after(run, after))
         told = {

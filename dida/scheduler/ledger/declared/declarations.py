@@ -58,7 +58,7 @@ class Declarations:
         self._notes: list[str] = []
 
     def may_create(self, queue: str) -> bool:
-        """Return True if a queue is missing, in a system where a worker may yet come and declare it."""
+        """Return True if a queue is missing, and a run may create it because a worker may still declare it."""
         if not queue or queue in self._jobs.backlogs:
             return False
         return self._environment.expects_images()

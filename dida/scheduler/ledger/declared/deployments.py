@@ -45,7 +45,7 @@ class Deployments:
         return self.rollout.history[-1] if self.rollout.history else ""
 
     def upload(self, version: str, index: int, data: bytes) -> None:
-        """Store one part of a bundle, unless that version has already been deployed. Raises Unavailable."""
+        """Store one part of a bundle, unless that version is already stored as a deployment. Raises Unavailable."""
         self._unused.discard(version)
         if version in self.bundles:
             return

@@ -94,9 +94,7 @@ class Outboxes:
         return [problem for name in self.names for problem in self._problems_of(name, now)]
 
     def listing(self, now: float) -> dict[str, Any]:
-        """Return the body of the reply to the `outboxes` request: each outbox with its problems and, if
-        known, backlog.
-        """
+        """Return the reply to the `outboxes` request, with each outbox's problems and, if it is known, its backlog."""
         outboxes = []
         for name in self.names:
             backlogs = self._backlogs(name, now)

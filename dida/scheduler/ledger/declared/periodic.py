@@ -25,7 +25,10 @@ from dida.scheduler.ledger.store.rows import DONE, Schedule
 
 _SAME_CODE = "give all workers the same beat_schedule"
 _NAME_IT = ", and give a name to each entry whose times are random"
-"""Advice for unnamed entries. Two of one task that draw the same time on different workers look like one that moved."""
+"""The advice to name `beat_schedule` entries that have random times.
+
+Two unnamed entries of one task that draw the same time on different workers look like one entry that has moved.
+"""
 
 
 class _Source(NamedTuple):
@@ -116,9 +119,7 @@ class PeriodicTasks:
         self._agreement.update(((name, (it.is_stored, it.is_everywhere)) for name, it in self._wanted.items()), now)
 
     def _names_by_position(self) -> dict[str, str]:
-        """Map the position of each unnamed periodic entry to a schedule name, preferring a schedule that already
-        exists.
-        """
+        """Map the position of each unnamed periodic entry to a schedule name, preferring an existing schedule."""
         declared = [spec for source in self._sources for spec in source.periodic.schedules]
         declared.sort(key=lambda spec: (spec.name not in self._schedules, spec.name))
         names: dict[str, str] = {}
@@ -171,7 +172,7 @@ class PeriodicTasks:
     def _review_undeclared(self, schedule: Schedule, now: float) -> None:
         """Delete the schedule of a periodic task that its application no longer declares.
 
-        If there are no workers or the import has failed, the schedule stays, and is at most reported.
+        Scaling to zero workers or a failed import does not count as that, and at most leads to a report.
         """
         application = application_of(schedule.declared_by)
         own = [source for source in self._sources if source.periodic.application == application]
@@ -192,6 +193,8 @@ class PeriodicTasks:
                 self.notes.append(f"the periodic task {schedule.id} goes on, although {reason}: {advice}")
 
     def _has_unsent_time(self, schedule: Schedule) -> bool:
-        """Return True if the run that should send an active schedule's latest task is waiting, or has failed."""
+        """Return True if an active schedule's latest periodic task is unsent, because its sending run
+        waits or failed.
+        """
         last = self._runs.get(schedule.last_run)
         return schedule.next is not None and last is not None and bool(last.schedule) and last.phase != DONE

@@ -66,7 +66,10 @@ class Schedules:
                 self._record_outcome(last)
 
     def _follow_task(self, job: Job) -> None:
-        """If a new run is a periodic task, link it to its schedule, where it replaces its sender as the last run."""
+        """If a new run is a periodic task, link it to its schedule.
+
+        It becomes the schedule's last run if that was the run which submitted it.
+        """
         sender = self._jobs.get(_sender_of(job)) if job.client_id.startswith(TASK_KEY) else None
         schedule = self._all.get(sender.schedule) if sender else None
         if sender is None or schedule is None:
@@ -155,7 +158,7 @@ class Schedules:
         return last.start if last else now
 
     def tick(self, now: float) -> float:
-        """Start the runs that are due. Return the seconds until more may be."""
+        """Start the runs that are due, and return the seconds until the next check."""
         if not now < self._due <= now + 1:  # the clock may have been set back
             soon = [schedule for schedule in self._all.values() if (schedule.next or NEVER) < now + 1]
             self._due = min([now + 1, *(self._advance(schedule, now) for schedule in soon)])

@@ -32,9 +32,10 @@ class Crowding:
         self._tried_at = self._dropped_at = self._warned_at = -inf
 
     def make_room(self, wall: float, backlog: int, limit: int) -> list[Job]:
-        """Delete some ended runs, and return the unpacked ones among them. `limit` is the storage's size limit, or 0.
+        """Delete some ended runs, and return those that had rows of their own.
 
-        Failures are spared unless they outnumber the open runs (`backlog`), which would refill the space at once.
+        `limit` is the storage's size limit in bytes, or 0 if it is unknown. Failures are spared unless they outnumber
+        the open runs (`backlog`), which would refill the space at once.
         """
         now = self._environment.now()
         if now < self._tried_at + INTERVAL:

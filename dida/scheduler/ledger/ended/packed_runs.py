@@ -189,8 +189,9 @@ class PackedRuns:
                     heappush(heap, (-job.number, pushed, job))
 
     def erase(self, job: Job) -> None:
-        """Hide a packed run, and delete it from its pack. If this batch may rewrite no more packs, `go_on_erasing`
-        will.
+        """Hide a packed run at once, and delete it from its pack.
+
+        If this batch may rewrite no more packs, the deletion is left to `go_on_erasing`.
         """
         packs = self.erasing[job.id] = self.calls if job.parent else self.runs
         self._recent.pop(job.id, None)

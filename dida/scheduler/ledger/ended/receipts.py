@@ -105,14 +105,16 @@ class _Series:
 
 
 class Receipts:
-    """Stores the records (receipts) by which repeated requests are recognized. Each has a text, such as the first
-    reply.
+    """Stores the records (receipts) by which repeated requests are recognized.
+
+    Each has a text, such as the first reply to its request.
     """
 
     def __init__(self, table: Table, environment: LedgerEnvironment, retention: Retention) -> None:
         self.is_storage_full = False
-        """True while the storage refuses batches that enlarge the ledger. No receipts are added then, so that a purge
-        works.
+        """True while the storage refuses batches that enlarge the ledger.
+
+        No receipts are added then, so that the purge of a queue can still be committed.
         """
         self._table = table
         self._environment = environment

@@ -131,9 +131,7 @@ class Results:
         self._ceiling = BUDGET
         """The current size limit for all results, in bytes. It is lower while the storage is nearly full."""
         self._tidied: list[LedgerEffect] | None = None
-        """The effects list of the last batch in which `tick` did its work. Each batch has a new list, which identifies
-        it.
-        """
+        """Identifies the last batch in which `tick` did its work, by its list of effects. Each batch has a new list."""
         self.revision = 0
         self.saved = 0
         """The revision up to which all results are known to be committed."""
@@ -167,8 +165,9 @@ class Results:
         return None if row is None or self._has_expired(row) else row
 
     def must_wait(self, request: PutResult) -> bool:
-        """Return True if a request must wait for the next batch, since it may rewrite a pack and this batch allows no
-        more.
+        """Return True if a request must wait for the next batch.
+
+        That is so if it may have to rewrite a compressed pack, and this batch has reached its limit on rewrites.
         """
         sealed, finished, key = self._sealed.packs, self._finished.packs, request.key
         return (sealed.is_busy and sealed.may_have(key)) or (finished.is_busy and finished.may_have(key))

@@ -46,7 +46,7 @@ MAX_BUSY = 60.0
 COMMIT_DELAY = 0.005
 """The most seconds for which a commit that nobody awaits is delayed to collect more changes."""
 POLL = 0.2
-"""Seconds between a standby's reads of the leader row, and between attempts while the storage is unavailable."""
+"""The seconds between a standby's reads of the leader row, and between retries while the storage is unavailable."""
 RESOLUTION = 0.001
 """The shortest sleep, in seconds."""
 LINGER = 0.003
@@ -109,7 +109,7 @@ class Leadership:
         self.loading: Loading | None = None
         """The progress of loading the ledger after a takeover, and None at other times."""
         self.problem = ""
-        """The transient error because of which the current storage request is being retried, or ""."""
+        """The transient error for which the current storage request is being retried, or an empty string."""
         self.heard = environment.now()
         """The time at which this scheduler last saw a commit by any leader."""
         self.succession = Succession()
@@ -140,8 +140,9 @@ class Leadership:
 
     @property
     def is_sole_leader(self) -> bool:
-        """True if this scheduler's lease is valid and no earlier leader's can be. Only then may it dispatch or fence a
-        step.
+        """True if this scheduler holds a valid lease, and those of all earlier leaders have expired.
+
+        Only then may it dispatch or fence a step.
         """
         return self.earlier_lease is None and self.certain
 
@@ -331,8 +332,9 @@ class Leadership:
         yield effects
 
     def _allow_for_stall(self, ledger: Ledger, since: float, usual: float) -> float:
-        """Postpone rate-limited starts if their batch has taken longer than `usual`, so that they stay apart. Return
-        the time.
+        """Postpone rate-limited starts if their batch has taken longer than `usual`, and return the current time.
+
+        This keeps the delayed starts apart from the next ones.
         """
         now = self._environment.now()
         if now > since + usual:
@@ -354,8 +356,9 @@ class Leadership:
         yield from self._apply(batch, list(staging))
 
     def _write_with_steps(self, batch: Writes, proposals: Proposals) -> Work[list[LedgerEffect]]:
-        """Commit a batch together with as many atomic steps as fit, and return their effects. An oversized batch takes
-        none.
+        """Commit a batch together with as many atomic steps as fit, and return their effects.
+
+        A batch that is too large for one commit includes no steps.
         """
         taken = proposals.take(MAX_BYTES - len(msgspec.json.encode(batch)), MAX_KEYS - len(batch))
         if not taken:

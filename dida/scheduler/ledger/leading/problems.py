@@ -18,7 +18,10 @@ MAX_MISSING_WORKERS = 10
 LATE_SENDING = 30.0
 """The seconds after which a periodic task that has not been sent is a problem."""
 MANY_LOST_TURNS = 20
-"""The number of conflicts in its turns at a contended record after which an atomic step is reported as a problem."""
+"""The number of conflicts after which an atomic step is reported as a problem.
+
+Only conflicts that it meets while it is first in the queue for the record count.
+"""
 
 
 class _WorkerWait(str):
@@ -68,7 +71,10 @@ def _unsettled(ledger: Ledger) -> list[str]:
 
 
 def _unloaded(ledger: Ledger) -> list[str]:
-    """Return a problem if a run is waiting for code that a worker has failed to load, even if it lists the operator."""
+    """Return a problem if a run is waiting for code that a worker has failed to load.
+
+    The worker's list of operators may not show that failure.
+    """
     jobs = ledger.jobs
     if job := jobs.postponed.awaiting_code():
         return [f"run {job.id} is waiting for its code: {job.operator} {jobs.postponed.unloaded[job]}"]

@@ -47,9 +47,7 @@ def _phases(wanted: ListRuns) -> Collection[str]:
 
 
 def _may_succeed(wanted: ListRuns) -> bool:
-    """Return True if a listing's filters can match a successful run. Otherwise it can skip the packs, which hold only
-    those.
-    """
+    """Return True if a listing's filters can match a successful run. If not, no compressed pack need be read."""
     return DONE in _phases(wanted) and not wanted.cause
 
 

@@ -18,7 +18,10 @@ from dida.scheduler.ledger.workflows.flows import Flows
 PURGE_BATCH = 1000
 """The most runs that are purged in one batch: more would hold up the heartbeat."""
 FORCE_AFTER = 10.0
-"""Seconds after a flow's cancellation from which a second one stops the flow without running its code."""
+"""The seconds that a cancelled flow gets to finish. After that, a second cancellation stops it by force.
+
+A forced cancellation runs none of the flow's code.
+"""
 
 
 class Cancellation:
@@ -90,7 +93,10 @@ class Cancellation:
         self._jobs.table.effects.append(Interrupt(job.child, self.is_gentle(job)))
 
     def is_gentle(self, job: Job) -> bool:
-        """Return True if a cancelled step is only asked to stop, and awaited, so that no compensation races with it."""
+        """Return True if a cancelled step should be asked to stop and then awaited, rather than failed at once.
+
+        This keeps it from racing with a compensation.
+        """
         near = chain(self._families.lineage(job), islice(self._families.children.get(job.parent, ()), 100))
         return any(each.undo or each.id in self._compensations.pending for each in near)
 

@@ -86,7 +86,7 @@ class Setbacks(Transitions):
     def on_conflict(
         self, job: Job, awaited: dict[str, Version | None], attempts: tuple[int, int], seconds: float = 0.0
     ) -> None:
-        """Queue an atomic step that met a conflict behind others for the same record, or fail it after too many
+        """Handle an atomic step's conflict: queue the step for the contended record, or fail it after too many
         conflicts.
 
         The step has changed nothing, and its try took `seconds`. It will continue with the counters `attempts`. If a

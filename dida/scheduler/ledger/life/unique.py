@@ -44,9 +44,10 @@ class UniqueRuns:
             raise BadRequest(f"run {holders[0].id} holds the unique key {key!r}: wait for it to end, or cancel it")
 
     def absorb(self, new: Job) -> Job | None:
-        """Merge a new run into an open one with its unique key, and return that, or None if the new run is to be added.
+        """Merge a new run into the open run that has the same unique key, and return the open run.
 
-        Raises DidaError if the options are invalid or conflict with the open run.
+        Return None if the new run should be added instead. Raises DidaError if its options are invalid, or conflict
+        with the open run.
         """
         job = self._join(new)
         if job is None:

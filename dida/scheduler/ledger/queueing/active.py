@@ -20,7 +20,7 @@ from dida.scheduler.ledger.queueing.labels import LabelledSteps, Need
 from dida.scheduler.ledger.store.rows import Job
 
 FEW = 4
-"""The number of active queues up to which every tick visits them all, since that costs less than letting some rest."""
+"""The most active queues that a tick visits without skipping the blocked ones. For so few, that is cheaper."""
 
 
 class Rest(NamedTuple):
@@ -49,8 +49,9 @@ Q = TypeVar("Q", bound=_Queue)
 
 
 class ActiveQueues(Generic[Q]):
-    """The queues that have work, in the order in which they got it. Ticks visit the awake ones and skip the resting
-    ones.
+    """The queues that have work, in the order in which they got it.
+
+    Ticks visit the *awake* ones, and skip the *resting* ones, which cannot start a run for now.
     """
 
     def __init__(self, labels: LabelledSteps) -> None:
@@ -118,7 +119,7 @@ class ActiveQueues(Generic[Q]):
         return backlog
 
     def let_rest(self, room: int, now: float) -> None:
-        """Stop visiting the queues that have nothing to do. `room` is the threads of all workers."""
+        """Stop visiting the queues that have nothing to do. `room` is the total number of worker threads."""
         for backlog in self.awake:
             if (rest := backlog.rest(room, now)) is not None:
                 self._begin_rest(backlog, rest)

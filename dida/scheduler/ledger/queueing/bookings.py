@@ -16,9 +16,9 @@ from dida.scheduler.ledger.queueing.rates import Rate
 from dida.scheduler.ledger.store.rows import Job
 
 MAX_TURNS, MAX_SECONDS = 8, 30.0
-"""The number of missed starts, or the seconds since the first one, from which a miss makes a run book its rates.
+"""The limits on how often, and for how many seconds, a run may miss its start before it reserves its rate limits.
 
-Booking leaves rates idle for a moment, and most runs get all their rates by chance before then.
+A reservation leaves rates idle for a moment, and most runs get all their rates by chance before then.
 """
 MIN_WINDOW = 0.1
 """The shortest time for which a booking stays valid, in seconds."""
@@ -50,9 +50,9 @@ class Bookings:
         self._missed: dict[Job, _Missed] = {}
 
     def has_waited_enough(self, job: Job, rates: Sequence[Rate], now: float) -> bool:
-        """Return True if a run has missed enough starts to book its rates, and none of them is booked already.
+        """Return True if a run is missing a start now, and has missed so many that it may reserve its rate limits.
 
-        If the run is missing a start just now, that is counted first.
+        The current miss is counted. The result is False while any of the rates is reserved already.
         """
         interval = max(rate.interval for rate in rates)
         turn = next((rate for rate in rates if rate.interval == interval and rate.opens_at <= now), None)

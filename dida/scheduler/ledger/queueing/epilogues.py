@@ -76,7 +76,10 @@ def records_ending(job: Job) -> bool:
 
 
 def sends_periodic_task(job: Job) -> bool:
-    """Return True for a schedule's run that sends a periodic task. One that was started by hand is an ordinary run."""
+    """Return True if a schedule has started a run in order to send a periodic task.
+
+    A sending run that was started by hand counts as an ordinary run.
+    """
     return bool(job.schedule) and is_sending(job.operators[0])
 
 

@@ -86,7 +86,10 @@ class LabelledSteps:
         """For each label, the times at which its latest pool steps have ended."""
 
     def conditions(self) -> object:
-        """Return a value that changes whenever `first_need` or `threads_for` may change for an unchanged queue."""
+        """Return a fingerprint of the workers and their code.
+
+        It changes whenever `first_need` or `threads_for` may change for an unchanged queue.
+        """
         environment, catalog = self._environment, self._environment.catalog
         code = self._code(), catalog.offers.revision, catalog.offers.label_changes, environment.expects_images()
         return code, tuple(environment.workers())
@@ -282,7 +285,8 @@ class LabelledSteps:
     def _free_to_strand(self, queue: Queue) -> int:
         """Return how many more runs a queue may launch now although no worker has their operator.
 
-        They use none of the queue's slots or rate, but have equal limits of their own.
+        Such runs do not count against the queue's concurrency or rate limit, but against separate limits of the same
+        size.
         """
         free = (queue.concurrency or self._environment.room()) - len(self.stranded_in(queue.id))
         if not queue.rate:
