@@ -187,12 +187,15 @@ class Begun(Message):
     """Says that the task's own code starts now. Only framework adapters send it (`dida.functions.decisions`)."""
 
     timeout: float | None
-    """The seconds after which the step's pool process, if it has one, is killed. A later `Begun` overrides this."""
+    """The seconds after which the step's pool process, if it has one, is killed. A later timeout replaces it."""
     is_repeatable: bool
 
 
 class Importing(Message):
-    """Says that the import of the operator's file has started or finished. It is exempt from the step's timeout."""
+    """Says that the import of the operator's file has started or finished.
+
+    The worker pauses the step's timeout meanwhile, as long as the process makes progress.
+    """
 
     is_over: bool
     pid: int = 0

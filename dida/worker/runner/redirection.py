@@ -44,7 +44,10 @@ class Switch:
         return self._chosen.get(owner, (self._shared, *self._of_steps())[-1])
 
     def choose(self, stream: Any) -> None:
-        """Redirect the calling step or thread to `stream`. During an import, redirect the whole process."""
+        """Redirect the calling step or thread to `stream`.
+
+        During an import, or in the main thread outside of any step, this redirects the whole process.
+        """
         owner = self._owner()
         if owner is None:
             self._shared = self._shared if stream is self else stream

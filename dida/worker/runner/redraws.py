@@ -25,7 +25,7 @@ class RedrawnLine:
         self._interval = MIN_INTERVAL_SECONDS
         self._due = 0.0
         self._rows_up = 0
-        """By how many rows the cursor has gone up since the line was last redrawn below."""
+        """How many rows the cursor was last moved up, until as many line breaks move it down again."""
         self._ends_in_text = False
         """True if the last write was ordinary text, and neither a redraw nor a cursor movement."""
 

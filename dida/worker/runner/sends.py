@@ -1,4 +1,4 @@
-"""Tells the worker when a step waits for the leader to accept a run, so that the wait is exempt from its timeout.
+"""Tells the worker when a step waits for the leader to accept a run, so that it can pause the step's timeout.
 
 It also reports a wait for other runs to finish (`dida.worker.core.awaited`).
 """

@@ -89,7 +89,7 @@ class SharedRunner:
         """The number of heartbeats. Holdups are timed by it, so that no task is blamed if the whole process pauses."""
         self._attempts: dict[int, Attempt] = {}
         self._calls: dict[int, tuple[m.StartCall, float]] = {}
-        """By attempt id: the `StartCall` message, if it had one, and the time when its step reached the worker."""
+        """The attempts that a flow's turn will follow, by id: the `StartCall`, and when its step reached the worker."""
         self._operators: dict[str, Operator] = {}
 
     def on_message(self, message: m.ToRunner) -> None:
@@ -284,7 +284,7 @@ def _leave(seconds: float) -> NoReturn:
 
 
 def _show_twisted_log() -> None:
-    """Operators may use Twisted's log. The worker adds the time to each line."""
+    """Send Twisted's log, which operators may use, to stderr. The worker adds the time to each line."""
     observer = FilteringLogObserver(textFileLogObserver(sys.stderr, None), [LogLevelFilterPredicate(LogLevel.info)])
     globalLogBeginner.beginLoggingTo([observer], discardBuffer=True, redirectStandardIO=False)
 

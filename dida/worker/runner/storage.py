@@ -24,7 +24,7 @@ from dida.protocols.wire.messages import Request
 from dida.worker.runner import messages as m
 
 MARGIN = 2.0
-"""The seconds beyond the deadline of a storage call after which a thread checks that an answer can still come."""
+"""How many seconds past a storage call's deadline a thread waits before it checks if a reply can still come."""
 MAX_LATE_CALLS = 100
 """The most storage calls that fail with an error after an async step has ended. Later ones never return."""
 ENDED = "the step has ended: its storage is closed"

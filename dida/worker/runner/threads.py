@@ -47,7 +47,7 @@ class Task:
     ends: float
     """The time by which the call must have finished, including its wait for a thread."""
     budget: Budget | None = None
-    """The time budget of the step's run. If it is flexible, queueing is free while some thread can become idle."""
+    """The time budget of the step's run. If it is flexible, a queued call times out only if no thread can free up."""
     remote: bool = False
     """True if the call returns a Deferred for work in a thread of another process."""
     extension: Callable[[], float] | None = None

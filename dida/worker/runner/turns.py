@@ -46,11 +46,11 @@ T = TypeVar("T")
 
 THREADS = 8
 STALL = 1.0
-"""If a turn's timeout is off by more than this many seconds, the worker blames its own load and not the flow."""
+"""If a turn's timeout fires more than this many seconds late or early, the worker's load is blamed, not the flow."""
 MAX_CONVERTING = 25.0
 """The most seconds of encoding and decoding that are exempt from a turn's time limit. Its deadline still applies."""
 MIN_STARVATION = 0.25
-"""If a turn waits longer than these seconds for a CPU, it gets that time back: load must not fail a flow."""
+"""A turn that waits over this many seconds for a CPU gets that time back, so that load cannot fail a flow."""
 TRIMMED_AT_ONCE = 200
 """The most cached flows that one call of `trim` evicts."""
 CLOSE_DEADLINE = 40.0
@@ -98,7 +98,9 @@ class Turns:
         self._attached: dict[Replay, tuple[int, float]] = {}
         """The thread id and the start time of each turn that is running in a step's thread."""
         self._late: dict[Replay, float] = {}
-        """When each turn in a step's thread was interrupted, until it finishes."""
+        """The overdue turns in steps' threads that were interrupted but still run, with the time of the
+        interruption.
+        """
         self._lock = Lock()
         """Guards `_running`, `_attached`, `_late` and `_sessions`."""
         self._printed: WeakKeyDictionary[Replay, FlowPrinted] = WeakKeyDictionary()

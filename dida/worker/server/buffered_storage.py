@@ -17,7 +17,9 @@ from dida.worker.server.run_storage import RunStorage
 
 
 class BufferedStorage(RunStorage):
-    """A step's storage that commits to `buffer` instead of a storage node. Reads see the buffered writes."""
+    """A step's storage that commits to `buffer`. Reads see the buffered writes, and no update reaches a
+    storage node.
+    """
 
     buffer: WriteBuffer
 

@@ -46,7 +46,7 @@ from dida.worker.runner.threads import Threads, TimedOut, within
 MAX_IDLE = 5
 """The most versions that are kept beside the current one while no step uses them."""
 MAX_LIVE = 8
-"""The most versions besides the current one that have runners. Steps of a further version wait for one to finish."""
+"""The most versions besides the current one that have runners. Steps of a further one wait up to ROOM_TIMEOUT."""
 MAX_INSTALLING = 4
 """The most versions whose requirements are installed at a time."""
 ROOM_TIMEOUT = 60.0
@@ -73,7 +73,7 @@ class Version:
     users: int = 0
     used: float = 0.0
     check: Deferred[None] | None = None
-    """Fires when the running inspection of the code finishes, which may be after its request. None if none runs."""
+    """Fires when the running inspection of the code finishes, or is None. An inspection may outlast its request."""
     checked: Manifest | Failure | None = None
     """The outcome of the inspection, for the requests that are waiting or that will be repeated."""
     is_slow: bool = False
@@ -206,7 +206,10 @@ class Bundles:
         return environment.prepare()
 
     async def build(self, request: Build) -> Ok:
-        """Start to install a bundle's requirements. Reply with the progress, unless that is done. Raises DidaError."""
+        """Start to install a bundle's requirements. The reply has the progress, or is empty once they are installed.
+
+        Raises DidaError.
+        """
         version = self.enter(request.version)
         try:
             await self._unpack(request.version, version, request.url)

@@ -111,7 +111,7 @@ class Draining:
         return self._began + seconds_for(self._settings, StepKind())
 
     def lends_until(self, may_never_end: bool) -> float:
-        """Return the time until which a run may start in the slot of a step that awaits it."""
+        """Return the time in the shutdown until which a step that waits for other runs may lend them its slot."""
         return self._began + lending_seconds(self._settings, StepKind(may_never_end=may_never_end))
 
     def _interrupts_at(self, timer: IDelayedCall) -> float:
@@ -141,7 +141,10 @@ class Draining:
         return max(0.0, min(self._within, float(self._tasks_end - self._reactor.seconds())))
 
     def be_patient(self, patience: Patience, uses_default: bool) -> None:
-        """Have the coming shutdown wait for tasks, and end at a deadlock. `uses_default` means that no limit is set."""
+        """Make the coming shutdown wait for running tasks, unless `patience` detects a deadlock.
+
+        `uses_default` means that no time limit was set, so tasks normally get up to LONG_DRAIN seconds.
+        """
         self._patience = patience
         self._has_own_limit = not uses_default
         patience.watch(self._on_deadlock)

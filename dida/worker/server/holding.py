@@ -108,7 +108,7 @@ class HeldSteps:
         """Record a step's generated default arguments at its scheduler, and return those that were recorded first.
 
         If the scheduler cannot be reached, a plain run stores them only on this worker. A durable one waits for a
-        leader.
+        leader as long as its budget allows, and then raises DidaError.
         """
         while not budget.defaults:
             to, message = self._leader.address_of(request), Defaults(request.meta.run, text, request.next)

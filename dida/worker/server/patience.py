@@ -48,7 +48,11 @@ class Patience:
 
     @property
     def is_working(self) -> bool:
-        """True if some task is doing its own work, and is not waiting for another run, the storage or the leader."""
+        """True if some task is doing its own work, and does not depend on the rest of the system.
+
+        A task depends on it while it awaits another run, or if it is repeatable and a call to the storage or the leader
+        has been pending for LONG_WAIT.
+        """
         return not all(map(self._is_waiting, self.tasks))
 
     def _is_waiting(self, attempt: Connection) -> bool:

@@ -158,7 +158,9 @@ class ReportQueue:
         self._forget(report)
 
     def tell_outcomes(self, scheduler: Address, life: str) -> None:
-        """Resend a restarted scheduler the retained outcomes of runs that began before its incarnation `life`."""
+        """Resend to a scheduler the retained outcomes of the runs that its current incarnation, `life`,
+        did not start.
+        """
         for to, report in list(self._outcomes.values()) if life else ():
             if to == scheduler and not report.request.began_in(life):
                 self.tell(scheduler, report.message, report.request, at=report.at)

@@ -341,8 +341,9 @@ class RunStorage(AsyncStorage):
         )
 
     def _fits(self, key: str, *values: str) -> bool:
-        """Return True if an update's message has room for the journal entries that its shard lacks.
+        """Return True if an update can be sent without first sending journal entries ahead of it.
 
+        That is so if the entries that its shard lacks fit in its message, or if it is too long even without them.
         Return False while the shards are unknown.
         """
         if not self._storage_client.replicas.knows_groups:
