@@ -56,7 +56,7 @@ class Activity:
         self.reset(now)
 
     def reset(self, now: float) -> None:
-        """Begin counting now. A standby does so, since it cannot tell what the leader has finished."""
+        """Discard the statistics and start afresh. A standby does this, since it misses the leader's runs."""
         self._began = now
         self._runs: dict[int, Tally] = {}
         self._steps: dict[int, dict[tuple[str, str], Tally]] = {}

@@ -83,8 +83,7 @@ def adopt(runs: Runs, request: Execute, now: float, ago: float = 0.0, late: floa
 
 
 def _follow(runs: Runs, run: RunRecord, request: Execute, in_hand: bool, now: float) -> None:
-    """Update a known run from a reported request, whose step may have gone to a worker that this scheduler did not
-    choose.
+    """Update a known run from a reported request. Its step may have gone to a worker that was not chosen here.
 
     A newer execution supersedes the known ones, so their work from that step on does not count. `in_hand` means that
     the worker certainly has the step. Otherwise it must confirm that, or the step is sent from here.

@@ -20,7 +20,7 @@ from dida.scheduler.runs.causes import Cause, cause_of
 from dida.scheduler.runs.run_view import RunView, result, summary, summary_as_arguments
 
 MAX_VALUE = 4096
-"""The most characters of a value in an entry."""
+"""The most characters of a single value, such as an input or output, in an archive entry."""
 MAX_CHILDREN = 1000
 """The most items of a list in an archive entry, such as a flow's calls and waits, its steps, or its records."""
 MAX_ENTRY = 2**17
@@ -136,9 +136,10 @@ def entry_of(
     tree: Mapping[str, Any] | None = None,
     due: float | None = 0.0,
 ) -> Entry:
-    """Return the entry of an ended run. `keyed`: its client's id may be an idempotency key.
+    """Return the archive entry of an ended run.
 
-    `due` is the end of its delay, or None if a retry has made its time in the queue unknown.
+    `keyed` means that its client's id may be an idempotency key. `due` is the end of its delay, or None if a retry has
+    made its time in the queue unknown.
     """
     reply = with_errors_hidden(result(run, detail=True))
     if run.call.sensitive:

@@ -233,7 +233,7 @@ class BundleCatalog:
 
     code: str
     manifest: Manifest | None
-    """The deployment's manifest, or None if this scheduler has not loaded it. It may then have any operator."""
+    """The deployment's manifest. It is None until loaded, and the deployment may then have any operator."""
     _workers: Catalog
 
     @property

@@ -40,8 +40,9 @@ _WITHOUT_EXCEPTION = {
 
 
 class Cause(Struct, frozen=True):
-    """The key by which similar failures are grouped. `function` is `FILE:NAME`, or empty if no
-    application code raised.
+    """The key by which similar failures are grouped.
+
+    `function` is `FILE:NAME`, or empty if no application code has raised.
     """
 
     operator: str

@@ -20,7 +20,7 @@ from dida.protocols.wire.specs import Specs, TaskSpec, merged
 MAX_NAMES = 20_000
 """The most operator names that are stored for one worker. A worker with more counts as possibly having any operator."""
 UNLISTED = TaskSpec(is_complete=False)
-"""Stands for the spec of a name that the code is not known to have."""
+"""The placeholder spec for an operator that the code is not known to have."""
 
 
 class OwnCode(NamedTuple):
@@ -35,7 +35,7 @@ class OwnCode(NamedTuple):
     is_outdated: bool = False
     """True for a worker that is too old to report what is sensitive."""
     other_queues: tuple[ChangeQueue, ...] = ()
-    """The limits that are configured alongside the code for queues that only senders name."""
+    """The configured limits of queues that the code itself does not name, and that only senders use."""
 
 
 class DeclaredCode:

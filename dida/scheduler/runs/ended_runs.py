@@ -9,11 +9,17 @@ from typing import Generic, TypeVar
 T = TypeVar("T")
 
 SUCCESS_SHARE = 0.25
-"""The share of the room that older failures cannot take from successes, whose clients may not have read them yet."""
+"""The fraction of the capacity for ended runs that older failures cannot take away from successes.
+
+The clients of those successes may not have read their results yet.
+"""
 
 
 class EndedRuns(Generic[T]):
-    """Ended runs with their sizes. Successes are dropped first, because a failure may still need a person."""
+    """Ended runs with their sizes.
+
+    Successes are dropped first, because a failure may still need a person. `SUCCESS_SHARE` limits that preference.
+    """
 
     def __init__(self) -> None:
         self._successes: OrderedDict[T, tuple[int, int]] = OrderedDict()
@@ -66,9 +72,7 @@ class EndedRuns(Generic[T]):
         return next(iter(self._failures if failed else self._successes), None)
 
     def next_to_drop(self, by_size: bool) -> T:
-        """Return the run to drop next, because there are too many runs or, with `by_size`, they take
-        too much memory.
-        """
+        """Return the run to drop next, because there are too many or, with `by_size`, they take too much memory."""
         if not (self._successes and self._failures):
             return next(iter(self._successes or self._failures))
         success, (place, size) = next(iter(self._successes.items()))

@@ -125,8 +125,9 @@ def amend(
 
 
 def expire(runs: Runs, now: float, final: bool = True) -> list[RunRecord]:
-    """Fail and return the runs that are past their deadline. Unless `final`, a plain run's failure may still be
-    amended.
+    """Fail and return the runs that are past their deadline.
+
+    Unless `final`, a plain run's failure may still be amended.
     """
     late = []
     for run in list(runs.open):

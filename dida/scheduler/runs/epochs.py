@@ -14,7 +14,8 @@ SEAL = 1_000_000
 def start_new_epoch(runs: Runs, run: RunRecord, above: Epoch = FIRST, position: int | None = None) -> None:
     """Continue a run as a new execution, from the step at `position` or else from its current step.
 
-    The new epoch is above all known ones, and above `above`. Their work from that step on does not count.
+    Its epoch is higher than the run's known epoch and than `above`, so it supersedes those executions. Their work from
+    that step on does not count.
     """
     if position is None:
         position = run.current.position if run.current is not None else len(run.chain)
@@ -24,8 +25,9 @@ def start_new_epoch(runs: Runs, run: RunRecord, above: Epoch = FIRST, position: 
 
 
 def learn_epoch(runs: Runs, run: RunRecord, epoch: Epoch, position: int) -> None:
-    """Note that the execution `epoch` is at `position`. If it is newer, older executions' work from there on does not
-    count.
+    """Note that the execution `epoch` has reached the step at `position`.
+
+    If it is newer than the known one, the work of older executions from that step on does not count.
     """
     if epoch > run.epoch:
         run.epoch = epoch
@@ -55,7 +57,10 @@ def on_sealed(runs: Runs, run: RunRecord, epoch: Epoch, now: float, borne_out: b
 
 
 def on_superseded(runs: Runs, id: str, by: Epoch, now: float) -> None:
-    """Note that an execution was refused because of the epoch `by`; begin another if that is not known here."""
+    """Note that an execution was refused because of the higher epoch `by`.
+
+    If that epoch is news to this scheduler, an open run goes on in a new execution above it.
+    """
     run = runs.reported(id)
     if run.state == GOING_ON and run.epoch < by:
         start_new_epoch(runs, run, by)

@@ -22,7 +22,8 @@ class FailedStep(NamedTuple):
 def usual_worker(steps: Sequence[FailedStep], catalog: Catalog, workers: Places) -> dict[str, Any]:
     """Return a `mostly_on` field if nearly all of these failed steps were on one worker, though others could take them.
 
-    Otherwise return no field. Workflows are left out, since they fail wherever their calls have failed.
+    Otherwise, or with fewer than `LEAST_RUNS` steps, return no field. Workflows are left out, since they fail wherever
+    their calls have failed.
     """
     code = catalog.declared.current
     tasks = [it for it in steps if it.operator and it.worker and not catalog.declared.listed(it.operator, code).is_flow]

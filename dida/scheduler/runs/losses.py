@@ -17,7 +17,7 @@ MAX_REMEMBERED = 10_000
 
 
 class ReportedLosses:
-    """The losses that have already failed a run, by client."""
+    """For each client, the lost storage updates that have already made one of its runs fail."""
 
     def __init__(self) -> None:
         self._reported: dict[tuple[str, str], None] = {}
@@ -27,8 +27,7 @@ class ReportedLosses:
         return {stream: count for stream, count in after.items() if (client, stream) in self._reported}
 
     def excuse(self, run: RunRecord, lost: Mapping[str, int]) -> bool:
-        """Return True if a run may go on despite lost updates, because they have already failed another run of its
-        client.
+        """Return True if a run may go on despite lost updates, since they already failed another run of its client.
 
         They are then removed from the run's timestamps. Otherwise the loss is remembered for that client.
         """

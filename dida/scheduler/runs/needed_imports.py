@@ -24,9 +24,10 @@ class NeededImports:
         return any(name in offered and self._is_free(name) for name in new)
 
     def assign(self, worker: str, offered: Collection[str] | None) -> tuple[tuple[str, ...], tuple[str, ...]]:
-        """Choose the operators that a worker is asked to import. Return them, and those suspected of harming a worker.
+        """Choose the operators that a worker is asked to import.
 
-        For a busy worker, `offered` is None, and it gets no new ones.
+        Return them, and the subset that a worker was importing when it was lost. For a busy worker, `offered` is None,
+        and it gets no new ones.
         """
         before = self._asked.pop(worker, frozenset())
         possible = self._declared.needed.intersection(before if offered is None else offered)
@@ -37,8 +38,9 @@ class NeededImports:
         return tuple(names), tuple(name for name in names if name in self._suspect)
 
     def on_lost(self, worker: str) -> None:
-        """Free the imports of a lost or silent worker for other workers, and mark them as suspect, since one may be the
-        cause.
+        """Let other workers take over the imports of a lost or silent worker.
+
+        They are marked as suspect, since one of them may have crashed or hung it.
         """
         self._suspect |= self._asked.pop(worker, frozenset()) & self._declared.needed
 

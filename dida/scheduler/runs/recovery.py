@@ -13,7 +13,10 @@ from dida.scheduler.runs.run_record import RunRecord
 from dida.scheduler.runs.runs import Runs
 
 SUSPECTS = 10
-"""The most steps that may be lost with one worker for each to be suspected of killing it, even on its first loss."""
+"""If a worker is lost with at most this many steps, each is suspected of having killed it.
+
+Among more steps, only those that were lost before are suspected. See `RunRecord.isolate_at`.
+"""
 MAX_ATTEMPTS = 5
 """A run fails once this many workers were lost while one of its steps may have been executing on them."""
 MAX_LOSSES = 50

@@ -21,7 +21,10 @@ from dida.scheduler.runs.catalog import Places
 MAX_WAIT = 30.0
 """The most seconds that a retry waits for a better worker."""
 RECENTLY = 30.0
-"""Seconds after a worker was last sent work for which a retry may wait for it. After that, its tasks count as long."""
+"""A retry waits for a better worker only if that worker was sent work within this many seconds.
+
+Otherwise the worker is assumed to be busy with long tasks.
+"""
 MAX_STEPS = 100_000
 """The most steps whose failures are remembered. Beyond that, the oldest are forgotten."""
 

@@ -33,7 +33,5 @@ class RollCall:
         return worker not in self._asked
 
     def awaited(self, alive: Iterable[str], now: float, late_by: float = 0.0) -> list[str]:
-        """Return the workers in `alive` that have owed a report for at least `late_by` seconds, and
-        have not timed out.
-        """
+        """Return the `alive` workers that have owed a report for at least `late_by` seconds, but not timed out."""
         return [id for id in alive if id in self._asked and late_by <= now - self._asked[id] < self._timeout]

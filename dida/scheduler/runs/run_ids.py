@@ -36,9 +36,9 @@ class RunIds:
         """
 
     def in_short(self, name: str) -> RunRecord | None:
-        """Return the newest client-named run with the short id `name`.
+        """Return the newest run with the short id `name`, among the runs that have a client's id.
 
-        That is `r7` if the client's id ends in 7, or `r7-` followed by the next characters of the run's id.
+        A short id is `r7` if the client's id ends in 7, or `r7-` followed by the next characters of the run's id.
         """
         return self._short.get(name)
 

@@ -102,7 +102,10 @@ class RunIndex:
         return self._ended.bytes
 
     def __getitem__(self, id: str) -> RunRecord:
-        """Return a run by its id, or by a short id such as `r7`. Raises no-such-run if it is unknown or was dropped."""
+        """Return a run by its id or short id. Raises no-such-run if it is unknown or was dropped.
+
+        For a run that this incarnation of the scheduler has started, the part before the hyphen (`r7`) is enough.
+        """
         run = self._all.get(id) or self._all.get(f"{id}-{self.incarnation}") or self.ids.in_short(id)
         if run is None:
             raise DidaError(NO_SUCH_RUN, id)
@@ -121,7 +124,7 @@ class RunIndex:
         return RunView.of(plain) if plain and not (durable and durable.start > plain.start) else durable
 
     def add_waiting(self, run: RunRecord) -> None:
-        """Add a child that no worker has yet."""
+        """Add the run for a durable step that has no worker yet."""
         self._all[run.id] = self._going_on[run.id] = self.children[run.id] = run
 
     def remove(self, run: RunRecord) -> None:
@@ -137,7 +140,7 @@ class RunIndex:
         self.ids.release(run)
 
     def reweigh(self, run: RunRecord) -> None:
-        """Note that the outcome of an ended run has changed."""
+        """Update the size and failure status that retention counts for an ended run whose outcome has changed."""
         if run in self._ended:
             self._ended.add(run, run.bytes, run.state == FAILED)
 

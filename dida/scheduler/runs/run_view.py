@@ -109,7 +109,7 @@ class RunView(Struct, frozen=True):
 
     id: str
     start: float
-    """When the run was started, in seconds since 1970."""
+    """When the run was accepted, in seconds since 1970. A durable run leaves its queue at `began`."""
     state: str = GOING_ON
     phase: str = ""
     input: str = ""
@@ -215,9 +215,7 @@ class RunView(Struct, frozen=True):
 
     @property
     def cause(self) -> Cause | None:
-        """The `Cause` that groups the run with similar failures, or None unless it has failed. A cancelled run has
-        none.
-        """
+        """The `Cause` that groups a failed run with similar failures. Other runs, even cancelled ones, have None."""
         failure = self.shown_failure if self.phase == FAILED else None
         if failure is None:
             return None

@@ -34,7 +34,7 @@ class Load(Struct, order=True, kw_only=True, gc=False):
     """The worker's sequence number, in the order in which workers joined."""
     worker: str
     assigned: int = 0
-    """All assignments so far."""
+    """The total number of assignments that the worker has had."""
 
 
 class LeastActive:
@@ -97,9 +97,7 @@ class LeastActive:
         self._give(load)
 
     def on_turn(self, before: str, now: str) -> None:
-        """Move the count of a run's executing step from the worker `before` to the worker `now`. Either
-        may be empty.
-        """
+        """Move a run's executing step from the load of the worker `before` to that of `now`. Either may be empty."""
         for worker, change in ((before, -1), (now, 1)):
             if worker in self.loads:
                 self.loads[worker].executing += change
@@ -118,8 +116,9 @@ class LeastActive:
         load.assigned += 1
 
     def reason(self, chosen: str, workers: Collection[str], due: bool = True) -> str:
-        """Return a text that explains the choice of a worker by listing the loads. Beyond `MAX_NAMED`, it lists only
-        `chosen`.
+        """Return a text that explains the choice of a worker by listing the workers' loads.
+
+        With more than `MAX_NAMED` workers, it lists only the load of `chosen`.
         """
         named = workers if len(workers) <= MAX_NAMED else (chosen,)
         loads = self._loads_of(named)

@@ -41,8 +41,9 @@ LEAST_PATIENCE = 0.8
 
 
 class Admission:
-    """Decides whether a `run` request starts a run now, waits or is refused. `submit` passes it to the
-    state machine.
+    """Decides whether a `run` request starts a run now, waits, or is refused.
+
+    `submit` passes an admitted request to the state machine.
     """
 
     def __init__(
@@ -133,8 +134,9 @@ class Admission:
         return is_durable and catalog.offers.ever.issuperset(self._needed_now(request))
 
     def _needs_no_reports(self, request: Run) -> bool:
-        """Return True if a request need not wait for the workers' reports, since none could show that it already
-        started a run.
+        """Return True if a request need not wait for the workers to report their runs.
+
+        Only a retried request with an id must wait, since it may have started a run under an earlier scheduler.
         """
         return self._workers.all_reported or request.id is None or not request.retry
 
@@ -181,7 +183,10 @@ class Admission:
         return self._runs.catalog.of(self._runs.catalog.declared.current)
 
     def _needed_now(self, request: Run) -> Sequence[str]:
-        """Return the operators that some worker must have. A durable run can wait for a label, or for its code."""
+        """Return the operators that some worker must have before a request is accepted.
+
+        For a durable run, this leaves out those that it can wait for: ones that need a label, or whose code is awaited.
+        """
         catalog = self._runs.catalog
         if not (request.durable or catalog.declared.needs_ledger(request.operator, catalog.declared.current)):
             return request.operator

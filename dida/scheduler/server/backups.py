@@ -20,7 +20,7 @@ from dida.scheduler.server.archiving import Archiver
 MAX_THREADS = 16
 MAX_LISTINGS = 8
 PAGE = 2000
-"""The most names in one reply."""
+"""The most blob names in one reply to `backup-blobs`."""
 PIECE = 512 * 1024
 """The most bytes of a blob in one reply."""
 

@@ -30,9 +30,7 @@ _log = Logger("dida.scheduler.blobs")
 
 
 class Sweeper:
-    """Sweeps the blob store periodically, and erases the blobs of deleted runs. `wall` returns the
-    seconds since 1970.
-    """
+    """Sweeps the blob store periodically, and erases the blobs of deleted runs. `wall` returns the Unix time."""
 
     def __init__(self, reactor: Any, machine: SchedulerMachine, grace: float, wall: Callable[[], float]) -> None:
         self.problem = ""
@@ -66,8 +64,9 @@ class Sweeper:
                 self._on_swept(str(problem), False)
 
     async def erase(self, uses: Mapping[str, float]) -> None:
-        """Delete the blobs of deleted runs, unless another run has used them since. What remains is
-        left to the sweep.
+        """Delete the blobs of deleted runs, unless another run has used them since.
+
+        This waits for at most `ERASE_TIMEOUT`, and leaves any blob that it cannot delete to the sweep.
         """
         from dida.blobs.store import store_at
         from dida.blobs.sweep import clock_lead, erase

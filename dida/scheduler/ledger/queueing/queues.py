@@ -68,14 +68,16 @@ class Backlog:
         queued runs.
         """
         self.resuming: dict[Job, None] = {}
-        """The running runs that gave up their slot while no worker had their label, and need it back."""
+        """The runs that gave up their slot while no worker had their launched step's label, and need it back."""
         self.in_line: set[Job] = set()
         """The started runs that wait for a contended record (`dida.scheduler.ledger.steps.record_lines`)."""
         self.last_end = 0.0
         """The time of day at which a run last ended under this leader, ignoring `exempt` and unstarted runs."""
         self.last_turn: dict[Need | None, int] = {}
-        """When this queue last got each kind of worker capacity, so that queues take turns
-        (`dida.scheduler.ledger.queueing.rotation`)."""
+        """For each kind of worker capacity, the sequence number of this queue's latest start that used it.
+
+        The queue with the lowest number goes next (`dida.scheduler.ledger.queueing.rotation`).
+        """
         self.next_place: Need | None = None
         """The kind of worker capacity needed by the run that `next_to_start` last returned; None for any thread."""
         self._sending: set[Job] = set()
@@ -208,7 +210,7 @@ class Backlog:
         return islice((job for job, ticket in self.queued.items() if ticket), 0 if self.settings.paused else 1)
 
     def is_paused_for(self, job: Job) -> bool:
-        """Return True if a pause of the queue holds a run back."""
+        """Return True if the queue is paused, and the run is not exempt from the pause."""
         return self.settings.paused and job not in self.exempt
 
     @property
@@ -354,10 +356,10 @@ class Backlog:
             self._rate.store_if_slow()
 
     def _consider_booking(self, job: Job, now: float) -> None:
-        """Reserve all rate limits for a run that is next for one of them, if it has missed its chance too often.
+        """Reserve (book) all of a run's rate limits at once, if it has missed too many chances to start.
 
-        This applies only if both the queue and the operator have a rate, since only the operator's is shared with other
-        queues.
+        This applies only if its operator has a rate limit, and its queue or key has another. Only the operator's is
+        shared with other queues.
         """
         if not ((self.settings.rate or self.settings.per_key_rate) and self._labels.rate_of(job)):
             return
@@ -383,7 +385,7 @@ class Backlog:
         return None
 
     def postpone(self, since: float, seconds: float) -> None:
-        """Push the rate limits back, because the runs that were started at `since` are dispatched `seconds` later."""
+        """Delay the next rate-limited starts, because the runs started at `since` are dispatched `seconds` late."""
         self.starts.postpone(since, seconds)
         self.key_starts.postpone(since, seconds)
 
@@ -492,11 +494,13 @@ class Backlog:
         self._start(job, self.next_place, now)
 
     def start_early(self, awaited: Job, room: int, now: float, has_host: bool) -> Job | None:
-        """Start `awaited` in the slot of a task that waits for it, or else the run with its key that must go first.
+        """Start the run `awaited` in a slot borrowed from a task that is blocked waiting for it.
 
-        Return the started run, or None if none may start. Only the limits that follow from the number of threads are
-        lifted, since the waiting task's thread is idle. `has_host` means that the waiting task's worker accepts this
-        very run, although it is stopping.
+        If another run with the same key must go first, start that one instead. Return the started run, or None if none
+        may start.
+
+        Only the limits that follow from the number of threads are lifted, since the waiting task's thread is idle.
+        `has_host` means that the waiting task's worker accepts this very run, although it is stopping.
         """
         settings = self.settings
         if settings.paused or settings.undeclared or not (has_host or self._labels.threads_for(settings.id, room)):
@@ -569,9 +573,7 @@ class Backlog:
         return seconds
 
     def rest(self, room: int, now: float) -> Rest | None:
-        """Return what this queue waits for, so that ticks can skip it until then. Return None if ticks
-        must visit it.
-        """
+        """Return what this queue waits for, so that ticks can skip it until then, or None if they must visit it."""
         if self.exempt or self.returning or self.resuming or self._bookings.open or self._key_rates.is_in_use:
             return None
         if self.is_idle:
@@ -604,7 +606,7 @@ class Backlog:
         return self.queued.get(job) == ticket and job in self.started and self._labels.first_need(job) == need
 
     def obstacle(self, job: Job, room: int, now: float) -> str:
-        """Return what a queued run is waiting for."""
+        """Return in words what a queued run is waiting for."""
         settings, labels = self.settings, self._labels
         if self.is_paused_for(job):
             return f"queue {settings.id}, which is paused"

@@ -61,12 +61,12 @@ class Starts:
         self._last_inherited = max(time, self._last_inherited)
 
     def set(self, name: str, time: float) -> None:
-        """Note a start."""
+        """Set the time of the last start under a name."""
         self._last[name] = time
         self._last.move_to_end(name)
 
     def postpone(self, since: float, seconds: float) -> None:
-        """Move recent starts back by `seconds`, because the runs started at `since` are dispatched that much later."""
+        """Add `seconds` to the recent start times, because the runs started at `since` are dispatched that late."""
         recent = takewhile(lambda name: self._last[name] >= since - CATCH_UP, reversed(self._last))
         latest = since + seconds + MAX_PAUSE  # a start that was noted during the delay includes it already
         for name in list(recent):
@@ -76,7 +76,7 @@ class Starts:
             self.store(name, self._last[name], 0.0)
 
     def forget_idle(self, per_second: float, now: float) -> None:
-        """Forget the starts that can no longer hold up another one."""
+        """Forget the start times that are too old to delay another start at the rate `per_second`."""
         oldest = now - SPACING / per_second - CATCH_UP if per_second else now
         while self._last and next(iter(self._last.values())) < oldest:
             self._last.popitem(last=False)
@@ -98,9 +98,7 @@ class Rate(NamedTuple):
 
     @property
     def spaced_at(self) -> float:
-        """The earliest time of the next start, ignoring any reservation. It applies to the run that has reserved the
-        rate.
-        """
+        """The earliest time of the next start, ignoring any reservation. It applies to the reserving run."""
         return self.starts.next(self.name, self.interval)
 
     @property
@@ -109,7 +107,7 @@ class Rate(NamedTuple):
         return max(self.spaced_at, self.starts.held.get(self.name, -inf))
 
     def use(self, time: float) -> None:
-        """Count a start, which must not be before `spaced_at`."""
+        """Record that a run starts at `time`, which must not be before `spaced_at`."""
         due = self.spaced_at
         catches_up = time - due < CATCH_UP and 1 / self.per_second < CATCH_UP
         self.starts.set(self.name, due if catches_up else time)
@@ -122,6 +120,6 @@ class Rate(NamedTuple):
             self.store_if_slow()
 
     def store_if_slow(self) -> None:
-        """Have the last start stored, unless a new leader waits for a whole interval anyway."""
+        """Store the last start in the ledger if the interval exceeds `MAX_PAUSE`, a new leader's longest wait."""
         if self.interval > MAX_PAUSE and (last := self.starts.last(self.name)) > -inf:
             self.starts.store(self.name, last, self.interval)

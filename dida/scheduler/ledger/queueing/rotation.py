@@ -24,9 +24,7 @@ class Rotation:
         self._turns = count(1)
 
     def take_sendings(self, backlogs: Iterable[Backlog], room: int, now: float) -> Iterator[Job]:
-        """Start and yield the due runs that only send a periodic task. The overall limit on runs does not apply to
-        them.
-        """
+        """Start and yield the due runs that only send a periodic task, regardless of the overall limit on runs."""
         for backlog in [each for each in backlogs if each.exempt]:
             backlog.wake(room, now)
             while (job := backlog.next_to_start(room, now)) and sends_periodic_task(job):
@@ -91,7 +89,8 @@ class Rotation:
     def _place(self, backlog: Backlog, job: Job) -> tuple[bool, int, int]:
         """Return the sort key that decides which queue's next run starts first.
 
-        Runs that need no special capacity go first, since they may stand before a run whose queue is next for some.
+        Runs that need only an ordinary thread sort first. One of them may be blocking a later run in its queue, and
+        that queue may be next for a process or a labelled thread.
         """
         need = backlog.next_place
         return need is not None, backlog.last_turn.get(need, 0), job.number

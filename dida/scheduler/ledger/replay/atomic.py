@@ -100,7 +100,7 @@ class Proposals:
         self._waste: Counter[str] = Counter()
 
     def permit(self, job: Job, session: Session) -> RunAhead | None:
-        """Return what a worker needs to run ahead in the flow's next turn; None if it must not."""
+        """Return a worker's permission to execute atomic steps speculatively in the flow's next turn, or None."""
         jobs, history = self._jobs, self._flows.histories[job.id]
         environment = jobs.environment
         if not environment.shared_commits or session.worker in environment.catalog.offers.outdated_workers:
@@ -124,14 +124,14 @@ class Proposals:
         )
 
     def _is_allowed(self, job: Job) -> bool:
-        """Return True unless the default queue, the storage or a cancellation keeps a flow from running ahead."""
+        """Return True if a flow may run ahead, as far as the default queue, the storage and cancellation go."""
         jobs = self._jobs
         queue = jobs.backlogs[DEFAULT_QUEUE].settings
         is_limited = queue.paused or queue.concurrency or queue.rate or queue.per_key or queue.per_key_rate or queue.on
         return jobs.environment.upgraded and not (is_limited or jobs.crowded or jobs.halted or job.cancelling)
 
     def add(self, job: Job, session: Session, steps: AtomicSteps) -> None:
-        """Keep steps for the next batch."""
+        """Buffer the steps that a worker has run ahead, for the next batch."""
         self.open[job] = Proposal(job, session, steps)
 
     def take(self, bytes: int, keys: int) -> list[Proposal]:
@@ -167,9 +167,7 @@ class Proposals:
         return bool(it.steps.checks and self._jobs.lines.contended(it.steps.writes))
 
     def _holds(self, it: Proposal) -> bool:
-        """Return True if a proposal is still valid: its flow is unchanged since the turn, and waits for
-        nothing else.
-        """
+        """Return True if a proposal is still valid: its flow is unchanged since, and waits for nothing else."""
         job, session = it.job, it.session
         if self._flows.sessions.get(job) is not session or not self._is_allowed(job):
             return False
@@ -192,7 +190,10 @@ class Proposals:
         self._depend(it.steps.after)
 
     def settle(self, taken: list[Proposal], committed: Collection[Proposal]) -> list[LedgerEffect]:
-        """Let the flows of a batch go on, now that its outcome is known. Return the effects of the committed steps."""
+        """Apply a batch's outcome: confirm the `committed` proposals, and withdraw the rest of those `taken`.
+
+        Return the effects of the committed steps.
+        """
         effects: list[LedgerEffect] = []
         for it in taken:
             assert it.segment is not None
@@ -229,7 +230,7 @@ class Proposals:
             jobs[job.id] = jobs.pop(job.id)
 
     def _child(self, it: Proposal, step: AtomicStep, run: str, start: float) -> Job:
-        """Return the ended run of a step."""
+        """Build the finished job for a step that has run ahead."""
         job = it.job
         name = step.call.name
         self._jobs.number += 1

@@ -1,4 +1,7 @@
-"""Carries out the commands of flows. A command ends its flow, or becomes a child run, a timer or a compensation."""
+"""Carries out the commands of flows.
+
+A command either ends its flow, or is recorded in the history and becomes a child run, a timer or a compensation.
+"""
 
 from __future__ import annotations
 
@@ -69,8 +72,9 @@ class Commands:
             self._issue(job, command)
 
     def _failure(self, job: Job, end: Command, worker: str) -> Failure:
-        """Return the `Failure` of a flow that has raised. If a failed call caused it, that call's traceback comes
-        first.
+        """Return the `Failure` of a flow that has raised.
+
+        If a failed call caused it, that call's traceback comes before the flow's own.
         """
         trace, call = end.trace, self._jobs.all.get(end.name)
         if call is not None and call.failure is not None:
@@ -134,7 +138,7 @@ class Commands:
             self._jobs.cancellation.request(self._jobs.all.get(history.commands[it.target].run))
 
     def _call(self, job: Job, child: Job) -> None:
-        """Start a child. One that is refused fails at once, so that a retry finds it."""
+        """Add the child run for a flow's call. A refused call is stored as a failed run, so that a retry finds it."""
         refusal, queue = self._refusal(job, child), child.queue
         child.queue = DEFAULT_QUEUE if refusal else queue
         self._jobs.add_child(job, child)

@@ -33,7 +33,7 @@ from dida.scheduler.runs.reservations import worker_with
 
 MAX_NAMED = 3
 MAX_UNREAD = 10
-"""The most names of unread signals in a reply."""
+"""The most names of unread signals that a reply to `tree` lists."""
 _End = Event | RecordedCommand | None
 _Item = tuple[RecordedCommand | Marker, _End, str]
 """One item of a tree: a call, wait or compensation, then the entry that ended it, then its phase."""

@@ -33,7 +33,7 @@ from dida.scheduler.runs.catalog import Places
 
 IN_FLIGHT = 200
 DEADLINE = 40.0
-"""Seconds for a turn, including the import of its code."""
+"""The seconds that a worker gets for one turn of a flow, including the import of its code."""
 MAX_LOSSES = 5
 """A flow is parked once this many workers in a row have died during its turn."""
 RESUME = "fix the code and run dida retry, or start the flow over with dida retry --fresh"
@@ -101,7 +101,11 @@ class Turns:
             yield session.worker, turn
 
     def holder(self, child: Job) -> str:
-        """Return the worker that holds a child's flow, if the child's current step is all that the flow waits for."""
+        """Return the worker that has a child's parent flow in memory, or an empty string.
+
+        It is returned only if the child's current step is all that the flow waits for, and the flow may be given that
+        step's result before it is recorded.
+        """
         job = self._jobs.all.get(child.parent)
         session = job and self._idle_session(job)
         if job is None or not session or job in self._paused or len(child.steps) + 1 < len(child.operators):
@@ -224,7 +228,10 @@ class Turns:
         return job, session
 
     def on_lost(self, turn: Turn, died: bool = False, why: str = "") -> None:
-        """Note that a turn was refused, for the reason `why`, or got no reply. `died`: the connection broke."""
+        """Note that a worker refused a turn, for the reason `why`, or did not reply.
+
+        `died` means that the connection broke. After `MAX_LOSSES` such turns in a row, the flow is parked.
+        """
         if found := self._answered(turn):
             worker = self._flows.sessions.pop(job := found[0]).worker
             if turn.ahead:  # one of its steps may have killed the worker

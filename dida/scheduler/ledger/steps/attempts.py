@@ -38,8 +38,9 @@ MAX_TOTAL_BYTES = 2**28
 ROW_BYTES = 200
 """The bytes that each `once` record counts towards `MAX_TOTAL_BYTES`, besides its value."""
 SMALL_DECISION = 8192
-"""The longest decision, in characters, that is stored whole when there is no room. A longer one is cut to its first
-line.
+"""The most characters of a step's decision on how it ends that are stored whole even if there is no room.
+
+A longer decision is then cut to its first line.
 """
 
 
@@ -88,7 +89,10 @@ class Attempts:
         return not self.is_overtaken(job, attempt.epoch, attempt.number)
 
     def _admit(self, request: FromAttempt) -> tuple[Job, LatestAttempt] | None:
-        """Return the job of a request, unless its step has ended or a later attempt has begun."""
+        """Return a request's job and `LatestAttempt`, or None if its step has ended or a later attempt has begun.
+
+        The first request of a new attempt supersedes the stream items of the previous one.
+        """
         if not self.is_current(AttemptId(request.run, request.epoch, request.attempt)):
             return None
         job = self._jobs.all[request.run.partition("~")[0]]
@@ -115,7 +119,7 @@ class Attempts:
             self._jobs.streams.supersede(self._jobs.families.root(job), job, after, is_void)
 
     def emit(self, request: Emit, has_room: bool) -> bool:
-        """Store the items that are not stored yet. Return False if their attempt no longer counts."""
+        """Append an attempt's new items to the run's stream. Return False if that attempt is no longer current."""
         if (found := self._admit(request)) is None:
             return False
         job, row = found
@@ -203,7 +207,7 @@ class Attempts:
         self._keep(row)
 
     def is_overtaken(self, job: Job, epoch: Epoch, attempt: int) -> bool:
-        """Return True if a later attempt has appeared, so that this one's items are superseded or refused."""
+        """Return True if the step has a later attempt than the given one, whose items then no longer count."""
         return job.id in self._latest and self._latest[job.id].rank > (job.generation, epoch, attempt)
 
     def on_success(self, job: Job, epoch: Epoch, attempt: int) -> None:

@@ -65,7 +65,7 @@ class PostponedSteps:
         return next(filter(self.is_waiting, reversed(self.unloaded)), None)
 
     def add(self, job: Job, row: Postponed) -> None:
-        """Store a wait, and begin it."""
+        """Store a step's `Postponed` row, and put its run into the `waiting` phase."""
         self._jobs.table.put(row)
         self._jobs.labels.on_end(job)
         self._jobs.enter(job, WAITING)

@@ -147,7 +147,7 @@ class RecordLines:
         return TURN_MARGIN + 2 * self._places[job].longest_try
 
     def expire_turns(self, now: float) -> None:
-        """Let the lines go on without the steps that have used up their turn."""
+        """End the turns that have timed out, so that the next steps waiting for those records can run."""
         for place in [self._places[job] for job in self.woken]:
             if now >= place.expires_at:
                 place.has_expired = True
@@ -155,7 +155,7 @@ class RecordLines:
                 self._advance(place.group)
 
     def holder_before(self, job: Job) -> str:
-        """Return the id of the run whose turn a step is waiting behind, or an empty string."""
+        """Return the id of the run that has the turn on a record which `job` waits for, or an empty string."""
         place = self._places.get(job)
         seen = set()
         groups = [place.group] if place else []
@@ -179,7 +179,7 @@ class RecordLines:
         return bool(self._unlaunched)
 
     def held_keys(self, job: Job) -> tuple[str, ...]:
-        """Return the keys for which a step has been woken."""
+        """Return the record keys on which a step has the turn, or none if it has not been woken."""
         return tuple(sorted(self._places[job].group.id[0])) if job in self.woken else ()
 
     def reserved_keys(self) -> tuple[str, ...]:

@@ -1,11 +1,12 @@
-"""Settles an interrupted step, which may already have had effects outside the ledger, by executing it again.
+"""Settles an interrupted step, which may already have had effects outside the ledger, by launching it again.
 
 This applies to a step which has decided how it ends (`dida.functions.decisions`), and to an SQL step that is *in
 doubt*, because it may have committed (`dida.functions.fences`). A cancellation, a deadline or a final loss must not
 give its run another ending. The step is launched again, without a deadline, and that execution completes the decided
 ending or looks for the receipt. The interruption is put off meanwhile, and then applies to whatever is left of the run.
 
-A decided step gets one such execution. A step in doubt gets as many as it takes, and is postponed between them.
+A decided step gets one such execution. A step in doubt gets as many as it takes, and is postponed between them. After
+`MIN_TRIES` of them, another cancellation may end its run unsettled.
 """
 
 from __future__ import annotations
@@ -36,7 +37,10 @@ def record_doubt(job: Job, name: str, token: str) -> str:
 
 
 def is_in_doubt(job: Job) -> bool:
-    """Return True if a step's SQL may have committed, so that its run must not end before an attempt has checked."""
+    """Return True if a step's SQL may have committed, so that its run must not end before an attempt has checked.
+
+    This no longer holds for a run that is being cancelled after `MIN_TRIES` failed checks.
+    """
     doubt = job.doubt
     return doubt is not None and bool(job.began) and not (job.cancelling and doubt.tries >= MIN_TRIES)
 
@@ -56,8 +60,9 @@ def may_be_abandoned(job: Job) -> bool:
 
 
 def begin(job: Job, failure: Failure | None) -> None:
-    """Put off a failure or cancellation until the step is settled. `failure` is None for a cancellation between
-    attempts.
+    """Put off a failure or cancellation until the step is settled.
+
+    `failure` is None for a cancellation between two attempts.
     """
     job.settling = (CANCELLED, "") if job.cancelling or failure is None else (FAILED, failure.reason)
     job.pending_failure = failure

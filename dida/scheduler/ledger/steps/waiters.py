@@ -25,12 +25,13 @@ class _Line:
     id: _LineId
     jobs: SortedKeyList = Factory(lambda: SortedKeyList(key=lambda job: job.number))
     woken: Job | None = None
-    """The step that is running again. It holds back the others until it has ended or waits again."""
+    """The step that is running again. It holds back the others until it ends, waits again or times out."""
 
 
 class Waiters:
-    """The atomic steps that wait for a record to change. `dida.scheduler.core.record_watch` reads the
-    keys in `unread`.
+    """The atomic steps that wait for a record to change.
+
+    `dida.scheduler.core.record_watch` reads the current versions of the keys in `unread`.
     """
 
     def __init__(self, jobs: Lifecycle) -> None:

@@ -5,9 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 MAX_JUMP = 3600.0
-"""The most seconds that the wall clock may gain on the monotonic clock between two checks without
-counting as a jump.
-"""
+"""The most seconds that the wall clock may gain on the monotonic one between two checks. More is a jump."""
 DOUBT = 86_400.0
 """Seconds for which a forward jump of the wall clock is distrusted. After that, the new time is accepted."""
 
@@ -26,16 +24,15 @@ class ClockJumps:
         self._doubted_until: float | None = None
 
     def compare_with_stored(self, now: float, newest: float, limit: float) -> None:
-        """Assume a clock jump if this process began more than `limit` seconds after `newest`, the
-        latest stored time.
-        """
+        """Assume a clock jump if this process began over `limit` seconds after the latest stored time, `newest`."""
         if self._began - newest > limit:
             self._began = newest
             self._offset = newest - now
 
     def is_plausible(self, now: float, wall: float) -> bool:
-        """Return True if the wall clock can be trusted. After a jump it cannot, until it is set back or `DOUBT` has
-        passed.
+        """Return True if the wall clock can be trusted.
+
+        After a forward jump it is distrusted until it is set back, or for `DOUBT` seconds.
         """
         jump = wall - now - self._offset
         if jump > MAX_JUMP:

@@ -28,7 +28,7 @@ class LedgerEnvironment:
     catalog: Catalog = Factory(Catalog)
     max_backlog: int = 1_000_000
     keep: int = 100_000
-    """The most outcomes that are kept."""
+    """The most outcomes of ended runs that are retained. See also `keep_packed`."""
     overflow: Callable[[], int] = lambda: 0
     """Returns `--overflow-size` in bytes, or 0 while no outcome can be moved to the blob store."""
     labelled_threads: Callable[[str], int] = lambda label: 0
@@ -86,9 +86,7 @@ class LedgerEnvironment:
     """A suffix for the ids of keyed and scheduled runs. Test systems set it, so that ids differ between tests."""
 
     def supports(self, format: int) -> bool:
-        """Return True if every scheduler and every known worker understands a ledger format, which must
-        be 5 or later.
-        """
+        """Return True if all schedulers and known workers understand a ledger `format`, which must be 5 or later."""
         return self.scheduler_format >= format and all(
             each >= format for each in self.catalog.offers.older_formats.values()
         )
@@ -106,7 +104,7 @@ class Launch(Struct, frozen=True):
 
 
 class Interrupt(Struct, frozen=True):
-    """Cancel a step that is being executed. `gently`: only ask it to stop, and wait for its outcome."""
+    """Effect: cancel the step that is executing as `child`. With `gently`, ask it to stop and await its outcome."""
 
     child: str
     gently: bool = False
@@ -119,7 +117,10 @@ class Release(Struct, frozen=True):
 
 
 class Acknowledge(Struct, frozen=True, eq=False):
-    """Effect: tell a waiting request that all changes made before this effect are committed."""
+    """Effect: signal to whoever waits for it that all earlier changes are committed.
+
+    One that nobody waits for still makes the leader write the batch promptly.
+    """
 
 
 class Deployed(Struct, frozen=True):
@@ -137,8 +138,9 @@ class Changed(Struct, frozen=True):
 
 
 class CommittedStep(Struct, frozen=True):
-    """Effect: announce that an atomic step which ran ahead is committed with its flow's history. `job` is its ended
-    run.
+    """Effect: announce that a speculatively executed atomic step is committed with its flow's history.
+
+    `job` is the step's ended run.
     """
 
     job: Job

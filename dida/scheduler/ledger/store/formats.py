@@ -15,7 +15,7 @@ ID = "ledger"
 
 
 def stored_format(table: Table) -> int:
-    """Return the format that a leader of these rows must know, or 0 if they do not say, as before format 7."""
+    """Return the ledger format that a leader must support, or 0 if none is stored, as before format 7."""
     return row.number if (row := table[Format].get(ID)) else 0
 
 
@@ -28,6 +28,6 @@ def check_format(table: Table) -> None:
 
 
 def raise_format(table: Table, known_to_all: int) -> None:
-    """Record the format that all schedulers know, if it has risen."""
+    """Raise the stored format to `known_to_all`, the newest that all schedulers know, if that is 7 or later."""
     if known_to_all >= PACKS_FORMAT and known_to_all > stored_format(table):
         table.put(Format(ID, known_to_all))

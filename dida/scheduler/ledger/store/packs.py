@@ -119,7 +119,7 @@ class Packs(Generic[T]):
         """One entry for each rewrite in the latest batch that had any."""
 
     def load(self) -> Iterator[None]:
-        """Index the packs of the table, with pauses."""
+        """Index the table's packs of this kind, yielding after each slice."""
         packs = [pack for pack in self._table[Pack].values() if pack.kind == self._kind]
         for piece in slices(sorted(packs, key=lambda pack: pack.number), SLICE):
             for pack in piece:
@@ -225,9 +225,7 @@ class Packs(Generic[T]):
         return hash in self._buckets.get(_bucket(hash), b"") and bool(self._candidates(hash))
 
     def _lookup(self, name: str) -> Iterator[tuple[Pack, int, T]]:
-        """Yield each item named `name`, with its pack and line, newest first. Every search by name goes
-        through here.
-        """
+        """Yield each item named `name`, with its pack and line, newest first. All searches by name use this."""
         for pack in self._candidates(hash := _hash(name)):
             for at in _offsets(pack.index, 5, hash):
                 line = pack.index[at + 4]

@@ -56,7 +56,7 @@ class Failure(Struct, frozen=True, omit_defaults=True, gc=False):
 
 
 class Doubt(Struct, frozen=True, omit_defaults=True, gc=False):
-    """Says that an attempt at an SQL step may have committed, or still may (`dida.functions.fences`)."""
+    """A marker that an attempt at an SQL step may have committed, or still may (`dida.functions.fences`)."""
 
     token: str
     """The token that identifies the doubt, chosen by the first attempt that may have committed."""
@@ -93,20 +93,19 @@ class Job(Row, eq=False):
     """True if it waits for earlier runs of its schedule or unique key, or earlier compensations of its `owner`."""
     phase: str = QUEUED
     began: float = 0.0
-    """When the run left its queue. If it is set on a queued run, that run holds its key and awaits a
-    slot after a flow.
+    """When the run left its queue.
+
+    A queued run can have it set after a flow. That run still holds its key, and waits for a slot.
     """
     ended: float = 0.0
     code: str | None = None
-    """The deployment that the run is pinned to. It is empty for the workers' own code, and None until
-    the run starts.
-    """
+    """The deployment that the run is pinned to: empty for the workers' own code, and None until it starts."""
     steps: tuple[Step, ...] = ()
     generation: int = 0
     epoch: int = 0
-    """The number of the epoch to which the failed step was fenced."""
+    """The number of the epoch to which the current step was fenced after a failed execution, or 0."""
     updates: int = 0
-    """How many updates the failed step had made."""
+    """How many record updates the failed step had made."""
     cancelling: bool = False
     failure: Failure | None = None
     retry_id: str = ""
@@ -115,10 +114,10 @@ class Job(Row, eq=False):
     rewind: tuple[int, int] | None = None
     """The numbers of the event and the command at which a retry cuts the history of a failed flow."""
     fresh: bool = False
-    """True during a retry that may repeat what was recorded."""
+    """True during a fresh retry (`dida retry --fresh`), which may repeat work that was already recorded."""
     parent: str = ""
     command: int = -1
-    """The number of its call in its parent's history."""
+    """The command number of the call that started this run, in the history of its parent flow."""
     undo: tuple[str, str] | None = None
     """The operator and input of the compensation to register if this call succeeds."""
     unwanted: bool = False
@@ -144,11 +143,9 @@ class Job(Row, eq=False):
     It is None if they are unknown.
     """
     planned: tuple[tuple[int, int], ...] = ()
-    """The ranges of command numbers of the calls that came after the event at `rewind`, but cannot be
-    reactions to it.
-    """
+    """The ranges of command numbers of the calls after the event at `rewind` that cannot be reactions to it."""
     idle_retry: bool = False
-    """True while a retry has only replayed the history."""
+    """True while a retried flow has only replayed its history, and has made no new progress."""
     warnings: tuple[str, ...] = ()
     stream_before: int = 0
     """The last offset of its stream when its flow's history began."""
@@ -292,7 +289,7 @@ Entry = Event | RecordedCommand | Marker
 
 
 class Segment(Row, eq=False):
-    """What one batch has added to a history. Its id is RUN/NUMBER."""
+    """The entries that one batch has added to a flow's history. Its id is RUN/NUMBER."""
 
     entries: list[Entry]
     seen: int = 0
@@ -315,9 +312,10 @@ class Chunk(Row, eq=False):
     callers: tuple[str, ...] = ()
     """The flows between the outermost run and the run that emitted the items."""
     notices: tuple[tuple[int, int], ...] = ()
-    """The notices among a stream's dropped chunks. Only the gap that replaces those chunks has any.
+    """The notices (stream entries without items) among a stream's dropped chunks.
 
-    Each is a pair: its offset, and the number of items that it stood for, less one.
+    Only the gap that replaces those chunks has any. Each is a pair: the notice's offset, and the number of items that
+    it stood for, less one.
     """
 
     @property
@@ -366,9 +364,7 @@ class Revocation(Row, eq=False):
     terminated: bool = False
     """True if it has interrupted a run."""
     spare_native: bool = False
-    """True to cancel only runs that a framework has sent, as in `Revoke`. A leader from before format 5
-    ignores this.
-    """
+    """True to cancel only runs that a framework has sent, as in `Revoke`. Leaders before format 5 ignore it."""
 
 
 class StoredResult(Row, eq=False):
@@ -452,8 +448,9 @@ class Queue(Row, eq=False):
     on: str = ""
     """The label that a worker must have to execute its runs. It needs format 4."""
     undeclared: bool = False
-    """True if the queue exists only because a run named it. It starts no runs until it is declared. It
-    needs format 5.
+    """True if the queue exists only because a run named it.
+
+    It starts no runs until it is declared. This field needs format 5.
     """
     declared_limits: tuple[int, float, int, str] = NO_LIMITS[:4]
     """The first four values of `declared`, which are the limits that format 5 knows."""
@@ -519,15 +516,16 @@ class Schedule(Row, eq=False):
     manual: bool = False
     """True if it is known that no `dida.toml` has ever declared it."""
     declared_by: str = ""
-    """The file that last declared the schedule, if any.
+    """The file or application that last declared the schedule, if any.
 
     A leader of release 0.5 drops this field, and the only consequence is that the schedule is not deleted.
     """
     change_id: str = ""
     """Identifies the last conditional change and its result, so that it can be repeated."""
     paused_next: float | None = None
-    """The value that `next` had before a pause. A leader of release 0.10 drops this, and the interval
-    then starts anew.
+    """The value that `next` had before a pause.
+
+    A leader of release 0.10 drops this field, and the interval then starts anew.
     """
 
     def pause(self) -> None:
@@ -595,7 +593,7 @@ class Pack(Row, eq=False):
 
     kind: str
     number: int
-    """Its place among the packs of its kind. A later leader may reuse the number of a dropped pack."""
+    """The pack's sequence number within its kind. A later leader may reuse the number of a dropped pack."""
     data: bytes
     index: bytes
     count: int

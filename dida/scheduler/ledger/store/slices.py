@@ -1,6 +1,4 @@
-"""Helpers that split long work on the ledger into slices, as generators, so a new leader can send heartbeats in
-between.
-"""
+"""Generators that split long work on the ledger into slices, so that a new leader can send heartbeats meanwhile."""
 
 from __future__ import annotations
 

@@ -44,10 +44,10 @@ def _names(key: str, count: int) -> Iterator[str]:
 
 
 class Table:
-    """All rows of the ledger, by kind and id. It collects their changes, and the `effects` that depend on them, until
-    `flush`.
+    """All rows of the ledger, by kind and id.
 
-    Loading raises BadRequest for a row of an unknown kind, because skipping it could lose work.
+    It collects their changes, and the `effects` that depend on those, until `flush`. Loading raises BadRequest for a
+    row of an unknown kind, because skipping it could lose work.
     """
 
     def __init__(self, records: Mapping[str, str]) -> None:

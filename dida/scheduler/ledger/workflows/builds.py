@@ -36,9 +36,7 @@ class Builds:
         self._refused_by: dict[Job, set[str]] = {}
         """The workers that have refused or lost a flow's turn since it last advanced."""
         self._last_scan: dict[_Requirements, tuple[Job, set[str]]] | None = None
-        """For each set of requirements, one parked flow and the builds that could run it. It is None if
-        a scan is due.
-        """
+        """For each set of requirements, one parked flow and the builds that could run it. None if a scan is due."""
 
     def preferred(self, job: Job) -> str | None:
         """Return the build that last advanced a run, or else the build of its nearest ancestor that has one."""
@@ -157,9 +155,7 @@ class Builds:
 
 
 def advice_on_builds(job: Job) -> str:
-    """Return advice on continuing a flow that no live build could replay, or an empty string if no
-    builds are involved.
-    """
+    """Return advice on continuing a flow that no live build could replay. It is empty if no build is involved."""
     tried = job.tried_builds or ()
     if job.code or not (job.build or any(tried)):
         return ""

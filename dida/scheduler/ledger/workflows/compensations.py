@@ -117,9 +117,7 @@ class Compensations:
         return job.not_before
 
     def _would_deadlock(self, owner: Job, queue: str, key: str) -> bool:
-        """Return True if a queue key is held by `owner` or one of its ancestors, or by a run that waits for one of
-        them.
-        """
+        """Return True if a queue key is held by `owner`, by an ancestor, or by a run that waits for any of those."""
         backlogs = self._jobs.backlogs
         if backlogs[queue].settings.per_key_rate and not backlogs[queue].settings.per_key:
             return False  # no holder blocks it, and without its key it would escape the rate
@@ -145,9 +143,7 @@ class Compensations:
                 self.failed.setdefault(each.id, {})[job] = None
 
     def is_own_failure(self, job: Job) -> bool:
-        """Return True for a failed compensation whose outermost flow has not failed, so that it is
-        reported by itself.
-        """
+        """Return True for a failed compensation that is reported by itself, as its outermost flow has not failed."""
         if not (job.undoing and job.phase == FAILED):
             return False
         root = self._jobs.all.get(self._families.root(job))

@@ -73,7 +73,10 @@ class Flows:
         self.refusals: dict[Job, str] = {}
         """Why a worker has refused the last turn of a flow."""
         self.result_times: dict[Job, float] = {}
-        """For each call that is ending, the time on the result that its flow has already been given by the worker."""
+        """The result time for each call that is ending, if its worker has already passed the result to the flow.
+
+        The history must record the same time that the flow has seen.
+        """
 
     def load(self) -> Iterator[None]:
         """Index the stored histories and signals."""
@@ -137,8 +140,9 @@ class Flows:
         self.review(job)
 
     def start(self, job: Job, input: Input | None = None, retry: bool = False) -> None:
-        """Start a flow with a new history. A restart passes its new `input`. After a `retry`, earlier calls stay
-        visible.
+        """Start a flow with a new history.
+
+        A restart passes its new `input`. After a `retry`, earlier calls stay visible.
         """
         history = self.history(job)
         earlier = history.superseded() if retry or (history.start is None and input is None) else []
@@ -178,7 +182,10 @@ class Flows:
         self._jobs.streams.supersede(self._jobs.families.root(job), job, after, is_void)
 
     def record_outputs(self, job: Job, session: Session) -> None:
-        """Store a session's pending outputs: stream items, published values, tags, replies and patches."""
+        """Store a session's pending outputs: stream items, published values, tags, replies and patches.
+
+        Nothing is stored until the replay has caught up with the furthest point that the flow had reached.
+        """
         if session.events < self.histories[job.id].reached[0]:
             return  # what it has published so far is out of date
         jobs, outputs, session.outputs = self._jobs, session.outputs, []
@@ -231,9 +238,7 @@ class Flows:
             self._jobs.table.put(job)
 
     def on_loaded(self, job: Job) -> None:
-        """Mark a flow as begun and start its deadline, now that a worker has loaded its code. This reverses
-        `on_unloaded`.
-        """
+        """Mark a flow as begun and start its deadline, once its code has loaded. This reverses `on_unloaded`."""
         job.began = self._jobs.environment.wall()
         self._jobs.table.put(job)
         self._jobs.timers.update(self._timers_of(job))
@@ -286,7 +291,10 @@ class Flows:
         self._jobs.end(job, FAILED)
 
     def park(self, job: Job, why: str, kind: str = "") -> None:
-        """Give a flow no turns until it is retried or woken. Its children, timers and signals go on."""
+        """Park a flow: give it no turns until it is retried or woken. Its children, timers and signals go on.
+
+        A flow that is being cancelled ends as cancelled instead.
+        """
         if job.cancelling:
             self.force_cancellation(job)
             return

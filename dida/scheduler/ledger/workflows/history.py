@@ -141,9 +141,9 @@ class History:
         """
         self.reached = (0, 0)
         self.patches: dict[str, int] = {}
-        """The event number from which each patch applies. With `reached`, it forms the `Progress`.
+        """For each patch (a named change of the flow's code), the number of the event from which it applies.
 
-        Unlike `seen`, both survive a retry.
+        With `reached`, it forms the `Progress`. Unlike `seen`, both survive a retry.
         """
         self.carried: tuple[str, ...] = ()
         """The ids of signals that were read before a restart."""
@@ -168,7 +168,10 @@ class History:
         (`dida.scheduler.ledger.replay.atomic`).
         """
         self.careful_until = 0
-        """The number of commands that the flow must reach before it may again see an event that is not recorded yet."""
+        """The number of commands that the history must have before speculation resumes (`on_wrong_guess`).
+
+        Until then, the flow is given only events that are already recorded.
+        """
 
     def __iter__(self) -> Iterator[Entry]:
         return (entry for segment in self._segments for entry in segment.entries)
@@ -184,9 +187,7 @@ class History:
         self._note(entry)
 
     def propose(self, entries: list[Entry]) -> Segment:
-        """Append entries that may still be withdrawn, in a segment of their own. Flush the table right before and
-        after.
-        """
+        """Append tentative entries in a segment of their own. Flush the table right before and after this."""
         self.proposed = len(self.commands)
         for entry in entries:
             self.append(entry)
@@ -206,7 +207,8 @@ class History:
     def on_wrong_guess(self) -> None:
         """Suspend speculation for a flow that may have seen an unrecorded event, and so may have to be replayed.
 
-        The pause grows with the history, so all such replays together cost a bounded amount for each step.
+        The pause lasts for a number of commands that grows with the history, so all such replays together cost a
+        bounded amount for each step.
         """
         length = len(self.commands)
         self.careful_until = length + min(length // 2, 50) + length // 20 + 1
@@ -305,9 +307,7 @@ class History:
         return [*(Marker("signal", id, self.names.get(id, "")) for id in read), *unread]
 
     def calls(self, first: int = 0) -> Iterator[tuple[int, Marker]]:
-        """Yield the command number and a `Marker` for each call from the command `first` on, as a retry
-        retains them.
-        """
+        """Yield the number and a `Marker` for each call from the command `first` on, to be retained for a retry."""
         results = {event.target: event.value for event in self.events if event.kind == "result"}
         for number, it in enumerate(self.commands[first:], first):
             if it.kind == "call":

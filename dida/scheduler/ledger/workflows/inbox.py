@@ -50,7 +50,7 @@ class Inbox:
         self._number = number_of(row)
 
     def add(self, signal: Event) -> None:
-        """Keep a signal."""
+        """Store a newly arrived signal."""
         self.load(row := HeldSignal(f"{self._run}/{self._number + 1}", signal))
         self._table.put(row)
 

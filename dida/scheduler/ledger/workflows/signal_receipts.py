@@ -1,4 +1,7 @@
-"""Receipts that still identify a duplicate signal or request after the flow's history and replies have dropped it."""
+"""Receipts for the signals and requests that a flow has read.
+
+They still identify a duplicate after the flow's history and replies have dropped the original.
+"""
 
 from __future__ import annotations
 
