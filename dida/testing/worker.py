@@ -71,8 +71,9 @@ class _Died(BaseException):
 
 
 class Surroundings:
-    """The hooks through which a test's workers reach their environment. `now` is their clock, and `wall` the time of
-    day.
+    """The hooks through which a test's workers reach their environment.
+
+    `now` is their clock, and `wall` gives the time of day.
     """
 
     def __init__(self, now: Callable[[], float], wall: Callable[[], float]) -> None:
@@ -88,9 +89,7 @@ class Surroundings:
         raise NotImplementedError
 
     def keep_defaults(self, request: Execute, text: str) -> str:
-        """Record `text` as the step's generated argument defaults unless it has some already, and return the recorded
-        ones.
-        """
+        """Return the argument defaults first generated for the step's input, or `text` if this is the first time."""
         raise NotImplementedError
 
     def printed(self, request: Execute) -> Printed:
@@ -254,9 +253,7 @@ class LocalWorkers:
                 raise deaths[0]
 
     def _attempt_with_pause(self, effect: effects.Attempt, printed: Printed, crash: Crash) -> Outcome:
-        """Execute the attempt as a zombie: in a thread that blocks at the crash point until a newer execution has
-        fenced it.
-        """
+        """Execute the attempt as a zombie, in a thread that blocks at the crash point until it has been fenced."""
         news: SimpleQueue[Outcome | BaseException] = SimpleQueue()
         resumed = Event()
 

@@ -117,7 +117,8 @@ class EndedClients:
             assert tree == first, f"the tree of {job.id} was {first}, and is {tree}"
 
     def _list(self, cursor: str, found: list[str], expected: list[Job], term: int) -> None:
-        """Page through the default queue, and check that each of its `expected` runs is listed once, unless removed.
+        """Page through the default queue's runs, and check that each `expected` run in it is listed once, unless
+        removed.
 
         The check is skipped if the leader has changed, since the new one lacks the cursor.
         """

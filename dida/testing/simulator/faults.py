@@ -20,8 +20,9 @@ DOWN_FOR = (0.01, 0.03, 0.2)
 DRAIN = 100.0
 """The most seconds that a stopping node waits for others to take over. It is longer than a simulation."""
 SHORT_DRAIN = 15.0
-"""The drain timeout in seconds where it may have to expire, because the other members are leaving, gone or too few for
-a majority.
+"""The drain timeout in seconds for a stopping node from which no other node may be able to take over.
+
+That happens if the other members are leaving, gone or too few for a majority.
 """
 STRANDING_DRAIN = 2.0
 """The drain timeout in seconds when the only node that stays is paused."""
@@ -186,7 +187,7 @@ class Faults:
         cluster, epoch, seconds = self.cluster, node.epoch, self.rng.choice(PAUSED_FOR)
         cluster.pause(node)
         cluster.at(seconds, lambda: cluster.resume(node) if node.epoch == epoch else None)
-        # Drop no heartbeats for a while: a node removed during its pause learns that only from its own.
+        # Drop no heartbeats for a while: a node removed during its pause gets none, and finds out by sending its own.
         self._silent_until = max(self._silent_until, cluster.now + seconds + 2 * LONG_SILENCE)
         return True
 
@@ -320,10 +321,10 @@ class Faults:
             self.cluster.stop(node, self._drain)
 
     def _would_fork(self, node: Node) -> bool:
-        """Return True if stopping this node could let a paused or excluded node continue alone, against the plan.
+        """Return True if stopping this node could let a paused or excluded node diverge, and the plan forbids that.
 
         Under `available`, a paused node cannot tell whether the others crashed, or first went on without it. Plans with
-        `strand` play that schedule, and require the loss to be reported.
+        `strand` test that case, and require the loss to be reported.
         """
         newest = self.cluster.newest_view()
         if self.plan.majority or self.plan.forks or newest is None or self._dispensable(node):
@@ -412,9 +413,7 @@ class Faults:
         self._cut_off(one, other)
 
     def _turn(self, node: Node) -> None:
-        """Move another member from this node's side of the partition to the other side, cutting off
-        messages in flight.
-        """
+        """Move a peer from this node's side of the partition to the other side, which holds up its messages."""
         one, other = self._sides if node.url in self._sides[0] else reversed(self._sides)
         if len(one) > 1:
             self._turns -= 1

@@ -62,8 +62,9 @@ async def relay(flow: Flow, input: str) -> str:
 
 
 async def cashier(flow: Flow, input: str) -> str:
-    """Call atomic steps in sequence, which the worker executes speculatively. Now and then, await a timer or a plain
-    step, which must wait for their commit.
+    """Call atomic steps in sequence, which the worker may execute speculatively.
+
+    Now and then, await a timer or a plain step, which must wait for their commit.
     """
     for number in range(12):
         if number % 4 == 3:
@@ -73,9 +74,7 @@ async def cashier(flow: Flow, input: str) -> str:
 
 
 async def talker(flow: Flow, input: str) -> list[str]:
-    """Answer three requests, emitting stream items between steps that also emit. Return the items that readers should
-    see.
-    """
+    """Answer three requests, emitting stream items between steps that also emit. Return what readers should see."""
     items, total, failure = [], 0, None
     for _ in range(3):
         request = await flow.request("add", int)

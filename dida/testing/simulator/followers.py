@@ -47,9 +47,7 @@ class Followers:
             self._outcomes[worker.incarnation][report.message.run] = report, log
 
     def take(self, worker: Process, turn: Turn) -> dict[str, Any] | None:
-        """Run one turn of a flow, and return the reply's fields. Return None if it needs a session that the worker
-        lacks.
-        """
+        """Run one turn of a flow, and return the reply's fields, or None if the worker lacks the flow's session."""
         sessions = self._sessions[worker.incarnation]
         replay = sessions.take(turn)
         while sessions.evicted:
@@ -63,7 +61,7 @@ class Followers:
         return members
 
     def follow(self, worker: Process, leader: ReportTo, then: Callable[[Reply], None] = lambda reply: None) -> Reply:
-        """Send a worker's reports to a scheduler that has introduced itself. Call `then` once all are acknowledged."""
+        """Resend a worker's reports to a scheduler that has just connected. Call `then` once all are acknowledged."""
         acknowledged = count()
 
         def told() -> None:

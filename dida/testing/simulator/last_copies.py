@@ -67,9 +67,7 @@ class LastCopies:
                 self._note_replaced(state)
 
     def accounts_for(self, update: Update, version: Version | None = None) -> bool:
-        """Return True if a missing update was saved to a file, lost with its last holder, or evicted by
-        newer versions.
-        """
+        """Return True if a missing update was saved to a file, lost with its last holder, or evicted by newer ones."""
         if update in self.in_backups or update in self.in_orphans or update in self._ended:
             return True
         if version is not None and version < self._replaced_below.get(update[0], version):
@@ -77,8 +75,9 @@ class LastCopies:
         return any(update in _updates_in(_records_of(node.forgotten)) for node in self.nodes)
 
     def _states_of(self, node: Node) -> list[ReplicaState]:
-        """Return a list of the node's state in memory or on disk, if any. A snapshot counts only once the node is in a
-        view.
+        """Return the node's state from memory or disk, as a list of at most one.
+
+        A snapshot that it is loading counts only once the node is in a view.
         """
         replica = node.replica
         if replica is None:

@@ -34,7 +34,7 @@ WORKING_FOR = (0.02, 0.2, 1.0)
 class LastingLinks:
     """Breaks links between the storage nodes of one group, and checks that the group still serves.
 
-    In a plan without broken links, it checks that no node reports one.
+    In a plan without broken links or partitions, it checks that no node reports a broken link.
     """
 
     def __init__(self, faults: Faults, outages: Outages, rng: Random) -> None:
@@ -72,9 +72,9 @@ class LastingLinks:
             self._cluster.at(self._rng.choice(WORKING_FOR), self._break)
 
     def watch(self, node: Node) -> None:
-        """Count the seed in the statistics if the node excludes a member because of a broken link.
+        """Raise AssertionError if the node reports a broken link in a plan without broken links or partitions.
 
-        Raises AssertionError if the node believes in a broken link although the plan breaks none.
+        Also note in the statistics whether it has excluded a member because of a broken link.
         """
         if node.replica is None:
             return
@@ -85,8 +85,9 @@ class LastingLinks:
             assert not node.replica.detection.reach.broken, f"{node.name} reports a link that is not broken"
 
     def check_progress(self) -> list[str]:
-        """Probe the storage, return a finding if it could serve but does not, and repair the links. All nodes must be
-        running.
+        """Probe the storage, repair the links, and return a finding if it could have served but did not.
+
+        All nodes must be running.
         """
         cluster = self._cluster
         cluster.run(cluster.now + max(WORKING_FOR))
@@ -108,8 +109,10 @@ class LastingLinks:
         return wrong
 
     def _take_members_away(self, keys: list[str]) -> None:
-        """Crash the members that an excluded node can reach, keep writing until it could have started its own view, and
-        restart them.
+        """Crash the members that an excluded node can reach, and restart them once it could have begun its own view.
+
+        Writes continue meanwhile. It does nothing in majority mode, or unless a node is excluded and a member is beyond
+        its reach.
         """
         cluster = self._cluster
         members = [node for node in cluster.nodes.values() if answers(cluster, node)]
@@ -132,9 +135,7 @@ class LastingLinks:
             cluster.start(node)
 
     def judge(self, store: Store) -> list[str]:
-        """Return a finding if the final store lacks a write acknowledged just before `_take_members_away` crashed
-        members.
-        """
+        """Return a finding if the final store lacks a write acknowledged just before `_take_members_away`."""
         lost = [key for key in self._safe_keys if store.newest(key) is None]
         return [f"written while only one view served, and gone: {', '.join(lost)}"] if lost else []
 

@@ -72,8 +72,8 @@ class LimitedWaits:
             self._submit(run, lambda reply: self._runs.update({id: reply.words[0]}), 0.0)
 
     def attempt(self, request: Execute) -> Generator[tuple[str, ...], Any, str]:
-        """Simulate one attempt: wait for a thread, then, if the run is an order, send two mails and
-        await the second.
+        """Simulate one attempt, which waits for a thread. An order task then submits two mails, and
+        awaits the second.
         """
         assert request.parent is not None
         job = self._audit.jobs[request.parent.run]
@@ -112,9 +112,7 @@ class LimitedWaits:
         return job is not None and job.phase in ENDED
 
     def _report(self, request: Execute, step: _Step, awaited: str, is_over: Callable[[], bool]) -> Program:
-        """Send the scheduler `Holding` reports until `is_over()`, as a worker does for a step that awaits a thread or a
-        run.
-        """
+        """Send `Holding` reports until `is_over()`, as a worker does for a step that awaits a thread or a run."""
         worker, id = self._world.workers[request.assignment.worker], request.meta.run
 
         def on_reply(reply: object) -> None:

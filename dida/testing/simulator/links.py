@@ -12,8 +12,10 @@ Pair = tuple[str, str]
 TWO_WAY = ("drop", "refuse")
 """The symmetric link faults: all bytes between two nodes are held, or all their connections are refused."""
 ONE_WAY = ("lose>", "drop>", "refuse>")
-"""The one-way link faults. `lose>` holds all bytes from the first node to the second. With `drop>` and `refuse>`, only
-the connections that the first node opens hang or are refused.
+"""The one-way link faults.
+
+`lose>` holds all bytes from the first node to the second. With `drop>` and `refuse>`, only the connections that the
+first node opens hang or are refused.
 """
 
 

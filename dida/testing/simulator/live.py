@@ -95,9 +95,7 @@ class LiveClients:
     # --- the verdict ----------------------------------------------------------------------------
 
     def judge(self, table: Table, jobs: Mapping[str, Job]) -> Iterator[str]:
-        """Yield a message for each error in the streams or the debounced runs, given the committed rows
-        and all jobs.
-        """
+        """Yield a message for each error in the streams or debounced runs. `table` has the committed rows."""
         for run, read in self._read.items():
             if run not in table[Job]:
                 continue  # its pack was dropped

@@ -71,9 +71,7 @@ class Network:
     reset: float = 0.0
     """The share of messages that cause a connection reset instead of being delivered."""
     late: float = 0.0
-    """The share of messages that take up to 0.3 s longer, delaying those behind them. That is too short to make a node
-    suspect.
-    """
+    """The share of messages delayed by up to 0.3 s, with all behind them. That is too short to make a node suspect."""
     stale: float = 0.0
     """The share of the requests in flight on a reset connection that are still delivered, late."""
     sync: float = 0.002
@@ -116,9 +114,7 @@ class Cluster(Events):
         self.nodes = {str(a.address): Node(a.replica, str(a.address), 1000 * rng.random()) for a in mine}
         self.last_copies = LastCopies(config, tuple(self.nodes.values()))
         self.failpoint: Callable[[str, Node], str | None] | None = None
-        """Called at every failpoint, and returns the action to take, if any. The hook itself kills or
-        pauses the node.
-        """
+        """A hook that returns the action to take at a failpoint, if any. It kills or pauses the node itself."""
         self.on_request: Callable[[Any, Request], None] = lambda token, request: None
         """Called when a node reads a client's request."""
         self.on_reply: Callable[[Any, Reply, Node], None] = lambda token, reply, node: None
@@ -313,9 +309,7 @@ class Cluster(Events):
         self._at_node(node, node.epoch, take)
 
     def _take_fast(self, replica: Replica, request: Request, token: Any, now: float) -> list[Output] | None:
-        """Serve a plain read or write by the fast path, as a real node does. Return the outputs, or
-        None if it cannot.
-        """
+        """Serve a plain read or write by a real node's fast path. Return the outputs, or None if it does not apply."""
         outputs: list[Output] = []
         if isinstance(request, Read):
             found = replica.requests.plain_read(request.key, now)
@@ -407,9 +401,7 @@ class Cluster(Events):
         self.at(delay, lambda: self._at_node(node, epoch, lambda replica: replica.flush(self.time(node))))
 
     def _hit(self, verb: str, step: str, node: Node, then: Callable[[str | None], None]) -> None:
-        """Trigger a failpoint, and call `then` with its action. The call is skipped if the node dies, and deferred if
-        it pauses.
-        """
+        """Trigger a failpoint, and call `then` with its action: later if the node pauses, and never if it dies."""
         action = self.failpoint(f"{verb}.{step}", node) if self.failpoint is not None else None
         if action is None:
             then(None)

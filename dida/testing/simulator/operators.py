@@ -164,7 +164,7 @@ def deposit(run: str, previous: str) -> Generator[tuple[str, ...], Any, str]:
 
 
 def move(run: str, previous: str) -> Generator[tuple[str, ...], Any, str]:
-    """Decline a bank transfer. The real transfer, which needs speculation, is in `dida.testing.simulator.atomic`."""
+    """Decline a bank transfer. Only speculative steps can make one, in `dida.testing.simulator.atomic`."""
     yield from ()
     return "declined"
 

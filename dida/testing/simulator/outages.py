@@ -117,9 +117,7 @@ class Outages:
     # --- the rules ------------------------------------------------------------------------------
 
     def can_serve(self, running: Sequence[Node]) -> bool:
-        """Return True if, judging by their disks, these nodes form a quorum that may succeed one of
-        their last views.
-        """
+        """Return True if, judging by their disks, these nodes are a quorum that may succeed one of their last views."""
         nodes = self._cluster.nodes.values()
         self._views = {e.view.name: e.view for node in nodes for e in node.disk if isinstance(e, Entered)}
         last = {node.folder: _last_view(node) for node in running}
@@ -135,9 +133,7 @@ class Outages:
         return False
 
     def _back_to_complete(self, view: View) -> list[View]:
-        """Return the view and its ancestors, back to one known to be complete. Return [] if an ancestor
-        is on no disk.
-        """
+        """Return the view and its ancestors back to one known to be complete, or [] if an ancestor is on no disk."""
         chain = [view]
         while True:
             parent = self._views.get(view.previous)

@@ -79,9 +79,7 @@ class PeriodicClients:
             self._submit(_CHANGES[self._obstacle][1], lambda reply: None, 0.0)
 
     def attempt(self, operator: str) -> Generator[tuple[str, ...], Any, str]:
-        """Simulate a step. The periodic sender returns quickly, and the blocker holds the queue's only slot until
-        freed.
-        """
+        """Simulate a step that returns quickly or, for `BLOCKER`, holds the queue's only slot until it is freed."""
         yield SLEEP, "0.02"
         while operator == BLOCKER and not self._is_freed:
             yield SLEEP, "0.25"

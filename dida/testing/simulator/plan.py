@@ -25,7 +25,7 @@ FULL = 8_000
 NEVER = 100.0
 """The mean interval in seconds that turns a fault off."""
 SOON = 1.5
-"""The usual most seconds until all nodes restart after going down together. It is below the start deadline."""
+"""The default limit in seconds on a node's restart delay after all went down. It is below the start deadline."""
 OBSTACLES = ("full", "paused", "reserved")
 """The ways in which a plan with a periodic task can block the default queue."""
 RELEASES = ("same", "upgrade", "rollback")
@@ -126,8 +126,9 @@ class Plan:
     resize: float = _fault("between requests to add or remove a server, in one group with majority and disks")
     servers: bool = _option("whether the nodes of one group with majority and disks form a cluster: yes or no")
     outage: float = _fault("between outages of any node, even a needed one, with majority and disks")
-    """The mean seconds between outages of any node. Some outlast the faults, and the rest must then
-    serve if they can.
+    """The mean seconds between outages of any node.
+
+    Some outages outlast the other faults, and the remaining nodes must then serve if they can.
     """
     reserved: bool = _option("whether one worker is reserved for a queue of tasks: yes or no")
     periodic: str = _option("how the default queue is stuck beside a periodic task: full, paused, reserved or none")
@@ -194,7 +195,10 @@ class Plan:
 
     @property
     def forks(self) -> bool:
-        """True if the group may split into sides that diverge. Updates may then be discarded, if that is reported."""
+        """True if the group may split into sides that diverge, or syncs lazily.
+
+        Updates may then be discarded, provided that this is reported.
+        """
         late = self.away > SOON or self.halt < NEVER  # those that have shut down wait for the last one to end
         forced = self.disks and self.power < NEVER and late  # they begin without those that are missing
         return ((self.partitions or self.links > 0 or forced or self.strand) and not self.majority) or self.lazy
@@ -297,7 +301,7 @@ class Plan:
         return evolve(plan, strand=True, replicas=3, shards=1, runs=0, faults=15.0, max_versions=100_000)
 
     def with_lasting_links(self, rng: Random) -> Plan:
-        """Return a copy in which links between storage nodes stay broken, and nothing else makes requests fail."""
+        """Return a copy in which links between storage nodes stay broken, and no resource limit refuses requests."""
         plan = evolve(self, partitions=True, cut=NEVER, turn=NEVER, clog=NEVER, replicas=min(max(self.replicas, 3), 7))
         plan = evolve(plan, max_memory=0, max_waiting=10_000, write_concern=1, session_ttl=3600.0, shards=1, runs=0)
         return evolve(
@@ -404,9 +408,7 @@ class Plan:
         )
 
     def but(self, given: Mapping[str, str]) -> Plan:
-        """Return a copy with the given fields overridden, parsed from option strings. Raises UserError if one is
-        invalid.
-        """
+        """Return a copy with fields overridden by the given option strings. Raises UserError if one is invalid."""
         return evolve(self, **{name: _parse(name, _TYPES[name], text) for name, text in given.items()})
 
 

@@ -58,7 +58,10 @@ class Probes:
         self._takers.pop(token)(reply)
 
     def round(self) -> bool:
-        """Probe every node for `ROUND` seconds. Return True if a write, a read and a swap of each key were served."""
+        """Send probes to all running nodes, and let `ROUND` seconds pass.
+
+        Return True if a write, a read and a compare-and-swap of each key were served.
+        """
         served: set[str] = set()
         for node in self._cluster.nodes.values():
             if node.replica is None:

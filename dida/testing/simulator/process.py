@@ -31,9 +31,7 @@ class Process:
         return f"{self.name}.{self.life}"
 
     def do(self, life: int, work: Callable[[], None]) -> None:
-        """Run `work` in the incarnation `life`: now, after the process resumes if it is paused, or never if it has
-        died.
-        """
+        """Run `work` now, or on resuming if the process is paused. Drop it if the incarnation `life` has died."""
         if not self.alive or life != self.life:
             return
         if self.paused:

@@ -26,9 +26,7 @@ class Progress:
     def __init__(self) -> None:
         self._term = 0
         self._passes: dict[tuple[str, Place], Counter[str]] = {}
-        """For each queue and the kind of slot that it awaits, how many such slots each other queue has
-        got meanwhile.
-        """
+        """For each waiting queue and kind of slot, how many such slots each other queue has got meanwhile."""
 
     def on_commit(
         self,
@@ -37,8 +35,9 @@ class Progress:
         changed: Mapping[str, Job],
         queues: Mapping[str, Queue],
     ) -> None:
-        """Count the worker slots that a batch assigns. `before` has all jobs before the batch, and `changed` those in
-        it.
+        """Count the worker slots that a batch assigns, and check that no waiting queue is passed over too often.
+
+        `before` has all jobs before the batch, and `changed` those in it.
         """
         if term != self._term:  # the order of turns is not stored, so a new leader begins a new round
             self._term = term

@@ -60,8 +60,9 @@ class StorageRefusals:
         self._refused: dict[tuple[str, str], None] = {}
 
     def on_request(self, token: Any, request: Request) -> None:
-        """Record a request's writes as possible. Raises AssertionError if one is stored although it was
-        always refused.
+        """Record that a request's writes may now exist.
+
+        Raises AssertionError if one is stored already, although all earlier requests for it were refused.
         """
         changes = list(_values_of(request))
         if changes:
@@ -124,9 +125,7 @@ class SchedulerRefusals:
         self._on_made(scheduler, f"the run {client_id}")
 
     def on_commit(self, scheduler: str, rows: Table) -> None:
-        """Check that the scheduler has not refused the runs, retries and revocations in a batch that it
-        has committed.
-        """
+        """Check that a scheduler has not refused the runs, retries and revocations in its committed batch."""
         for job in rows[Job].values():
             self.on_started(scheduler, job.client_id)
             self._on_made(scheduler, f"the retry {job.retry_id} of {job.id}")

@@ -58,8 +58,9 @@ class Releases:
         self._formats.setdefault(leader.life, self._world.schedulers[leader.url].format)
 
     def on_commit(self, leader: Leader, writes: Mapping[str, str | None]) -> None:
-        """Check that a committed batch uses the new format only after the marker row, and that no old leader writes
-        after it.
+        """Check a committed batch against `MARKER`, the row that announces the new ledger format.
+
+        No row may use that format before the marker, and no leader of the old release may write after it.
         """
         if writes and self._formats[leader.life] < PACKS_FORMAT:
             assert not self._has_marker, f"{leader.url} knows only format {OLD_FORMAT}, and leads after the marker row"

@@ -49,9 +49,7 @@ class RunLinks:
         self._cluster.at(rng.uniform(0.0, self._plan.faults / 2), lambda: self._break(rng, faults_end))
 
     def _choose(self, schedulers: Sequence[str], workers: Sequence[str], rng: Random) -> list[Pair]:
-        """Choose the links to break, leaving each scheduler either a worker for every label and queue,
-        or no workers.
-        """
+        """Choose the links to break. Each scheduler keeps either a worker for every label and queue, or none at all."""
         if len(schedulers) > 1 and rng.random() < ISOLATED_SHARE:
             return list(product([rng.choice(schedulers)], workers))
 
@@ -91,9 +89,7 @@ class RunLinks:
         return self.refuses(source, target) or self.loses_request(source, target) or self.loses_reply(source, target)
 
     def reached(self, source: str, nodes: list[Node]) -> list[Node]:
-        """Return the storage nodes whose links to `source` work. A real client suspects the others, and asks these
-        first.
-        """
+        """Return the storage nodes whose links to `source` work, which a real client would ask first."""
         if not self._links.is_any_broken:
             return nodes
         return [node for node in nodes if not self.fails(source, node.name)]
@@ -114,9 +110,7 @@ class RunLinks:
         return since if since <= self._cluster.now else None
 
     def check_leadership(self, terms: Callable[[], list[int]]) -> list[str]:
-        """Return a finding unless one scheduler stays the only leader. `terms` returns the terms of all current
-        leaders.
-        """
+        """Return a finding unless one scheduler stays the only leader. `terms` returns the current leaders' terms."""
         for _ in range(MAX_LATE_TERMS):
             before = terms()
             self._cluster.run(self._cluster.now + SETTLED_FOR)

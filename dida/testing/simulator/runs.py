@@ -113,7 +113,9 @@ class SimulatedRuns:
         slow_rng: Random | None = None,
         packing_rng: Random | None = None,
     ) -> None:
-        """`execute` starts a step on a worker. `slow_rng` picks the slow nodes, and `packing_rng` drives tests of
+        """Create the workers and schedulers.
+
+        `execute` starts a step on a worker. `slow_rng` picks the slow nodes, and `packing_rng` drives the tests of
         packs.
         """
         self.packing_rng = packing_rng or Random(0)
@@ -146,17 +148,13 @@ class SimulatedRuns:
         self._cancelled: dict[str, float] = {}
         """The time at which each run's cancellation was confirmed and fenced. A scheduler's restart clears it."""
         self.secured: dict[str, set[tuple[str, str]]] = {}
-        """For each run, the updates that existed once its writes were on two nodes. Both nodes may
-        still crash later.
-        """
+        """For each run, the updates that existed once its writes were on two nodes. Both may still crash later."""
         self._securing: dict[Any, str] = {}
         """The run for each pending request whose reply confirms that the run's writes are on two nodes, by token."""
         self.endings: dict[str, list[str]] = {}
         """For each run, the decisions (callback or errback) that its attempts have acted on."""
         self.made_again: set[tuple[str, int]] = set()
-        """The (run, call number) of each lost write that was repeated, and so happened after the calls
-        that follow it.
-        """
+        """The (run, call number) of each lost write that was repeated, and so took effect after later calls."""
         self.started: dict[str, tuple[str, ...]] = {}
         self.executed: dict[tuple[str, int, str], list[tuple[float, float]]] = {}
         """For each (run, call number, result), the time intervals in which the storage executed that call."""
@@ -414,9 +412,7 @@ class SimulatedRuns:
             reply(take) if callable(reply := _reply(arrive)) else take(reply)
 
         def read() -> None:
-            """Handle the request, unless its sender's death was noticed long ago: TCP delivers no data
-            after the close.
-            """
+            """Handle the request, unless its sender's death was noticed long ago: TCP delivers nothing that late."""
             noticed = target.broken_at.get(source.name, -1.0) if isinstance(target, Scheduler) else -1.0
             has_died = not source.alive or source.life != life
             if not (has_died and sent <= noticed < self.cluster.now - AROUND_A_DEATH):
@@ -437,9 +433,7 @@ class SimulatedRuns:
     def report(
         self, worker: Process, report: Report, log: Sequence[Done] = (), then: Callable[[], None] = lambda: None
     ) -> None:
-        """Send a worker's report until the scheduler acknowledges it. A scheduler that lacks the run
-        adopts it first.
-        """
+        """Send a worker's report until it is acknowledged. A scheduler that lacks the run adopts it first."""
         life, since = worker.life, self.cluster.now
 
         def arrive(scheduler: Scheduler) -> Reply | Later:
@@ -511,9 +505,7 @@ class SimulatedRuns:
                 self._kill(scheduler, [0.05])
 
     def on_ledger(self, request: Request, reply: Reply | None) -> None:
-        """A hook called when a scheduler sends a request to the ledger (`reply` is None), and when it
-        gets the reply.
-        """
+        """A hook called when a scheduler sends a ledger request (`reply` is None), and again with the reply."""
 
     def updates_of(self, run: str) -> list[tuple[str, str]]:
         """Return the updates of a run that members of the newest views have, as key and version."""
@@ -601,11 +593,11 @@ class SimulatedRuns:
         secures: str = "",
         source: str = "",
     ) -> None:
-        """Send a request to a shard's nodes until it succeeds or fails with one of `codes`, and call `then` with the
-        reply.
+        """Repeat a request to a shard until it succeeds or fails with one of `codes`, and pass the reply to `then`.
 
-        While there are faults, a request with `codes` also fails after `PATIENCE` seconds. `secures` names the run
-        whose writes the reply confirms to be on two nodes. `source` is the process that asks.
+        While there are faults, a request with `codes` also fails after `PATIENCE` seconds. It is dropped once `alive()`
+        is false. `secures` names the run whose writes the reply confirms to be on two nodes. `source` is the process
+        that asks.
         """
         if not alive():
             return
@@ -662,8 +654,8 @@ class SimulatedRuns:
     # --- the verdict ----------------------------------------------------------------------------
 
     def judge(self) -> list[str]:
-        """Return a message for each run that failed without cause, or whose updates differ from its accepted
-        execution's.
+        """Return a message for each run that failed without cause, or whose updates are not its
+        accepted execution's.
         """
         wrong = []
         for run, told in self.told.items():

@@ -43,8 +43,11 @@ from dida.testing.simulator.transfers import Transfers
 from dida.testing.simulator.verdict import Verdict, check_note, goes_on, invariants, quiet
 
 START_WITHIN = 10.0
+"""The virtual seconds within which the cluster must start, and again within which it must become idle."""
 ANSWER_WITHIN = 30.0
+"""The virtual seconds within which clients must be answered once the faults have stopped."""
 QUIET_WITHIN = 20.0
+"""The virtual seconds within which the storage must become idle at the end."""
 END_WITHIN = 90.0
 """The virtual seconds within which all runs must finish once the faults have stopped."""
 RARE_SHARE = 0.25

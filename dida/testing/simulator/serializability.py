@@ -69,9 +69,7 @@ def _conflicts(
 
 
 def _real_time(history: Sequence[Observation]) -> Iterator[tuple[object, object]]:
-    """Yield the edges that order operations in real time. They pass through the return times, so their number is
-    linear.
-    """
+    """Yield the edges that order operations in real time. Linking them through return times keeps the count linear."""
     moments = sorted({each.returned for each in history})
     yield from pairwise(moments)
     for each in history:

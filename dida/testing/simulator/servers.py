@@ -19,7 +19,10 @@ ATTEMPTS = 10
 
 
 class Admins:
-    """Simulated administrators who add and remove servers. Raises AssertionError if nodes report conflicting lists."""
+    """Simulated administrators who add and remove servers.
+
+    Raises AssertionError if nodes report different server lists with the same version.
+    """
 
     def __init__(self, faults: Faults, rng: Random) -> None:
         self._faults = faults

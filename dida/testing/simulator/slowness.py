@@ -34,7 +34,7 @@ OUTAGE_ERRORS = (errors.UNAVAILABLE, errors.UNKNOWN_OUTCOME)
 MEAN_SPELL = 0.6
 """The mean seconds until another node changes its speed."""
 AROUND_A_DEATH = 2 * max(LAGS) + 0.5
-"""The seconds after a worker's death is noticed in which a step that begins may have been sent to the dead process."""
+"""The most seconds for which a message to or from a dead worker may be in flight after its death was noticed."""
 
 
 @define
@@ -151,9 +151,7 @@ class Slowness:
         )
 
     def _is_intact(self, execution: _Execution) -> bool:
-        """Return True if an execution's worker is alive and it was not cancelled, so no scheduler had cause to abandon
-        it.
-        """
+        """Return True if no scheduler had cause to abandon an execution: its worker lives, and it was not cancelled."""
         worker, world = execution.worker, self._world
         is_alive = worker.alive and worker.life == execution.life
         is_alive &= worker.death_noticed_at < execution.began - AROUND_A_DEATH

@@ -91,9 +91,7 @@ class StartOrders:
     # --- steps ----------------------------------------------------------------------------------
 
     def _draw_member_lists(self) -> None:
-        """Give the nodes minimal `--storage` lists: they form a random tree, and one end of each edge
-        lists the other.
-        """
+        """Give the nodes minimal `--storage` lists: in a random tree, one end of each edge lists the other."""
         order = self._rng.sample(self._nodes, len(self._nodes))
         known: dict[Node, set[int]] = {node: set() for node in order}
         for place in range(1, len(order)):

@@ -91,8 +91,9 @@ class StoredRows:
             yield key
 
     def _on_packed(self, key: str, text: str, batch: Batch) -> None:
-        """Check that a packed row equals its committed version. Only a result or a key may be written straight into a
-        pack.
+        """Check that a packed row equals its committed version.
+
+        Only a result or an idempotency key may be written straight into a pack.
         """
         if key not in self.rows or _members(key, self.rows[key]) != _members(key, text):
             assert key.startswith(("Result/", "Key/")), f"{key} was {self.rows.get(key)}, and is packed as {text}"

@@ -13,9 +13,7 @@ from dida.testing.simulator.network import Cluster
 
 
 def has_one_view(cluster: Cluster) -> bool:
-    """Return True if all nodes are running and share one view, apart from those that know a broken link
-    excludes them.
-    """
+    """Return True if all nodes are running, and each is in one common view or knows that a broken link excludes it."""
     views = set()
     for node in cluster.nodes.values():
         if node.replica is None:

@@ -1,4 +1,4 @@
-"""Simulated tasks that wait for other tasks, including one that deadlocks and one that stalls on a contended record.
+"""Simulated tasks that wait for other tasks, one that deadlocks, and one that stalls while it has claimed a record.
 
 The two stuck tasks return only when the leader's status names both, and every run that they do not hold up has ended.
 So if the leader fails to lend a slot, to expire a claim on a record or to report them, the simulation finds runs that

@@ -31,9 +31,7 @@ class Witness:
         cluster.on_fenced = self.check_fenced
 
     def check_fenced(self, fence: Fence, node: Node) -> None:
-        """Check that, once a fence is confirmed, all serving members of the node's view reject the
-        run's lower epochs.
-        """
+        """Check that all serving members of the node's view reject a run's lower epochs once its fence is confirmed."""
         view = node.replica.context.view_name if node.replica is not None else ""
         for other in self.cluster.nodes.values() if not self.plan.forks else ():
             replica = other.replica
@@ -130,7 +128,7 @@ class Witness:
         return full or _is_on_its_way(state, value) or any(entry.value == value for entry in kept)
 
     def left(self, node: Node, kept: bool) -> None:
-        """Check that a stopping node's acknowledged writes survive on other nodes, if it claims so with `kept`."""
+        """Check that other nodes have a stopping node's acknowledged writes, if it reports that they do (`kept`)."""
         if not kept:
             return
         stopped = cache(partial(self._states_on_disk, node))
@@ -146,9 +144,7 @@ class Witness:
                 self._report(f"{node.name} left in order, and took with it {shown}")
 
     def _states_on_disk(self, node: Node) -> list[ReplicaState]:
-        """Return the states that the already stopped nodes would recover from their disks. `node`
-        supplies the config.
-        """
+        """Return the states that the stopped nodes would recover from their disks. `node` supplies the config."""
         assert node.replica is not None
         config, me = node.replica.config, node.replica.context.me
         stopped = [other for other in self.cluster.nodes.values() if other.replica is None and other.disk]
@@ -168,6 +164,6 @@ class Witness:
 
 
 def _is_on_its_way(state: ReplicaState, value: str) -> bool:
-    """Return True if a replica has the value in a held-back or prepared update, which it has not applied yet."""
+    """Return True if a replica has the value in a held-back or prepared update. These survive like applied ones."""
     prepared = (each.record for each in state.prepared.by_key.values())
     return any(record.value == value for record in (*state.held.records.values(), *prepared))

@@ -49,7 +49,10 @@ LONG_PAUSE = 1.0
 MAX_ERROR = 200
 """The most characters of an error message that the scheduler shows while a step awaits its retry."""
 PERMIT_TRIES = 600
-"""How many refusals a worker accepts when it asks for a rate-limit permit, once a second. Outages do not count."""
+"""The most times that a step's request for a rate-limit permit may be refused before the step fails.
+
+It asks once a second. A scheduler's absence does not count as a refusal.
+"""
 PERMIT_HORIZON = 2.0
 """How many seconds ahead a rate-limit permit may be reserved. Until then the worker polls, so a new rate applies."""
 
@@ -128,8 +131,9 @@ class Attempts:
                     raise failed from None
 
     def _pause(self, failed: StepFailed) -> Work[None]:
-        """Wait until the next attempt is due. Raise `failed` if there is none, or if the step is to
-        wait in the ledger.
+        """Sleep until the next attempt is due.
+
+        Raise `failed` instead if there is no next attempt, or if the step is to wait for it in the ledger.
         """
         budget = self._budget
         if is_conflict(failed.awaited):  # it is no failure, but the ledger must keep count of the earlier ones
@@ -178,8 +182,9 @@ class Attempts:
         return seconds
 
     def _requested(self, failed: StepFailed, seconds: float) -> float:
-        """Return the delay that `Retry` requested, and suspend the default deadline. Raise `failed` if it is not
-        allowed.
+        """Return the delay that `Retry` requested, and suspend the default deadline.
+
+        Raise `failed` if the step may not wait, such as past its run's deadline or while it is being stopped.
         """
         self._budget.set_exempt(True, self._worker.now())
         if not self.request.upgraded:
@@ -193,8 +198,9 @@ class Attempts:
         raise failed
 
     def _returns_to_its_queue(self, failed: StepFailed) -> bool:
-        """Return True if a durable run's first step failed to import its code. The run's deadline is suspended while it
-        waits.
+        """Return True if a durable run's first step failed to import its code.
+
+        The run's deadline is suspended while it waits for that code.
         """
         parent = self.request.parent
         return failed.wait_kind == WaitKind.IMPORT and parent is not None and not parent.position

@@ -48,9 +48,7 @@ class Budget:
         self.granted = request.left
         """The seconds that the run had left when the operator last started."""
         self.changed = False
-        """True once the scheduler needs an update about the step, as when it was queued or its deadline
-        was suspended.
-        """
+        """True once the scheduler needs an update, such as after the step was queued or its deadline was suspended."""
         self.stopping = False
         """True once the step was asked to stop, after which it gets no further attempt."""
         self.progress: tuple[float, float | None] | None = None
@@ -63,25 +61,26 @@ class Budget:
         self.runners_lost = request.parent.runners_lost if request.parent else 0
         """How many times the step has lost its runner process. After the first, it gets a runner to itself."""
         self.ending = request.call.ending if request.call else None
-        """The kind and description of an earlier failure that the step's code could not observe (`StepLink.ending`)."""
+        """The kind and description of an earlier failure or cancellation that the step's code could not observe.
+
+        See `StepLink.ending`.
+        """
         self.stack_at_timeout = ""
         """The stack trace of a framework adapter's attempt when it timed out. The next attempt reports that failure."""
         self.is_urgent = is_sending(request.assignment.operator)
-        """True if the step sends a periodic task, and so need not wait for a free thread."""
+        """True if the step sends a periodic task, so that it gets a thread ahead of others, or an extra one."""
         self.is_borrower = bool(request.parent and request.parent.lender)
         """True if the step may borrow the slot of a step that is waiting for other runs."""
         self.awaited: AwaitedRuns | None = None
         """The other runs that the current attempt is waiting for, or None if it has not asked for any."""
         self.assumed: AwaitedRuns | None = None
-        """The runs that other threads in the attempt's process are waiting for. These waits may not
-        block the attempt.
+        """The runs that other threads in the attempt's process are waiting for. The attempt might not
+        depend on them.
         """
         self.lends_until = inf
         """The time until which other runs may borrow the step's slot. It is infinite unless the worker is stopping."""
         self.is_hopeless = False
-        """True if the leader has said that the runs which this step awaits cannot proceed while the
-        worker is stopping.
-        """
+        """True if the leader has said that the runs which this step awaits cannot proceed while its worker stops."""
         self.is_repeatable = True
         """False once the step has declared that it must not be restarted."""
         self.defaults = ""
@@ -115,8 +114,9 @@ class Budget:
         self.changed |= queued
 
     def set_exempt(self, exempt: bool, now: float) -> None:
-        """Suspend or resume a flexible deadline, as the operator's own limits start or stop applying. A fixed one
-        always runs.
+        """Suspend or resume a flexible deadline, as the operator's own limits start or stop applying.
+
+        A fixed deadline is never suspended.
         """
         self._left, self._since = self.left(now), self._time(now)
         self.exempt, self.granted = exempt and self.flexible, self._left
@@ -214,7 +214,10 @@ def link_arguments(request: Execute, is_live: bool) -> LinkArguments:
 
 
 def _room(request: Execute) -> int:
-    """Return the most bytes of a step's output that may be sent inline, or 0 if the blob store is not available."""
+    """Return the most bytes of a step's output that may be sent inline, and not through the blob store.
+
+    Return 0 if the output cannot go to the blob store.
+    """
     if request.blobs_paused or not request.blobs:
         return 0
     outputs = request.chain_bytes or sum(size_on_line(step.output) for step in request.chain[: request.next])

@@ -19,9 +19,7 @@ MAX_BYTES = 2**23
 
 
 class Deltas:
-    """A worker's cache of the long chains that it has handed on, so that later requests need carry only
-    the new steps.
-    """
+    """A worker's cache of the long chains that it has handed on, so that later requests can omit known steps."""
 
     def __init__(self, long: int = LONG_CHAIN) -> None:
         self._long = long

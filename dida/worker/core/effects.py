@@ -42,9 +42,7 @@ class Attempt(Struct, frozen=True):
 
 
 class Speculate(Struct, frozen=True):
-    """Effect: call an atomic operator once, buffering its commit in `buffer`. Like `Attempt`, but may raise
-    StepTooSlow.
-    """
+    """Effect: call an atomic operator once, and buffer its commit. Like `Attempt`, but may raise StepTooSlow."""
 
     request: Execute
     buffer: WriteBuffer
@@ -63,9 +61,7 @@ class Secure(Struct, frozen=True):
 
 
 class Offer(Struct, frozen=True):
-    """Effect: send a request to the worker assigned in `to`, which may be this one. Results in the
-    reply, or DidaError.
-    """
+    """Effect: send a request to the worker in `to`, which may be this one. Results in the reply, or DidaError."""
 
     to: Assignment
     request: Execute
@@ -79,15 +75,16 @@ class Ask(Struct, frozen=True):
 
 
 class Report(Struct, frozen=True):
-    """Effect: send the run's scheduler a message in the background, and repeat it until it is acknowledged.
+    """Effect: queue a message for the run's scheduler, and continue without waiting.
 
-    A scheduler that does not know the run adopts it from `request`.
+    It is resent until it is acknowledged, or dropped from the worker's bounded report queue. A scheduler that does not
+    know the run adopts it from `request`.
     """
 
     message: Request
     request: Execute
     soon: bool = True
-    """True to send the report at once. Otherwise it may wait for the end of the reactor iteration."""
+    """True to send the report at once. Otherwise it may wait for the next reactor iteration."""
 
 
 class TakeTurn(Struct, frozen=True):
@@ -159,7 +156,10 @@ class StepFailed(Exception):
     unresumable: bool = False
     """True if the step cannot be resumed from its journal."""
     awaited: Mapping[str, Version | None] = {}
-    """The records for whose change an atomic step waits, with the versions that it had read when it raised `Wait`."""
+    """The records for which an atomic step waits, with the versions that it had read when it raised `Wait`.
+
+    After a conflict, the contended records have the version `OUTDATED`.
+    """
     retry_after: float | None = None
     """The seconds that the step has asked to wait, if it has raised `Retry`."""
     wait_kind: str = WaitKind.BACKOFF

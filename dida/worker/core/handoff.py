@@ -40,11 +40,13 @@ class Handoff:
         self._scheduler_answers = False
 
     def send(self, elsewhere: bool = False) -> Work[None]:
-        """Offer the request until a worker accepts it or it is superseded. Raises NotHandedOn.
+        """Offer the request until a worker accepts it or it is superseded.
 
-        `elsewhere` means that this worker was assigned the step, but lacks something that it needs. A stopping worker
-        gives up once all workers have refused, if the scheduler answers. The scheduler knows what was executed, and
-        sends the next step itself once this worker is gone.
+        Raises NotHandedOn after a permanent refusal, or at the run's deadline. `elsewhere` means that this worker was
+        assigned the step, but lacks something that it needs.
+
+        A stopping worker gives up once all workers have refused, if the scheduler answers. The scheduler knows what was
+        executed, and sends the next step itself once this worker is gone.
         """
         worker = self._worker
         if elsewhere:
@@ -88,8 +90,8 @@ class Handoff:
         return reply
 
     def _choose_another(self) -> Work[bool]:
-        """Choose the next worker to try, by asking the scheduler if possible. Return False if the request is
-        superseded.
+        """Choose the next worker to try, by asking the scheduler if possible. Return False if the step
+        is superseded.
         """
         request = replace(self._request, left=max(0.0, self._ends - self._worker.now()))
         run, position, avoid = request.meta.run, request.next, tuple(self._avoid[-100:])

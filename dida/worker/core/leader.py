@@ -15,8 +15,8 @@ class KnownLeader:
     def __init__(self) -> None:
         self._leader = ReportTo("")
         self._lives: dict[str, str] = {}
-        """The incarnation of each scheduler that does not lead, by URL. Such a scheduler keeps the runs
-        that it starts.
+        """The incarnation of each scheduler that does not lead, by URL. Each remains in charge of the
+        runs it starts.
         """
 
     @property

@@ -17,8 +17,9 @@ RETRY_PAUSE = 0.2
 
 
 def outlast_outage(effect: Callable[[], Fence | Secure], budget: Budget, now: Callable[[], float]) -> Work[Any]:
-    """Perform a storage effect and return its result, retrying through an outage while `budget` allows. Raises
-    DidaError.
+    """Perform a storage effect and return its result, retrying through an outage while `budget` allows.
+
+    Raises DidaError for any other error, or once the step may wait no longer.
     """
     with budget.waiting("the storage", now):
         while True:

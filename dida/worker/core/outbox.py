@@ -1,4 +1,4 @@
-"""Buffers the stream items that one attempt has emitted until the leader has stored them, one message at a time."""
+"""Buffers an attempt's emitted stream items until the leader has stored them. One message is sent at a time."""
 
 from __future__ import annotations
 
@@ -15,9 +15,7 @@ BYTES_PER_SECOND = 2_000_000
 
 
 class Outbox:
-    """A bounded buffer of emitted items, numbered from 0. On overflow it drops the oldest, and the
-    leader sees a gap.
-    """
+    """A bounded buffer of emitted items, numbered from 0. Overflow drops the oldest, which the leader sees as a gap."""
 
     def __init__(self, request: Execute) -> None:
         self.stored = 0
@@ -28,7 +26,7 @@ class Outbox:
         self._bytes = 0
 
     def add(self, value: str, once: tuple[str, ...]) -> None:
-        """Buffer an emitted item. `once` names the enclosing calls of `once`."""
+        """Buffer an emitted item. The argument `once` names the `once` calls inside which it was emitted."""
         self._items.append((value, once))
         self._bytes += ITEM_BYTES + len(value)
         self.emitted += 1

@@ -52,8 +52,7 @@ def step_to_redo(request: Execute, lost: Timestamp) -> int | None:
 
 
 def lost_records(chain: Sequence[Assignment], lost: Iterable[str]) -> str:
-    """Return the keys and versions, at most ten, that the chain wrote at the nodes of `lost` streams, for an error
-    message.
+    """Return, for an error message, up to ten keys and versions that the chain wrote at the nodes of `lost` streams.
 
     If it wrote nothing there, return those that it read.
     """

@@ -170,9 +170,7 @@ class Outcomes:
             raise LineTooLong(f"{too_long}: return less, or raise --max-line")
 
     def _fitting(self, printed: str, chain: tuple[Assignment, ...], more: int = 0) -> str:
-        """Return `printed` if it surely fits on a line with the chain and `more` bytes, or else the
-        `NO_ROOM` notice.
-        """
+        """Return `printed` if it surely fits on a line with the chain and `more` bytes, or else `NO_ROOM`."""
         return printed if not printed or _most_bytes(chain) + more + 6 * len(printed) < self.max_line else NO_ROOM
 
 

@@ -23,6 +23,7 @@ from dida.worker.core.state import WorkerState
 from dida.worker.core.write_buffer import WriteBuffer
 
 MAX_STEPS = 16
+"""The most steps that run ahead in one turn of a flow."""
 MAX_SECONDS = TURN_WAIT
 """The most time that one turn of a flow may spend running steps ahead."""
 MAX_BYTES = 100_000
@@ -99,8 +100,9 @@ def run_ahead(worker: WorkerState, turn: Turn, first: Turned) -> Work[Turned]:
 
 
 def _atomic_call(reply: Turned, alone: bool) -> Command | None:
-    """Return a reply's last command if it is an atomic call that may run ahead. With `alone`, it must be the only
-    content.
+    """Return the last command in a flow's reply if it is an atomic call that may run ahead, or else None.
+
+    With `alone`, the reply must contain nothing else.
     """
     if not reply.commands or reply.more or not reply.commands[-1].atomic:
         return None

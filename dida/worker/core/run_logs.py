@@ -10,9 +10,7 @@ from attrs import Factory, define
 from dida.protocols.wire.logs import LogLine, LogPage
 
 MAX_BYTES, MAX_TOTAL_BYTES = 2**20, 2**25
-"""The size limits of the log of one top-level run, and of all logs together. Beyond them, the oldest
-lines are dropped.
-"""
+"""The size limits of one top-level run's log, and of all logs together. Beyond them, the oldest lines are dropped."""
 MAX_RUNS = 100_000
 LINE_BYTES = 200
 PAGE_BYTES = 100_000
@@ -68,9 +66,7 @@ class RunLogs:
             del self._filled[log]
 
     def read(self, run: str, after: int) -> LogPage:
-        """Return a page of a run's lines, starting at line number `after`. A top-level run's lines include those of its
-        calls.
-        """
+        """Return a page of a run's log from line number `after` on. A top-level run's log includes its calls' lines."""
         log = self._logs.get(run) or self._logs.get(self._roots.get(run, "")) or _Log()
         lines, room, following = [], PAGE_BYTES, max(after, log.dropped)
         for line in islice(log.lines, following - log.dropped, None):

@@ -57,10 +57,9 @@ class WorkerState:
     """The operators that were too slow or too large to run ahead, each with the time at which it may try again."""
 
     def on_execute(self, request: Execute, refusal: str = "") -> tuple[Ok, Execute | Report | None]:
-        """Handle an `Execute` request. Return the reply, and the step to run or the report to send, if any. Raises
-        DidaError.
+        """Handle an `Execute` request. Return the reply, and the step to run or the report to send, if any.
 
-        `refusal`, if set, says why the worker accepts no new steps now.
+        `refusal`, if set, says why the worker accepts no new steps now. Raises DidaError if the request is refused.
         """
         if request.base:
             request = self.deltas.expand(request)
@@ -82,9 +81,7 @@ class WorkerState:
         return Ok((), {"ended": True} if self.steps.has_ended(request) else {}), superseded(request, by) if by else None
 
     def on_scheduler(self, scheduler: str) -> Iterator[Report]:
-        """Yield an `Adopt` report for each run of a newly connected scheduler that this worker holds or
-        is handing on.
-        """
+        """Yield an `Adopt` report for each run of a newly connected scheduler that this worker holds or hands on."""
         for request, at in list(self.steps.requests()):
             if self.leader.scheduler_of(request) == scheduler:
                 yield Report(Adopt(request=request, ago=min(self.now() - at, MAX_AGO)), request)
@@ -109,8 +106,9 @@ class WorkerState:
         self.slow = dict(list(self.slow.items())[-MAX_SLOW:]) | {operator: self.now() + SLOW_FOR}
 
     def took(self, operator: str, outcome: str, seconds: float) -> None:
-        """Record a step's duration in the metrics. If its operator is excluded from speculation and still slow, renew
-        that.
+        """Record a step's duration in the metrics.
+
+        If its operator is excluded from speculative execution and is still slow, extend the exclusion.
         """
         if seconds > TURN_WAIT and operator in self.slow:
             self.set_aside(operator)
@@ -121,7 +119,8 @@ class WorkerState:
 
 
 def superseded(request: Execute, by: Epoch) -> Report:
-    """Return the report that an execution was refused in favor of the epoch `by`. The scheduler knows if that one is
-    alive.
+    """Return the report that an execution was refused in favor of the epoch `by`.
+
+    The scheduler knows whether that newer execution is still running.
     """
     return Report(Superseded(run=request.meta.run, position=request.next, epoch=request.epoch, by=by), request)

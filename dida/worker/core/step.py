@@ -42,7 +42,7 @@ from dida.worker.core.reports import LineTooLong
 from dida.worker.core.state import WorkerState, superseded
 
 MAX_PASSES = 50
-"""The attempt number up to which a worker that lacks something for a step passes it to another worker."""
+"""The last attempt at which a worker that lacks a step's code or resources still passes the step to another."""
 SECURE_SECONDS = 15.0
 """Time-out for copying what a run has written to a second storage node, in seconds. A durable step tries again."""
 REPAIR_INTERVAL = 3.0
@@ -259,7 +259,11 @@ class StepMachine:
         yield from outlast_outage(secure, budget, now)
 
     def _with_turn(self, ended: Ended, attached: Turn) -> Work[Ended]:
-        """Give the step's result to its flow, and return the report with the flow's next commands."""
+        """Give the step's result to its flow, and return the report with the flow's next commands added.
+
+        The report is unchanged if the result is in the blob store, the flow does not reply in time, or its commands do
+        not fit.
+        """
         step = ended.chain[-1]
         if step.output.startswith(PREFIX):  # fetching a large value would hold up the report
             return ended
