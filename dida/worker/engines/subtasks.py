@@ -118,8 +118,9 @@ class Subtasks(MetaPathFinder):
                 tell("rejoin")
 
     def _dumps(self, value: object, *, buffer_callback: Any = None, protocol: int | None = 5) -> Any:
-        """Replace Dask's `dumps` with cloudpickle. Dask tries plain pickle first, which makes its workers import the
-        code.
+        """Serialize `value` with cloudpickle, as a replacement for Dask's `dumps`.
+
+        Dask tries plain pickle first, which would make its workers import the code by name.
         """
         self._before_pickling()
         protocol = protocol or 5

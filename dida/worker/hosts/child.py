@@ -58,7 +58,7 @@ class ChildProcess(ProcessProtocol):
         raise NotImplementedError
 
     def on_violation(self, why: str) -> None:
-        """Handle a process that has broken the protocol, for example by sending an invalid line."""
+        """Kill a process that has misbehaved, for example by sending an invalid line. `why` is the reason to report."""
         raise NotImplementedError
 
     def on_exit(self, status: int) -> None:

@@ -44,8 +44,8 @@ MAX_BOUNDED_CALLS = 100
 time.
 """
 MAX_BOUNDED_WAIT = 600.0
-"""The total seconds of waiting after which an isolated or engine step can no longer pause its timeout
-by sending runs.
+"""How many seconds in all an isolated or engine step may wait for DIDA before sending a run no longer pauses its
+timeout.
 """
 NOTABLE_WAIT = 1.0
 """A timeout's error message names what the step was waiting for if the wait has lasted more than this many seconds."""
@@ -68,7 +68,8 @@ _log = Logger()
 class AttachedTurn:
     """A workflow turn that is sent along with an attempt, to be run as soon as the attempt finishes.
 
-    A host that has the workflow in memory runs the turn without a further request, and sets `answer`.
+    A host that passes the turn on to its runner sets `answer`. The runner takes the turn only if it has the workflow in
+    memory.
     """
 
     def __init__(self, turn: Turn, now: float) -> None:
@@ -105,8 +106,9 @@ class Connection:
         self.budget = budget
         self.printed = printed
         self.abort: tuple[m.Interruption, str] | None = None
-        """The cause and message of an earlier attempt's interruption. If set, the abort hooks run instead of the
-        operator.
+        """If set, this attempt calls the abort hooks instead of the operator.
+
+        It holds the cause and the message of an earlier attempt's interruption.
         """
         self.attached: AttachedTurn | None = None
         self.done: Deferred[Any] = Deferred()
@@ -118,15 +120,16 @@ class Connection:
         self.is_overdue = False
         """True if the attempt has timed out, and its process is kept alive only to report its stack."""
         self.is_heard = False
-        """True if no abort hooks are needed: the attempt has failed by itself, so its middleware saw the error, or was
-        declined.
+        """True if the attempt needs no abort hooks: a runner declined it, or its middleware has already
+        seen it fail.
         """
         self.on_run_wait: Callable[[Budget], None] | None = None
-        """Called when the attempt begins or ceases to wait for other runs."""
+        """Called when the attempt starts or stops waiting for other runs."""
         self.on_close: Callable[[], None] | None = None
         self.on_timeout_change: Callable[[float], None] | None = None
-        """Called with the new timeout, in seconds, when the step sets its own. Hosts that can kill the attempt set
-        this.
+        """Called with the seconds that the step allows itself from now on, when it sets its own timeout.
+
+        Only the process pool sets this callback.
         """
         self._now = storage.now
         self._waited_before = 0.0
@@ -153,7 +156,7 @@ class Connection:
 
     @property
     def waited(self) -> float:
-        """The seconds for which the attempt has waited for DIDA, which extend its timeout."""
+        """The seconds for which the attempt has waited for DIDA itself. Its timeout is extended by as much."""
         return self.budget.waited(self._now()) - self._waited_before
 
     @property
@@ -375,8 +378,9 @@ class Connection:
             self._send(m.AskStack(self._id))
 
     async def stack(self, deadlines: Deadlines, seconds: float) -> str | None:
-        """Request and return the attempt's stack trace. It is "" if the attempt is not running, and None after a
-        timeout.
+        """Request and return the attempt's stack trace.
+
+        Return "" if the attempt is not running, and None if no answer comes within `seconds`.
         """
         self.ask_for_stack()
         return await self._await_stack(deadlines, seconds)
@@ -390,7 +394,7 @@ class Connection:
         return self.timed_out()
 
     async def add_stack(self, failed: StepFailed, deadlines: Deadlines) -> None:
-        """Wait for the answer to `ask_for_stack`, and make it the traceback of an attempt that was given up."""
+        """Wait briefly for the stack that `ask_for_stack` requested, and add it to a timed-out attempt's error."""
         self.storage.close(ENDED)
         self._explain(failed, await self._await_stack(deadlines, LAST_STACK_TIMEOUT) or "")
 

@@ -39,7 +39,7 @@ from dida.worker.runner.policy import NO_TIMEOUT, finite
 from dida.worker.runner.storage import ENDED
 
 PREPARING_TIMEOUT = 30.0
-"""The seconds for which a step waits after a process has said that it is preparing the code."""
+"""How many more seconds a step waits to start after an engine's process reports that it is preparing the code."""
 HOLD_REPLY = 0.5
 """How many seconds a reply may be held back for a storage call's result. After that, the process polls for it."""
 
@@ -156,10 +156,10 @@ class EngineSteps:
         return Home(id=self._me.id, address=str(self._me.address), ticket=ticket, authority=authority, cluster=cluster)
 
     async def execute(self, code: Mapping[str, bytes] | EngineBundle, connection: Connection) -> m.Done:
-        """Execute an attempt on its engine, as a `Host`. `code` is a bundle, or files from the worker's own folder.
+        """Execute an attempt on Dask or Ray. `code` is a bundle, or files from the worker's own folder.
 
         The step's timeout applies twice: to the wait for a process, and then to the execution. The wait is extended
-        while the engine is busy with this worker's other steps, or prepares the code.
+        while the engine is busy with this worker's other steps, or prepares the code. Implements `Host`.
         """
         request, policy = connection.request, connection.policy
         link, ticket, at = self._links[policy.engine], token_urlsafe(32), request.assignment

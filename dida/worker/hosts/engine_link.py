@@ -54,8 +54,9 @@ class EngineLink:
         self.running: set[str] = set()
         """The tickets of the steps that the engine is executing for this worker."""
         self.busy_until = 0.0
-        """The time until which the engine may be busy with this worker's steps. Queued steps keep
-        waiting until then.
+        """The time until which the engine may be busy with this worker's steps.
+
+        Until then, a queued step times out only at its run's deadline.
         """
         self._reactor = reactor
         self._engine = engine
@@ -167,8 +168,9 @@ class EngineLink:
             self._reconnect()
 
     def _over(self, key: str, problem: str) -> None:
-        """Handle a task that the engine has failed or lost. Unless it had started, fail its step or arrange to resend
-        it.
+        """Handle a task that the engine has failed or lost.
+
+        If no process has started it, fail its step, or arrange to resend a lost task.
         """
         if key not in self._tasks:
             return

@@ -24,7 +24,7 @@ from dida.worker.runner.code.source import CodeSource
 from dida.worker.runner.policy import ExecutionPolicy
 
 THREADS_IDLE_TIMEOUT = 3.0
-"""The idle seconds after which the shared, threaded runner is closed, if all operators run in the process pool."""
+"""The idle seconds after which the shared, threaded runner is closed, if the application uses only the process pool."""
 
 ReadFiles = Callable[[], dict[str, bytes]]
 

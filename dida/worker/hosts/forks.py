@@ -20,9 +20,9 @@ from dida.worker.runner.messages import FROM_WORKER
 from dida.worker.runner.process.fork_server import DESCRIPTORS
 
 REQUEST_TIMEOUT = 1.0
-"""The seconds within which the server must take a request."""
+"""The timeout, in seconds, for sending a request to the fork server."""
 Lost = Callable[[int], None]
-"""A callback for a process that could not be forked. It gets the errno, or 0 if the fork server was lost."""
+"""A callback for a process that could not be forked, or whose fork server was lost. It gets the errno, or 0."""
 
 
 class Forked:

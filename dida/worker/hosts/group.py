@@ -37,8 +37,9 @@ RETRY_IMPORT_AFTER = 5.0
 MAX_IMPORT_PAUSE = 60.0
 """The longest pause, in seconds, before a failed import is retried. The pause doubles with each consecutive failure."""
 MAX_SLOW_IMPORTS = 3
-"""After this many consecutive imports have timed out, steps stop waiting for a retry. With `import-timeout`, they never
-wait.
+"""How many imports in a row may time out before steps fail instead of waiting for a retry.
+
+If `import-timeout` is set, steps do not wait for a retry at all.
 """
 ANNOUNCEMENT_TIMEOUT = 1.0
 """How many seconds a stopping worker without steps waits for its runners to acknowledge the shutdown notice."""
@@ -157,9 +158,10 @@ class RunnerGroup:
             runner.close()
 
     def announce_stop(self) -> list[Deferred[Any]]:
-        """Tell current and future runners that the worker is shutting down. Return a Deferred for each acknowledgement.
+        """Tell current and future runners that the worker is shutting down.
 
-        Only the runners of a framework with its own pool are told, since others have nothing to do.
+        Return a Deferred for each runner told now, which fires on its reply, its exit or a timeout. Only the runners of
+        a framework with its own pool are told, since others have nothing to do.
         """
         told = self._told = self._told or set()
         answers = []

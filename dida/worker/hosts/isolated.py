@@ -55,8 +55,9 @@ class Bounds:
     memory: int = 2**40
     """The bytes of address space."""
     sandbox: str = ""
-    """The sandbox, `landlock` or `bwrap`, that denies the process connections and all files but its own. Empty for
-    none.
+    """The name of the sandbox: `landlock`, `bwrap`, or "" for none.
+
+    A sandboxed process has no connections, and no files but its own.
     """
 
 
@@ -189,9 +190,10 @@ class IsolatedHost:
     async def execute(
         self, source: CodeSource, variables: Mapping[str, str], forks: Forks | None, connection: Connection
     ) -> m.Done:
-        """Execute an attempt in a new process once a slot is free. This is a `Host`.
+        """Execute an attempt in a new process. It waits for a free slot, but not past a fixed deadline of its run.
 
         `variables` come from the application's `env-file`. `forks` is given if the code has its own interpreter.
+        Implements `Host`.
         """
         left = connection.budget.granted
         if not await self.slots.take(connection.budget):

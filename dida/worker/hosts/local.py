@@ -120,7 +120,7 @@ class LocalHost:
         self._deadlines = Deadlines(reactor)
         self._operators: dict[str, Operator] = {}
         self._checked: set[str] = set()
-        """The operators whose files have been checked for changes since `_checked_in` was set."""
+        """The operators whose files were already checked for changes during the current `moment` of `known`."""
         self._checked_in: object = None
         watch_programs()
 
@@ -168,7 +168,7 @@ class LocalHost:
         return operator
 
     def execute(self, operator: Operator, connection: Connection) -> Awaitable[m.Done]:
-        """Execute an attempt in this process. This is a `Host`."""
+        """Execute an attempt in this process, and return its `Done` message. Implements `Host`."""
         start = connection.open(0, lambda message: attempt.receive(message), "objects")
         channel = _DirectChannel(self._reactor, connection)
         attempt: Attempt = Attempt(start, channel, connection.printed, imports.copy())

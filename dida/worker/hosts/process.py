@@ -45,7 +45,7 @@ STUCK_AFTER = 2.0
 SILENT_AFTER = 5.0
 """The seconds without a message after which a runner counts as unresponsive."""
 BUSY_AFTER = 1.0
-"""The CPU seconds that a silent runner must use before its silence is no longer blamed on CPU starvation."""
+"""A silent runner that has used this many CPU seconds counts as blocked, not as starved of CPU."""
 KILL_MARGIN = 1.0
 """The extra seconds that a runner gets past its exit deadline before it is killed."""
 
@@ -160,10 +160,9 @@ class RunnerProcess(ChildProcess):
         return bool(self._reactor.seconds() >= self.heard + seconds)
 
     def is_blocked(self, seconds: float = SILENT_AFTER) -> bool:
-        """Return True if the runner has been silent for `seconds`, or for `STRETCH` times as long if it is starved of
-        CPU.
+        """Return True if the runner has sent nothing for `seconds`.
 
-        Call this at every tick, since it samples the CPU use.
+        One that is starved of CPU gets `STRETCH` times as long. Call this at every tick, since it samples the CPU use.
         """
         if not self.is_silent(seconds / 2):
             self._silence = None
@@ -302,8 +301,9 @@ class RunnerProcess(ChildProcess):
         return self.manifest is None
 
     def end_if_stalled(self) -> None:
-        """If the import has stalled, signal the runner to dump its stack and exit. A runner that does not exit becomes
-        overdue.
+        """If the import has stalled, signal the runner to dump its stack and exit.
+
+        If it does not exit, `is_overdue` soon reports it.
         """
         if self.pid and self._stalled_at is None and self.has_stalled():
             self.retired = self.was_too_slow = True
@@ -320,8 +320,9 @@ class RunnerProcess(ChildProcess):
         return self._stalled_at is not None and bool(now >= self._stalled_at + seconds)
 
     def end_by(self, ends: float) -> None:
-        """Block until the runner exits. Kill it `KILL_MARGIN` after `ends` or its own exit deadline, whichever is
-        earlier.
+        """Block until the runner exits, and kill it if it is more than `KILL_MARGIN` seconds late.
+
+        The deadline is the time `ends` or the runner's own exit deadline, whichever is earlier.
         """
         closed = self._reactor.seconds() if self._closed is None else self._closed
         self.time_to_end = min(self.time_to_end, ends - closed)

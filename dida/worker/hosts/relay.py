@@ -15,7 +15,7 @@ from dida.worker.runner import messages as m
 from dida.worker.runner.code.source import CodeSource
 
 SILENT_AFTER = 10.0
-"""The seconds without a message after which the relay is killed. It gets longer if it is starved of CPU."""
+"""The seconds without a message after which the relay is killed. A relay that is starved of CPU gets more time."""
 MAX_STUCK_BEATS = 60
 """The relay is killed after this many consecutive heartbeats, a second apart, without progress on some database."""
 STABLE_BEATS = 5

@@ -45,19 +45,21 @@ from dida.worker.runner.policy import ExecutionPolicy
 from dida.worker.runner.threads import TimedOut, within
 
 MAX_ALONE = 8
-"""The maximum number of single-step runners per code version. Further steps wait for one of them."""
+"""The maximum number of single-step runners per code version. Further steps wait for one of them.
+
+A step whose shared runner was lost is rerun alone in such a runner.
+"""
 MAX_STARTING = 2
 """The maximum number of single-step runners that import the code at the same time."""
 MAX_RETIRED = 4
-"""The maximum number of replaced runners per version that are still finishing steps. At this limit, a stuck runner
-stays in use.
+"""How many replaced runners per version may still be finishing steps before a stuck runner is no longer replaced.
+
+With a step or memory limit on runners, `MAX_USED_UP` is added to this.
 """
 MAX_USED_UP = 8
-"""How many replaced runners may still be finishing steps before one that reaches its step or memory
-limit stays in use.
-"""
+"""A runner at its step or memory limit is replaced only while fewer than this many replaced ones are still busy."""
 IDLE_TIMEOUT = 30.0
-"""Seconds after which an unused runner for single steps is closed."""
+"""The idle seconds after which a runner other than the shared one is closed."""
 BLAMELESS_AFTER = 1.5
 """If a shared runner has been silent for this many seconds, a step that times out there may have been blocked by
 another.
@@ -156,8 +158,9 @@ class Runners(RunnerGroup):
         return self._policies.setdefault((name, file), policy)
 
     async def execute(self, connection: Connection) -> m.Done:
-        """Execute an attempt in the shared runner, or in one of its own if the step has lost a runner before. This is a
-        `Host`.
+        """Execute an attempt in the shared runner, or in one of its own if the step has lost a runner before.
+
+        Implements `Host`.
         """
         budget, threads = connection.budget, self._settings.threads
         is_alone = bool(budget.runners_lost)
@@ -234,8 +237,9 @@ class Runners(RunnerGroup):
         return answer
 
     async def _ask_patiently(self, runner: RunnerProcess, question: Callable[[int], m.Message], seconds: float) -> Any:
-        """Return a runner's answer, extending the timeout while the runner makes progress. Raises RunnerLost and
-        Overdue.
+        """Send a request to a runner and return its answer. Raises RunnerLost and Overdue.
+
+        While the runner makes progress, the timeout is extended to at most `STRETCH` times `seconds`.
         """
         asked = runner.ask(question)
         timer = ProgressTimer(self._reactor, lambda: activity(runner.pid), seconds, asked.cancel)
@@ -388,8 +392,9 @@ class Runners(RunnerGroup):
             self._retry.cancel()
 
     async def try_import(self, seconds: float) -> str:
-        """Start the shared runner, and return its import error. Return "" on success, or if none is known within
-        `seconds`.
+        """Start the shared runner, and return its import error.
+
+        Return "" on success, if no error is known within `seconds`, or if the worker lacks the resources to start it.
         """
         self._retry_at = float("-inf")
         started = Deferred.fromCoroutine(self._imported())
@@ -415,8 +420,9 @@ class Runners(RunnerGroup):
             budget.set_queued(False, self._reactor.seconds())
 
     async def _started(self, role: str) -> RunnerProcess:
-        """Return the runner in the attribute named `role`, starting it if needed. Wait for its import, which has a
-        deadline.
+        """Return the runner that is stored in the attribute named `role`, once it has imported the code.
+
+        Start one if needed. Raises StepFailed if the import fails or times out.
         """
         while True:
             runner: RunnerProcess | None = getattr(self, role)
@@ -531,8 +537,9 @@ class Runners(RunnerGroup):
 
     @property
     def ends_pool_first(self) -> bool:
-        """True if the pool must exit before the shared runner, which announces the pool's end but
-        cannot wait for it.
+        """True if the process pool must be stopped before the shared runner.
+
+        That runner tells the task framework that the pool has stopped, but cannot wait for the pool by itself.
         """
         return bool(self.manifest and self.manifest.pool)
 

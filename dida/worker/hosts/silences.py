@@ -21,7 +21,7 @@ class Silences:
         self._blames_gevent = False
 
     def note(self, has_green_threads: bool, now: float) -> None:
-        """Note that a runner is replaced because it does not answer."""
+        """Record that a runner is being replaced because it does not answer."""
         self._times.append(now)
         self._blames_gevent = has_green_threads
 

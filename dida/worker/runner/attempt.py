@@ -89,7 +89,7 @@ class Attempt:
         self.coroutine: object = None
         """The step's coroutine, if it runs on the reactor."""
         self.waited_for_threads: Callable[[], float] = float
-        """Returns the seconds for which its calls have waited for a thread of asyncio's default executor."""
+        """Returns the seconds for which the attempt has waited for threads of asyncio's default executor."""
         self._channel = channel
         self._printed = printed
         self._on_error = on_error
@@ -262,8 +262,9 @@ class Attempt:
         return loaded(blobs, input, operator.target.signature.references), previous_output
 
     def _stored(self, operator: Operator, output: object) -> str:
-        """Encode the output, moving a large one to the blob store. An atomic step has done that before its commit.
-        Blocks.
+        """Return the encoded output, moving a large one to the blob store. Blocks.
+
+        An atomic step has already stored its large output, before its commit.
         """
         is_atomic = isinstance(operator.target, Definition) and operator.target.atomic
         return output_of(output if is_atomic else stored(self._link, output))

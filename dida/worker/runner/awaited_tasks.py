@@ -20,7 +20,10 @@ _ATTRIBUTE = "_dida_waits"
 
 
 class _Waits:
-    """A future's edges in the graph. A pending task keeps its waiters alive, so it stays reachable from its step."""
+    """One future's edges in the wait graph: what it awaits, and what awaits it.
+
+    A pending task keeps its waiters alive, so it stays reachable from its step.
+    """
 
     def __init__(self) -> None:
         self.awaited: WeakSet[Future] = WeakSet()

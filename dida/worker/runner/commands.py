@@ -65,8 +65,9 @@ class CommandThread:
             self._waiting.append(command)
 
     def has_ended(self, patience: float) -> bool:
-        """Wait for the command thread to exit, until at most `patience` seconds after its start. Return True if it is
-        gone.
+        """Return True if no command is running.
+
+        First wait for the command thread to exit, but only until `patience` seconds after it started.
         """
         if self._thread is None:
             return True

@@ -51,8 +51,9 @@ class DeferredCalls(StorageCalls, AsyncStorage):
             self.work.cancel()
 
     def close(self) -> None:
-        """Mark the storage closed, but leave pending calls unanswered. If they failed, Twisted would log unhandled
-        errors.
+        """Mark the storage closed, and leave pending calls unanswered.
+
+        Failing them would make Twisted log each error as unhandled.
         """
         self.is_closed = True
 

@@ -31,7 +31,7 @@ from dida.protocols.clock import monotonic, sleep
 T = TypeVar("T")
 
 MAX_SPARE = 1000
-"""The most threads beyond the usual size. They start on demand."""
+"""The maximum number of spare threads, beyond the executor's regular size. They start on demand."""
 STALL_SECONDS = 0.5
 """If none of a task's calls starts or ends for this long, one of its runs may get a spare thread."""
 WATCH_SECONDS = 0.1
@@ -48,8 +48,9 @@ class Caller:
     """True once one of the attempt's calls has started, so that the attempt may be holding a lock."""
     running: int = 0
     spare_call: Future[Any] | None = None
-    """The attempt's latest call in the spare thread that it got after a stall, and may reuse for the rest of the
-    attempt.
+    """The attempt's latest call in a spare thread, or None if it was never granted one.
+
+    A spare thread is granted after a stall, and the attempt may use it until it finishes.
     """
     _queued: set[Future[Any]] = field(factory=set)
     _queued_since: float = 0.0
@@ -195,7 +196,9 @@ class SharedExecutor(ThreadPoolExecutor):
                     return
 
     def relieve_stalls(self, now: float) -> None:
-        """Give a spare thread to one run of each task whose calls have stood still for too long."""
+        """For each task whose calls have made no progress for too long, let one waiting call start in a
+        spare thread.
+        """
         with self._lock:
             for task, calls in list(self._waiting.items()):
                 excess = max(0, self._at_work[task] - self.size)

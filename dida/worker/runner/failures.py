@@ -37,7 +37,7 @@ class UnawaitedCalls(RuntimeError):
 
 
 class CodeLacking(StepFailed):
-    """This worker cannot download or import deployed code. Others have imported it, so the step is passed on."""
+    """This worker cannot download or import a deployment. Other workers could, so the step is passed on to them."""
 
     wait_kind = WaitKind.IMPORT
 

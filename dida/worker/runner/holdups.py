@@ -27,8 +27,9 @@ MAX_NAMED = 8
 _LONG = f"for over {LONG_HOLD:g} s"
 
 Holds = Iterator[tuple[Hashable, str]]
-"""Yields (key, warning) for each shared thing that tasks are waiting for. The key stays the same while
-the wait lasts.
+"""An iterator of (key, warning), one for each shared thing that tasks are waiting for.
+
+The key stays the same while the wait lasts.
 """
 
 

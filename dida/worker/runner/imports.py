@@ -32,7 +32,7 @@ class ImportContext:
         return self._context.copy()
 
     def adopt_current(self) -> None:
-        """Take over the current context, in which an application has been imported."""
+        """Replace the collected variables with those of the current context, in which an application was imported."""
         self._context = copy_context()
 
     def run(self, load: Callable[[], T]) -> T:

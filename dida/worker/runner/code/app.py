@@ -78,9 +78,7 @@ class AppCode:
         self.files: dict[str, str] = {}
         """The operators and flows, each with its file."""
         self.hints: dict[str, str] = {}
-        """Error messages for the functions and classes that somebody may try to run but that are not operators, by
-        name.
-        """
+        """Maps the name of each function or class that is not an operator to the error shown for trying to run it."""
         self._middleware: list[Middleware] = []
         self._abort_hooks: list[AbortHook] = []
         self._deployed = deployed
@@ -133,9 +131,9 @@ class AppCode:
             self._scan(label)
 
     def start(self) -> None:
-        """Tell the framework that this process works for a worker, and add the tasks that it registers then.
+        """Fire the framework's worker start event, and add the tasks that it registers then.
 
-        Raises LoadingError.
+        It does nothing unless the process belongs to a worker. Raises LoadingError.
         """
         if not self._worker[0]:
             return
@@ -406,10 +404,9 @@ class AppCode:
         return hooks
 
     def check_origin(self, name: str, path: str) -> None:
-        """Raise AmbiguousOperator if the caller's `name` is from another file of the project than the loaded operator.
+        """Raise AmbiguousOperator if the caller defines `name` in a different project file than the loaded operator's.
 
-        `path` is the tail of that file's path on the caller's side. A path that matches no file is assumed to be a
-        stub's.
+        `path` is the tail of the caller's file path. If it matches no file here, the caller is assumed to use a stub.
         """
         parts, own = path.lstrip("/").split("/"), "/" + self.files.get(name, "").replace(os.sep, "/")
         for tail in ("/".join(parts[first:]) for first in range(len(parts))) if path.endswith(".py") else ():
@@ -458,7 +455,7 @@ class AppCode:
         return tuple(sorted(filter(is_queue_name, names)))
 
     def warnings(self) -> list[str]:
-        """Return all warnings about the application, such as unsupported settings or state that steps would share.
+        """Return warnings about the application, such as unsupported settings or state that steps would share.
 
         Raises LoadingError.
         """

@@ -62,8 +62,9 @@ def _unread(keywords: Iterable[ast.keyword]) -> set[str | None]:
 
 
 def _readable(function: Function, texts: Mapping[str, str]) -> set[str]:
-    """Return the options that can be read from the source alone. A combination that may be invalid is left to the
-    import.
+    """Return the names of the decorator's placement options, such as `on`, that need no import to be known.
+
+    A combination that may be invalid is left to the import.
     """
     if isinstance(function, ast.AsyncFunctionDef):
         return {"on", "loop"}.intersection(texts)
@@ -71,7 +72,7 @@ def _readable(function: Function, texts: Mapping[str, str]) -> set[str]:
 
 
 def spec_in(options: Mapping[str, str]) -> TaskSpec:
-    """Return the spec for the result of `options_of`. It is complete only if no import could add to it."""
+    """Build a `TaskSpec` from the result of `options_of`. It is marked complete only if no import could add to it."""
     return TaskSpec(
         is_complete=_UNREAD not in options,
         is_flow=options["@"] == "dida.flow",

@@ -53,7 +53,7 @@ class EnvFile:
         return {name: value for name, value in values.items() if value is not None}
 
     def differences(self) -> Iterator[str]:
-        """Yield a warning for each line that Docker Compose reads differently. None of them shows a value."""
+        """Yield a warning for each line that Docker Compose reads differently. The warnings never include a value."""
         earlier: dict[str, str | None] = {}
         for line in self._lines:
             parts = _ASSIGNMENT.fullmatch(line.original.string)

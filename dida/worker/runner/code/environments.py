@@ -35,7 +35,7 @@ from dida.worker.runner.process.interpreter import python_command
 INSTALL_TIMEOUT = 900.0
 """The default of --install-timeout, in seconds."""
 RETRY_AFTER = 30.0
-"""The seconds before a failed installation is retried."""
+"""The seconds after a failed installation during which `prepare` raises its error instead of trying again."""
 MAX_NAMED = 8
 """The most unpinned packages that a warning names."""
 

@@ -190,10 +190,10 @@ def _listed(lines: Sequence[Line], constraints: bool) -> list[Line]:
 
 
 def _are_workspace_members(directory: Path, lines: Sequence[Line]) -> bool:
-    """Return True if the listed directories need each other as members of a uv workspace.
+    """Return True if the local projects in the requirements depend on each other as members of a uv workspace.
 
-    uv would look for the root of that workspace, which is not installed. Without `tool.uv.sources` it takes the
-    members from the list, as pip does.
+    uv would look for the root of that workspace, which is not installed. Without `tool.uv.sources` it takes the members
+    from the list, as pip does.
     """
     listed = set()
     needed = set()

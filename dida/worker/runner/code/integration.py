@@ -31,19 +31,21 @@ class Integration(ABC):
         self.source = name
         """Where the framework finds its tasks, for error messages."""
         self.defaults = Defaults()
-        """The behaviour that the project has chosen. It is known before `set_up` is called."""
+        """The project's `defaults` setting, which selects DIDA's default behaviour. It is set before `set_up` is
+        called.
+        """
         self.runs_periodic_tasks = False
         """The project's `beat` setting. It is set before `set_up` is called."""
         self.has_setup = False
         """True if the project names a `setup` function. It is set before `set_up` is called."""
         self.hints: dict[str, str] = {}
-        """Error messages for wrong names under which somebody may try to run a task, by wrong name."""
+        """Maps each wrong name under which somebody may try to run a task to the error message to show."""
         self.aliases: dict[str, str] = {}
         """Maps a task's `CallInfo.full_name` to the name under which it is listed, where the two differ."""
         self.outbox_methods: tuple[str, ...] = ()
         """The methods that send a task, if `set_up` has found that they go through an outbox."""
         self.lifecycle: Lifecycle | None = None
-        """The receiver of the worker's events. At most one adapter has it."""
+        """The framework's hooks for worker events, such as start and shutdown. At most one adapter has them."""
         _, self._worker_url = worker
         if self._worker_url:
             os.environ.setdefault("DIDA_URL", self._worker_url)  # a task that sends another means this system

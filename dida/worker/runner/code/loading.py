@@ -117,9 +117,11 @@ class OperatorFolder:
     """The files of installed packages in which base classes were looked up."""
     _found: dict[str, tuple[Target, Loader]] = field(factory=dict, init=False)
     _problems: dict[str, str] = field(factory=dict, init=False)
-    """Why `complete` could not import each operator."""
+    """The import error of each operator that failed in the last call of `complete`."""
     _importing: set[str] = field(factory=set, init=False)
-    """The files that `complete` is importing. Another caller sees an entry only if that import has timed out."""
+    """The files that `complete` is importing. Another caller sees an entry only if the wait for that
+    import timed out.
+    """
 
     def __attrs_post_init__(self) -> None:
         self._root = os.path.abspath(self.path)
@@ -174,10 +176,9 @@ class OperatorFolder:
         return sorted(found, key=lambda file: len(file.text.module))
 
     def check_origin(self, name: str, path: str) -> None:
-        """Raise AmbiguousOperator if the caller's `name` is from another file than the one that `find` uses.
+        """Raise AmbiguousOperator if the caller defines `name` in a different file than the one that `find` uses.
 
-        `path` is the tail of that file's path on the caller's side. A path that matches no file is assumed to be a
-        stub's.
+        `path` is the tail of the caller's file path. If it matches no file here, the caller is assumed to use a stub.
         """
         if not path or len(holders := self.holders(name)) < 2:
             return
@@ -289,7 +290,7 @@ class OperatorFolder:
     def complete(self, names: Iterable[str], crashes: Mapping[str, str] = MappingProxyType({})) -> None:
         """Import the named operators from the last scan, so that each spec is complete or has an error.
 
-        `crashes` maps operators whose import kills the process to their error. These are not imported.
+        `crashes` maps operators whose trial import crashed or hung to their error. These are not imported.
         """
         problems = dict(crashes)
         for name in names:
@@ -328,9 +329,9 @@ class OperatorFolder:
         return found
 
     def defined(self) -> list[str]:
-        """Return the names of all classes that `find` would look for, also in files that can't be parsed.
+        """Return the names of all classes and operator functions in the folder, even in files that cannot be parsed.
 
-        They are those of the last scan, so that they agree with `operators`.
+        They come from the last scan, so that they agree with `operators`.
         """
         return [name for file in self._files.values() for name in file.classes]
 

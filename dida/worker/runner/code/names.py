@@ -1,8 +1,8 @@
 """Resolves the names in operator files statically, without executing any file.
 
-A name is followed through imports, re-exports and aliases, in the folder and in installed packages. That distinguishes
-a class that inherits `process_record` from a library's model, without importing the library before the file has
-configured it.
+A name is followed through imports, re-exports and aliases, in the folder and in installed packages. So a class that
+inherits `process_record` can be told apart from, say, a library's model class, without importing the library before the
+file has configured it.
 """
 
 from __future__ import annotations

@@ -111,7 +111,9 @@ class Loader(SourceFileLoader):
         return True
 
     def lacks_none(self) -> bool:
-        """Return True unless the folder has gained a module that this file imports since the file was loaded."""
+        """Return True if every module that this file may import, and that the folder lacked at load time, is still
+        absent.
+        """
         return not any(_has(self._folder, each) for each in self._lacks)
 
     def _owns(self, top: str) -> bool:

@@ -63,8 +63,9 @@ class Class:
     """True for an operator function, or for a class that defines `process_record` itself."""
     bases: tuple[ast.expr, ...]
     engine: str | None = None
-    """The name of the engine that the definition sets as a string literal, else "". None for a class
-    without `engine`.
+    """The `engine` that the definition itself sets, or "" if that is not a string literal.
+
+    Without an `engine`, it is None for a class and "" for a function.
     """
     lines: tuple[int, ...] = ()
     """For a function, the line numbers of all definitions with the same operator name."""
@@ -211,10 +212,9 @@ class Outline:
 
     @cached_property
     def is_imported_ahead(self) -> bool:
-        """True if the file must be imported before any run, because a decorator sets an option such as `queue` or
-        `rate`.
+        """True if the file must be imported before any run, because a decorator sets an option such as `queue`.
 
-        These options matter before a run exists, or to schedulers that never request an import.
+        Such options matter before a run exists, or to schedulers that never request an import.
         """
         return bool(self._given_as("queue", "priority", "rate", "on_failure", "sensitive"))
 

@@ -64,7 +64,7 @@ def _remove_at_exit(folder: str, owner: int) -> None:
 
 
 def remove(folder: str) -> None:
-    """Remove a folder recursively, even a very deeply nested one. Errors are ignored."""
+    """Remove a folder recursively, trying up to ten times in case it is deeply nested. Errors are ignored."""
     for _ in range(10):  # each time some hundred levels are gone
         with suppress(RecursionError, OSError):
             rmtree(folder)

@@ -64,7 +64,7 @@ class Envelope(msgspec.Struct, frozen=True, kw_only=True):
 
     home: Home
     versions: str = ""
-    """The worker's versions."""
+    """The worker's Python, DIDA and protocol versions, as returned by `versions()`."""
 
 
 class Task(Envelope, frozen=True, kw_only=True):
@@ -76,7 +76,7 @@ class Task(Envelope, frozen=True, kw_only=True):
     shared: bool = False
     """True if the process also runs other programs' tasks."""
     code: CodeVersion | None = None
-    """The application or the deployment, which takes the place of `files`."""
+    """The application or deployment to download. If set, it is used instead of `files`."""
     step: Mapping[str, float] = msgspec.field(default_factory=lambda: {"deadline": SPARE})
     """A compatibility field. Without it, a process with protocol 1 could not decode the task and report
     its versions.

@@ -49,7 +49,9 @@ DONE = b"done\n"
 
 
 class ChildLaunch(msgspec.Struct, frozen=True):
-    """What a child reads from standard input. `control` and `dump` are descriptors."""
+    """The startup settings that a child process reads from standard input. `control` and `dump` are
+    file descriptors.
+    """
 
     launch: Launch
     control: int

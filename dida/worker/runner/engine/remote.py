@@ -46,7 +46,10 @@ from dida.worker.runner.programs import watch_programs
 
 
 def look(text: str) -> str:
-    """Probe the worker in `text`, a JSON `Home`. Return why this process cannot execute its steps, or "" if it can."""
+    """Check from an engine's process that it can reach a DIDA worker, and that their versions match.
+
+    `text` is the worker's `Home` as JSON. Return the problem, or "" if there is none.
+    """
     home = decoding.decode(text, type=Home)
     try:
         reply = _introduce(home)
