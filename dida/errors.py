@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 
 E = TypeVar("E", bound="DidaError")
 
-SHOWN = 60
+MAX_QUOTED_CHARACTERS = 60
 """The maximum number of characters of an invalid value that an error message quotes."""
 
 BAD_REQUEST = "bad-request"
@@ -286,5 +286,5 @@ class Damaged(UserError):
 
 
 def shown(word: str) -> str:
-    """Quote an invalid value for an error message, truncated to `SHOWN` characters."""
-    return repr(word if len(word) <= SHOWN else word[:SHOWN] + "…")
+    """Quote an invalid value for an error message, truncated to `MAX_QUOTED_CHARACTERS` characters."""
+    return repr(word if len(word) <= MAX_QUOTED_CHARACTERS else word[:MAX_QUOTED_CHARACTERS] + "…")

@@ -12,7 +12,7 @@ from click.testing import CliRunner
 
 import dida
 from dida.base import private_names
-from dida.base.private_names import TESTED, library_warnings
+from dida.base.private_names import TESTED_VERSIONS, library_warnings
 from dida.celery import private_names as of_celery
 from dida.cli.main import main
 from dida.django import private_names as of_django
@@ -77,12 +77,12 @@ def test_the_list_of_an_adapter_is_complete(adapter):
     assert used - own_words() - OF_PYTHON - listed == set()
 
 
-@pytest.mark.parametrize("library", TESTED)
+@pytest.mark.parametrize("library", TESTED_VERSIONS)
 def test_only_another_major_or_minor_version_is_untested(library, monkeypatch):
     module = pytest.importorskip(library)
     names = [each for each in ALL if each.library == library and not each.since]
     assert library_warnings(names) == [], "once the tests pass with this version, add it to TESTED"
-    major, minor = TESTED[library][1]
+    major, minor = TESTED_VERSIONS[library][1]
     monkeypatch.setattr(module, "__version__", f"{major}.{minor}.99")
     assert library_warnings(names) == []
     for version in (f"{major}.{minor + 1}.0rc1", f"{major + 1}.0"):

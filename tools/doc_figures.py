@@ -6,7 +6,7 @@ unit that the page has chosen:
     1,000<!--scheduler.server.workers.MAX_WORKERS-->      a constant, by its path below `dida`
     120 s<!--scheduler:run-deadline-->                    the default of a node's option
     2 GiB<!--scheduler:history-size*MiB-->                a value that is not in seconds or bytes, times its unit
-    5,000<!--functions.flows.replay.MAX_OPEN*0.5-->       a value times a number, or times another constant
+    5,000<!--functions.flows.replay.MAX_OPEN_WAITS*0.5-->       a value times a number, or times another constant
 """
 
 from __future__ import annotations

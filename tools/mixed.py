@@ -23,7 +23,7 @@ from threading import Event
 
 import dida
 from benchmarks.nodes import resident
-from dida.storage.replication.records.executed import REMEMBERED
+from dida.storage.replication.records.executed import MAX_EXPIRED_SESSIONS
 from tools.bank import ACCOUNTS, TRANSFER, transfer
 from tools.harness import secured
 from tools.harness.systems import DurableSystem, despite_outages
@@ -170,7 +170,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seconds", type=float, default=JUDGED_FROM)
     parser.add_argument("--kill-every", type=float, default=30)
-    parser.add_argument("--warm-up", type=int, default=REMEMBERED, help="runs for each scheduler")
+    parser.add_argument("--warm-up", type=int, default=MAX_EXPIRED_SESSIONS, help="runs for each scheduler")
     options = parser.parse_args()
     if secured.SECURED:
         secured.begin()

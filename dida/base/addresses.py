@@ -23,7 +23,7 @@ HERE = "localhost"
 SERVER_PORT = 10_000
 """The default port for a server that is named without one. Its process-creation service (PCS) listens there."""
 
-MAX_ID = 200
+MAX_NODE_ID_LENGTH = 200
 """The maximum length of a node's id, in characters."""
 
 _URL = re.compile(r"(?:(?:http|tcp)://)?(\[[0-9a-f:.]+\]|[a-z0-9._-]+):([0-9]{1,9})/?", re.IGNORECASE)
@@ -35,8 +35,8 @@ _TRANSIENT_ID = re.compile(r"worker\.[0-9a-f]{16}")
 
 def node_id(text: str) -> str:
     """Validate a node id and return it. Raises UserError unless it is one printable word of a valid length."""
-    if not 0 < len(text) <= MAX_ID or not text.isprintable() or " " in text:
-        raise UserError(f"invalid id {shown(text)}: give one word of at most {MAX_ID} printable characters")
+    if not 0 < len(text) <= MAX_NODE_ID_LENGTH or not text.isprintable() or " " in text:
+        raise UserError(f"invalid id {shown(text)}: give one word of at most {MAX_NODE_ID_LENGTH} printable characters")
     return text
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Mapping
 
-MAX_ARGUMENTS = 2000
+MAX_ARGUMENTS_LENGTH = 2000
 """The maximum length of a formatted argument list, in characters."""
 
 
@@ -17,8 +17,8 @@ def shortened(text: str, limit: int) -> str:
 
 
 def join_arguments(parts: Iterable[str]) -> str:
-    """Join the non-empty parts with commas, in parentheses, and truncate the result to `MAX_ARGUMENTS`."""
-    return shortened(f"({', '.join(filter(None, parts))})", MAX_ARGUMENTS)
+    """Join the non-empty parts with commas, in parentheses, and truncate the result to `MAX_ARGUMENTS_LENGTH`."""
+    return shortened(f"({', '.join(filter(None, parts))})", MAX_ARGUMENTS_LENGTH)
 
 
 def format_arguments(args: Iterable[object], kwargs: Mapping[str, object]) -> str:
@@ -32,7 +32,7 @@ def arguments_in(input: str, form: str) -> str:
     The result is empty if there is no form, or if the input is too long or malformed.
     """
     kind = form.partition(":")[0]
-    if not kind or len(input) > MAX_ARGUMENTS:
+    if not kind or len(input) > MAX_ARGUMENTS_LENGTH:
         return ""
     if kind == "text":
         return format_arguments([input], {})

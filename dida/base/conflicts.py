@@ -16,7 +16,7 @@ OUTDATED = Version(1, MAX_REPLICA)
 """A sentinel version that marks a conflict. It is older than the version of any record."""
 IN_LINE = "in-line"
 """The error code with which a worker aborts an attempt that must queue for records. User code never sees it."""
-MAX_KEYS, MAX_CHARACTERS = 64, 4000
+MAX_KEYS, MAX_TOTAL_KEY_LENGTH = 64, 4000
 """The maximum number and total length of the contended keys that are sent with a step."""
 
 
@@ -26,9 +26,9 @@ def is_conflict(awaited: Mapping[str, Version | None]) -> bool:
 
 
 def fitting_keys(keys: Iterable[str]) -> tuple[str, ...]:
-    """Return the first keys, without duplicates, that fit within `MAX_KEYS` and `MAX_CHARACTERS`."""
+    """Return the first keys, without duplicates, that fit within `MAX_KEYS` and `MAX_TOTAL_KEY_LENGTH`."""
     found: dict[str, None] = {}
-    room = MAX_CHARACTERS
+    room = MAX_TOTAL_KEY_LENGTH
     for key in islice(keys, MAX_KEYS):
         if key not in found and len(key) <= room:
             found[key] = None

@@ -32,7 +32,7 @@ MAX_WITNESSES = 3
 """The maximum number of other nodes that are asked to try an unresponsive address in one round of probes."""
 DELAY_WINDOW = 10.0
 """How long a link is still reported as delaying work after the last delay, in seconds."""
-FORGET_AFTER = 30.0
+STALE_OUTAGE_SECONDS = 30.0
 """How long an address that no node can reach is still probed after the last failed request to it, in seconds."""
 
 
@@ -73,4 +73,4 @@ class LinkOutage(Struct):
 
     def is_stale(self, now: float) -> bool:
         """Return True if probing can stop: the peer seems to be down, and no request to it has failed lately."""
-        return not (self.witness or self.is_broken) and now >= self.failed_at + FORGET_AFTER
+        return not (self.witness or self.is_broken) and now >= self.failed_at + STALE_OUTAGE_SECONDS

@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 
 MASK = "***"
-MAX_SEARCHED = 4000
+MAX_SCANNED_CHARACTERS = 4000
 """The maximum number of characters that `masked_to_fit` scans for the end of a secret."""
 
 _SECRET_PART = re.compile("passw|passphrase|secret|token|signature|credential|cookie|authorization|apikey")
@@ -50,7 +50,7 @@ def masked_to_fit(text: str, limit: int) -> str:
     """
     if len(text) <= limit or masked(text[:limit]) == text[:limit]:
         return text
-    return masked(text[:MAX_SEARCHED]) + ("…" if len(text) > MAX_SEARCHED else "")
+    return masked(text[:MAX_SCANNED_CHARACTERS]) + ("…" if len(text) > MAX_SCANNED_CHARACTERS else "")
 
 
 def _end_of_value(text: str, start: int) -> int:

@@ -6,9 +6,9 @@ from bisect import bisect_left
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
-BOUNDS = (0.001, 0.005, 0.025, 0.1, 0.5, 2.5, 10.0, 60.0)
+BUCKET_BOUNDS = (0.001, 0.005, 0.025, 0.1, 0.5, 2.5, 10.0, 60.0)
 """The default upper bounds of a histogram's buckets, in seconds. One more bucket has no bound."""
-LONG_BOUNDS = tuple(sorted((*BOUNDS, 30.0, 300.0, 900.0, 3600.0, 21_600.0, 86_400.0)))
+LONG_BUCKET_BOUNDS = tuple(sorted((*BUCKET_BOUNDS, 30.0, 300.0, 900.0, 3600.0, 21_600.0, 86_400.0)))
 """The upper bounds of the histogram buckets for the durations of runs and steps, in seconds."""
 
 
@@ -17,7 +17,7 @@ class Durations:
 
     __slots__ = ("bounds", "counts", "total")
 
-    def __init__(self, bounds: tuple[float, ...] = BOUNDS) -> None:
+    def __init__(self, bounds: tuple[float, ...] = BUCKET_BOUNDS) -> None:
         self.bounds = bounds
         self.counts = [0] * (len(bounds) + 1)
         """The number of durations in each bucket."""

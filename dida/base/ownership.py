@@ -108,7 +108,7 @@ def make_new_directory(path: AnyPath, mode: int, owner: Owner | None = None) -> 
         descriptor = os.open(name, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=parent)
         try:
             if not os.listdir(descriptor):  # otherwise another directory may have been renamed into its place
-                _give(descriptor, new_owner, parent, name)
+                _change_owner(descriptor, new_owner, parent, name)
         finally:
             os.close(descriptor)
 
@@ -194,7 +194,7 @@ def _open_or_create(parent: int, name: str, flags: int, mode: int, owner: Owner 
         if owner is not None and owner.uid != 0 and os.lstat(name, dir_fd=parent).st_uid == owner.uid:
             flags &= ~os.O_CREAT  # in a directory like /tmp, fs.protected_regular refuses this flag even to root
         return _open_existing(parent, name, flags, mode)
-    _give(descriptor, owner, parent, name)
+    _change_owner(descriptor, owner, parent, name)
     return descriptor
 
 
@@ -237,7 +237,7 @@ def _open_existing(parent: int, name: str, flags: int, mode: int) -> int:
     return descriptor
 
 
-def _give(descriptor: int, owner: Owner | None, parent: int, name: str) -> None:
+def _change_owner(descriptor: int, owner: Owner | None, parent: int, name: str) -> None:
     """Change the owner of a new file or directory, if possible.
 
     The change is undone if it locks out a root that lacks CAP_DAC_OVERRIDE or CAP_FOWNER.

@@ -26,7 +26,7 @@ NOTHING = frozenset({Permission.NONE})
 UNKNOWN_TOKEN = "unknown token: it may have been revoked, or have expired"  # noqa: S105 - a message
 
 
-OF_PEOPLE = (Permission.ADMIN, Permission.RUNNER, Permission.VIEWER)
+USER_ROLES = (Permission.ADMIN, Permission.RUNNER, Permission.VIEWER)
 """The roles that a user or a client program can have. The other permissions are for nodes."""
 
 

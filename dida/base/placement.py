@@ -19,7 +19,7 @@ from itertools import chain
 
 import mmh3
 
-POINTS = 1024
+POINTS_PER_NAME = 1024
 """The number of virtual nodes for each name on a ring. With it, the shares of 4 names differ by a few per cent."""
 
 
@@ -28,7 +28,7 @@ def _position(text: str) -> int:
 
 
 @lru_cache(maxsize=128)
-def _placed(names: tuple[str, ...], points: int) -> tuple[list[int], list[str]]:
+def _ring_points(names: tuple[str, ...], points: int) -> tuple[list[int], list[str]]:
     """Return the sorted positions on a ring, and the name that owns each.
 
     The result is cached, since the same sets of names recur and hashing takes milliseconds.
@@ -40,9 +40,9 @@ def _placed(names: tuple[str, ...], points: int) -> tuple[list[int], list[str]]:
 class Ring:
     """An immutable consistent-hash ring over the names of nodes, or of groups of nodes."""
 
-    def __init__(self, names: Iterable[str], points: int = POINTS) -> None:
+    def __init__(self, names: Iterable[str], points: int = POINTS_PER_NAME) -> None:
         self.names = tuple(sorted(set(names)))
-        self._positions, self._owners = _placed(self.names, points)
+        self._positions, self._owners = _ring_points(self.names, points)
         self._orders: dict[int, tuple[str, ...]] = {}
         """A cache of the results of `order`, by the index of the key's first point on the ring."""
 

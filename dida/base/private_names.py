@@ -14,7 +14,7 @@ from operator import attrgetter
 from types import CodeType
 from typing import NamedTuple
 
-TESTED = {
+TESTED_VERSIONS = {
     "celery": ((5, 5), (5, 7)),
     "kombu": ((5, 5), (5, 7)),
     "django": ((5, 2), (6, 1)),
@@ -57,10 +57,10 @@ def library_warnings(names: Iterable[PrivateName]) -> list[str]:
     """Return a line for each untested version and each missing name, in the libraries that have been imported."""
     names = [each for each in names if sys.modules.get(each.library) is not None]
     found = []
-    for library in dict.fromkeys(each.library for each in names if each.library in TESTED):
-        oldest, newest = (".".join(map(str, each)) for each in TESTED[library])
+    for library in dict.fromkeys(each.library for each in names if each.library in TESTED_VERSIONS):
+        oldest, newest = (".".join(map(str, each)) for each in TESTED_VERSIONS[library])
         version = _version(library)
-        if version and not TESTED[library][0] <= version <= TESTED[library][1]:
+        if version and not TESTED_VERSIONS[library][0] <= version <= TESTED_VERSIONS[library][1]:
             tested = oldest if oldest == newest else f"{oldest} to {newest}"
             found.append(
                 f"{_title(library)} is untested with this release of DIDA, which is tested with {tested}:"

@@ -14,11 +14,11 @@ from dida.base.disk_space import is_nearly_full
 from dida.base.file_modes import private
 from dida.base.fsync import sync_file, sync_folder, sync_parents
 from dida.base.ownership import is_root, make_directory, make_empty_file, open_file
-from dida.blobs.references import SETTING
+from dida.blobs.references import BLOB_SETTING_ADVICE
 from dida.blobs.stalls import stalls
 from dida.errors import StorageFull, Unavailable
 
-PARTIAL = "partial-"
+PARTIAL_PREFIX = "partial-"
 """The name prefix of files that are still being written."""
 MARKER = "dida-blobs"
 """The name of the file with a blob directory's random id.
@@ -27,7 +27,7 @@ A process compares the id to verify that it sees the same directory as the sched
 """
 LAST_STORE = "blob-store"
 """The name of the file in a scheduler's data directory that holds the path of the blob store it last used."""
-HEADROOM = 256 * 2**20
+HEADROOM_BYTES = 256 * 2**20
 """The bytes of disk space that blobs must leave free, or a quarter of the disk if that is less.
 
 Records and logs often share the disk.
@@ -37,9 +37,9 @@ SPARE_INODES = 10_000
 
 Small blobs use up inodes first, and the garbage collection needs a free one to delete a blob.
 """
-PIECE = 4 * 2**20
+IO_CHUNK_BYTES = 4 * 2**20
 """The chunk size of writes and streamed reads, in bytes. Free space is checked before each chunk is written."""
-RESOLUTION = 1.0
+MTIME_RESOLUTION_SECONDS = 1.0
 """The maximum number of seconds by which a backend rounds a file's modification time down."""
 
 
@@ -107,7 +107,7 @@ def prepare_directory(path: str) -> str:
         make_directory(path, parents=True)
         if not os.path.exists(marker := os.path.join(path, MARKER)):
             sync_parents(path)
-            directory.write(name := PARTIAL + os.urandom(8).hex(), os.urandom(8).hex().encode())
+            directory.write(name := PARTIAL_PREFIX + os.urandom(8).hex(), os.urandom(8).hex().encode())
             try:
                 os.link(os.path.join(path, name), marker)  # of several schedulers, the first one wins
             except FileExistsError:
@@ -141,7 +141,7 @@ def check_same_store(data: str, place: str) -> None:
 
 def _headroom(space: os.statvfs_result) -> int:
     """Return how many bytes blobs must leave free on a file system, or 0 if it reports no size."""
-    return min(HEADROOM, space.f_blocks * space.f_frsize // 4)
+    return min(HEADROOM_BYTES, space.f_blocks * space.f_frsize // 4)
 
 
 class Directory:
@@ -176,7 +176,7 @@ class Directory:
             restored = "; if you have just restored it, run dida restart" * bool(found)
             raise Unavailable(
                 f"this machine does not see the blob store {self.where}: mount that directory here, connect"
-                f" through the gateway, or {SETTING} to an object store{restored}"
+                f" through the gateway, or {BLOB_SETTING_ADVICE} to an object store{restored}"
             )
 
     @contextmanager
@@ -224,7 +224,7 @@ class Directory:
     @contextmanager
     def draft(self) -> Iterator[Draft]:
         with self.errors():
-            path = self._path(PARTIAL + os.urandom(8).hex())
+            path = self._path(PARTIAL_PREFIX + os.urandom(8).hex())
             file = open(path, "xb", opener=self._opener or open_file)  # noqa: SIM115 - closing it may fail too
         try:
             with self.noted():
@@ -310,7 +310,7 @@ class _NotedFile(io.FileIO):
         self._directory = directory
 
     def readinto(self, buffer: Any, /) -> int | None:
-        piece = memoryview(buffer).cast("B")[:PIECE]
+        piece = memoryview(buffer).cast("B")[:IO_CHUNK_BYTES]
         with self._directory.noted(len(piece)):
             return super().readinto(piece)
 
@@ -327,10 +327,10 @@ class _Draft:
 
     def write(self, data: bytes, /) -> None:
         with self._directory.errors():
-            for start in range(0, len(data), PIECE):
-                stalls.on_progress(min(PIECE, len(data) - start))
+            for start in range(0, len(data), IO_CHUNK_BYTES):
+                stalls.on_progress(min(IO_CHUNK_BYTES, len(data) - start))
                 self._directory.check_room(len(data) - start)
-                self._file.write(memoryview(data)[start : start + PIECE])
+                self._file.write(memoryview(data)[start : start + IO_CHUNK_BYTES])
 
     def commit(self, name: str) -> None:
         with self._directory.errors():

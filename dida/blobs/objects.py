@@ -28,9 +28,9 @@ from time import monotonic, sleep, time  # noqa: TID251 - dida.protocols.clock i
 from typing import IO, TYPE_CHECKING, BinaryIO
 
 from dida.base.text import escape_controls
-from dida.blobs.files import PARTIAL, RESOLUTION, Draft
+from dida.blobs.files import MTIME_RESOLUTION_SECONDS, PARTIAL_PREFIX, Draft
 from dida.blobs.forking import outside_parent
-from dida.blobs.ranges import RANGE, SLOWEST, RangeReader
+from dida.blobs.ranges import MAX_RANGE_BYTES, MIN_BYTES_PER_SECOND, RangeReader
 from dida.blobs.s3_errors import is_transient, needs_checksum, reason
 from dida.errors import StorageFull, Unavailable, UserError
 
@@ -51,9 +51,9 @@ MAX_RETRIES = 20
 FIRST_PAUSE = 0.25
 MAX_PAUSE = 2.0
 """The longest pause between two attempts at a request, in seconds."""
-RECENT = 2.0
+MIN_REFRESH_SECONDS = 2.0
 """The minimum age of a file's last touch, in seconds, before `refresh` touches the file again."""
-PART = 8 * 2**20
+UPLOAD_PART_BYTES = 8 * 2**20
 """The size in bytes of one part of an upload. Parts are larger if there would be more than MAX_PARTS."""
 MAX_PARTS = 10_000
 CONCURRENT_PARTS = 2
@@ -145,7 +145,7 @@ class Bucket:
                 ' with "spawn", or connect through the gateway'
             )
         try:
-            settings = _timeout(sent + received), retry_timeout, sent > SLOWEST, self._sends_checksums
+            settings = _timeout(sent + received), retry_timeout, sent > MIN_BYTES_PER_SECOND, self._sends_checksums
             if settings not in self._stores:
                 self._stores[settings] = self._connect(*settings)
             yield self._stores[settings]
@@ -165,8 +165,8 @@ class Bucket:
     @outside_parent
     def upload(self, name: str, source: IO[bytes] | bytes, size: int) -> None:
         """Create or replace an object, a few parts at a time."""
-        if size > PART:
-            self._put_parts(name, source, max(PART, size // MAX_PARTS + 1))
+        if size > UPLOAD_PART_BYTES:
+            self._put_parts(name, source, max(UPLOAD_PART_BYTES, size // MAX_PARTS + 1))
         else:
             with _temporary_errors():
                 data = source if isinstance(source, bytes) else source.read()
@@ -237,7 +237,7 @@ class Bucket:
     @outside_parent
     def refresh(self, name: str) -> None:
         with self._client(None) as client:
-            if not 0 <= time() - _touched(client, name) < RECENT:
+            if not 0 <= time() - _touched(client, name) < MIN_REFRESH_SECONDS:
                 client.put(name, _stamp())
 
     @outside_parent
@@ -260,7 +260,7 @@ class Bucket:
 
     @outside_parent
     def _range(self, name: str, start: int, end: int) -> bytes:
-        with self._client(RETRY_TIMEOUT, received=RANGE) as client:
+        with self._client(RETRY_TIMEOUT, received=MAX_RANGE_BYTES) as client:
             return bytes(client.get_range(name, start=start, end=end))
 
     @outside_parent
@@ -274,7 +274,9 @@ class Bucket:
         with self._client(RETRY_TIMEOUT) as client:
             found = client.list_with_delimiter()["objects"]
         # No draft is in the bucket, so an object that is named like one is somebody else's.
-        return {it["path"]: it["last_modified"].timestamp() for it in found if not it["path"].startswith(PARTIAL)}
+        return {
+            it["path"]: it["last_modified"].timestamp() for it in found if not it["path"].startswith(PARTIAL_PREFIX)
+        }
 
     def sizes(self) -> Iterator[tuple[str, int]]:
         with self._client(RETRY_TIMEOUT) as client:
@@ -298,9 +300,9 @@ def _timeout(size: int) -> timedelta:
 
     The size is rounded up to a power of two, because each distinct timeout needs its own client.
     """
-    if size <= SLOWEST:
+    if size <= MIN_BYTES_PER_SECOND:
         return REQUEST_TIMEOUT
-    return REQUEST_TIMEOUT + timedelta(seconds=2 ** (size - 1).bit_length() / SLOWEST)
+    return REQUEST_TIMEOUT + timedelta(seconds=2 ** (size - 1).bit_length() / MIN_BYTES_PER_SECOND)
 
 
 def _stamp() -> bytes:
@@ -312,7 +314,7 @@ def _touched(client: S3Store, name: str) -> float:
         found = client.get(name)
     except FileNotFoundError:
         return 0.0
-    latest = found.meta["last_modified"].timestamp() + RESOLUTION
+    latest = found.meta["last_modified"].timestamp() + MTIME_RESOLUTION_SECONDS
     try:
         return float(bytes(found.bytes()))
     except ValueError:  # release 0.3 writes empty objects

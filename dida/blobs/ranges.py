@@ -6,9 +6,9 @@ import io
 from collections.abc import Callable
 from typing import Any
 
-RANGE = 4 * 2**20
+MAX_RANGE_BYTES = 4 * 2**20
 """The maximum number of bytes that one request fetches, which is also the size of the stream's buffer."""
-SLOWEST = 16 * 1024
+MIN_BYTES_PER_SECOND = 16 * 1024
 """The lowest transfer rate that timeouts allow for, in bytes per second."""
 
 
@@ -39,7 +39,7 @@ class RangeReader(io.RawIOBase):
         if self._position >= self._size:
             return 0
         if not 0 <= self._position - self._start < len(self._held):
-            self._held = self._fetch(self._position, min(self._position + RANGE, self._size))
+            self._held = self._fetch(self._position, min(self._position + MAX_RANGE_BYTES, self._size))
             self._start = self._position
         data = memoryview(self._held)[self._position - self._start :][: len(buffer)]
         buffer[: len(data)] = data

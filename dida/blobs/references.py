@@ -23,10 +23,10 @@ MAX_ON_LINE = 960 * 1024
 """The maximum total size in bytes of the inputs and outputs in one protocol message, after JSON escaping."""
 MAX_VALUE = 256 * 2**20
 """The maximum size in bytes of an input or output, which is held in memory, unlike a `dida.Blob`."""
-ESCAPED = 6
+MAX_ESCAPED_CHARACTER_BYTES = 6
 """The maximum number of bytes that one character takes after JSON escaping."""
-SETTING = "set blobs in dida.toml (--blobs of a scheduler)"
-NO_STORE = f"this system has no blob store: {SETTING}, and upgrade any older node"
+BLOB_SETTING_ADVICE = "set blobs in dida.toml (--blobs of a scheduler)"
+NO_STORE = f"this system has no blob store: {BLOB_SETTING_ADVICE}, and upgrade any older node"
 
 _REFERENCE = re.compile(PREFIX + r"(text|bytes|file|kept):([0-9a-f]{64}):(0|[1-9][0-9]{0,17})(?::([0-9a-f]{16}))?")
 
@@ -109,7 +109,7 @@ def pack(text: str, what: str, limit: int = MAX_INLINE, room: int = MAX_ON_LINE)
 
     Too long means over `limit` bytes, or over `room` bytes after JSON escaping. Raises InvalidValue above `MAX_VALUE`.
     """
-    if len(text) <= min(limit, room) // ESCAPED and not text.startswith(PREFIX):
+    if len(text) <= min(limit, room) // MAX_ESCAPED_CHARACTER_BYTES and not text.startswith(PREFIX):
         return text
     if isinstance(text, Packed) and value_reference(text):
         return text

@@ -15,14 +15,14 @@ from time import monotonic
 
 STALL_SECONDS = 20.0
 """How long a call may make no progress before it counts as stalled. It gets extra time for the bytes it moves."""
-SLOWEST = 2**20
+MIN_DISK_BYTES_PER_SECOND = 2**20
 """The lowest transfer rate that is expected of a call, in bytes per second."""
 LINGER_SECONDS = 30.0
 """How long a child process's stalls are still reported after it has exited.
 
 That bridges the gap between a timeout ending one stuck child and the next child reporting the stall.
 """
-LOOK_INTERVAL = 1.0
+STALL_CHECK_INTERVAL = 1.0
 
 
 class Stalls:
@@ -46,7 +46,7 @@ class Stalls:
             self._start_reporting()
         thread = get_ident()
         outer = self._calls.get(thread)
-        self._calls[thread] = store, monotonic() + STALL_SECONDS + size / SLOWEST
+        self._calls[thread] = store, monotonic() + STALL_SECONDS + size / MIN_DISK_BYTES_PER_SECOND
         try:
             yield
         finally:
@@ -57,7 +57,7 @@ class Stalls:
     def on_progress(self, size: int = 0) -> None:
         """Restart the stall timer of this thread's call, allowing for the `size` bytes that it transfers next."""
         if (call := self._calls.get(thread := get_ident())) is not None:
-            self._calls[thread] = call[0], monotonic() + STALL_SECONDS + size / SLOWEST
+            self._calls[thread] = call[0], monotonic() + STALL_SECONDS + size / MIN_DISK_BYTES_PER_SECOND
 
     def stalled(self) -> list[str]:
         """Return the stores on which a call is stuck, here or in a child."""
@@ -91,7 +91,7 @@ class Stalls:
     def _keep_reporting(self, report: Callable[[list[str]], None]) -> None:
         reported: list[str] = []
         pause = Event()
-        while not pause.wait(LOOK_INTERVAL):
+        while not pause.wait(STALL_CHECK_INTERVAL):
             if (stores := self.stalled()) != reported:
                 report(reported := stores)
 

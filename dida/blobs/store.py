@@ -44,8 +44,8 @@ DOOMED_SECONDS = 60.0
 
 Until then, writers of that blob wait for the sweep.
 """
-POLL = 0.25
-HOLD = "dida-backup-"
+SWEEP_POLL_SECONDS = 0.25
+BACKUP_HOLD_PREFIX = "dida-backup-"
 """The name prefix of the file by which a running backup prevents all deletions of blobs."""
 HOLD_SECONDS = 180.0
 """The age at which the file by which a backup blocks the deletion of blobs counts as abandoned."""
@@ -140,8 +140,8 @@ class FileStore(BlobStore):
         if doomed is None:
             return
         now = self.files.modified(digest + LEASE) or doomed  # by the same clock as the marker
-        for _ in range(round((DOOMED_SECONDS - max(now - doomed, 0.0)) / POLL)):
-            Event().wait(POLL)
+        for _ in range(round((DOOMED_SECONDS - max(now - doomed, 0.0)) / SWEEP_POLL_SECONDS)):
+            Event().wait(SWEEP_POLL_SECONDS)
             if self.files.modified(digest + DOOMED) is None:
                 self.files.touch(digest + LEASE)  # the sweep may have deleted it too
                 if self.files.modified(digest + DOOMED) is None:

@@ -11,11 +11,11 @@ import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 
-from dida.blobs.files import PARTIAL, RESOLUTION, Files
-from dida.blobs.store import DOOMED, DOOMED_SECONDS, HOLD, HOLD_SECONDS, KEPT, LEASE, PARTS
+from dida.blobs.files import MTIME_RESOLUTION_SECONDS, PARTIAL_PREFIX, Files
+from dida.blobs.store import BACKUP_HOLD_PREFIX, DOOMED, DOOMED_SECONDS, HOLD_SECONDS, KEPT, LEASE, PARTS
 from dida.errors import DidaError
 
-RENEWAL = 0.25
+LEASE_RENEWAL_FRACTION = 0.25
 """The fraction of the grace period after which the lease of a blob in use is renewed."""
 MIN_PARTIAL_AGE = 60.0
 """The minimum number of seconds without progress before an unfinished upload is deleted, whatever the grace period."""
@@ -55,19 +55,19 @@ def sweep(
     """
     times, problems = files.listing(), _Problems()
     for digest in (live := _with_parts(files, named, times)):
-        if digest in times and times.get(digest + LEASE, 0.0) < now - RENEWAL * grace:
+        if digest in times and times.get(digest + LEASE, 0.0) < now - LEASE_RENEWAL_FRACTION * grace:
             with problems.deferred():
                 files.touch(digest + LEASE)
     if not delete:
         problems.raise_first()
         return 0
     for name, when in times.items():
-        abandoned = name.startswith(PARTIAL) and when < now - max(grace, MIN_PARTIAL_AGE)
-        abandoned |= name.startswith(HOLD) and when < now - HOLD_SECONDS
+        abandoned = name.startswith(PARTIAL_PREFIX) and when < now - max(grace, MIN_PARTIAL_AGE)
+        abandoned |= name.startswith(BACKUP_HOLD_PREFIX) and when < now - HOLD_SECONDS
         if abandoned or (name.endswith(DOOMED) and _OF_BLOB.match(name) and when < now - DOOMED_SECONDS):
             with problems.deferred():
                 files.delete(name)
-    expiry = now - (1 + RENEWAL) * grace
+    expiry = now - (1 + LEASE_RENEWAL_FRACTION) * grace
     live |= _with_parts(files, spared, times)
     expiries = dict.fromkeys((name[:64] for name in times if _OF_BLOB.match(name)), expiry)
     return _delete(files, times, live, expiries, problems)
@@ -87,7 +87,7 @@ def clock_lead(files: Files, wall: Callable[[], float]) -> float:
     files.touch(name)
     theirs = files.modified(name) or before
     files.delete(name)
-    return theirs + RESOLUTION - before
+    return theirs + MTIME_RESOLUTION_SECONDS - before
 
 
 def erase(files: Files, used: Mapping[str, float], named: Collection[str], lead: float = 0.0) -> int:
@@ -120,7 +120,7 @@ def _delete(
     def is_fresh(digest: str) -> bool:
         return digest not in expiries or max(times.get(digest + end, 0.0) for end in ("", LEASE)) > expiries[digest]
 
-    if any(name.startswith(HOLD) for name in times):  # a backup is being made
+    if any(name.startswith(BACKUP_HOLD_PREFIX) for name in times):  # a backup is being made
         expiries = {}
     wholes = (name.removesuffix(PARTS) for name in times if name.endswith(PARTS))
     spared = live | _with_parts(files, filter(is_fresh, wholes), times)

@@ -16,14 +16,14 @@ from typing import Any, BinaryIO, TypeVar, cast
 
 from dida.blobs.files import Draft, Files
 from dida.blobs.reader import CHUNK
-from dida.blobs.stalls import SLOWEST
+from dida.blobs.stalls import MIN_DISK_BYTES_PER_SECOND
 from dida.errors import Unavailable
 
 T = TypeVar("T")
 
 TIMEOUT = 30.0
 """The timeout of one call, in seconds. A call gets extra time for the bytes that it transfers."""
-MAX_STUCK = 8
+MAX_STUCK_THREADS = 8
 """The maximum number of threads stuck in calls that timed out. At the limit, new calls fail at once."""
 
 
@@ -48,12 +48,12 @@ class TimedFiles:
             except BaseException as problem:  # noqa: BLE001 - the caller raises it
                 result.set_exception(problem)
 
-        if sum(each.is_alive() for each in self._stuck) < MAX_STUCK:
+        if sum(each.is_alive() for each in self._stuck) < MAX_STUCK_THREADS:
             try:
                 (thread := Thread(target=run, daemon=True)).start()
             except RuntimeError:  # there are no threads left, or the interpreter is shutting down
                 return work()
-            if wait([result], TIMEOUT + size / SLOWEST).done:
+            if wait([result], TIMEOUT + size / MIN_DISK_BYTES_PER_SECOND).done:
                 return result.result()
             self._stuck = [*filter(Thread.is_alive, self._stuck), thread]
         raise Unavailable(f"the blob store {self.where} does not answer: check its mount")
@@ -66,7 +66,7 @@ class TimedFiles:
             yield _Draft(self, draft)
         finally:
             if any(each.is_alive() for each in self._stuck):
-                _leave_behind(stack.close)
+                _close_in_background(stack.close)
             else:
                 with suppress(Unavailable):  # the sweep removes what is left
                     self.call(stack.close)
@@ -104,7 +104,7 @@ class TimedFiles:
         self.call(partial(self._files.delete, name))
 
 
-def _leave_behind(close: Callable[[], object]) -> None:
+def _close_in_background(close: Callable[[], object]) -> None:
     """Close a file in a background thread, since closing waits for a hung mount and for other calls on the file."""
 
     def run() -> None:
@@ -166,7 +166,7 @@ class _Reader:
         return data
 
     def close(self) -> None:
-        _leave_behind(self._source.close)
+        _close_in_background(self._source.close)
 
     def __enter__(self) -> _Reader:
         return self

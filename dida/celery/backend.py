@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from dida.celery.chords import Chord
 
 Meta = dict[str, Any]
-LONGEST_WAIT = 1.0
+LONG_POLL_SECONDS = 1.0
 """The maximum duration of one long poll for results, in seconds. `on_interval` is called after each poll."""
 
 
@@ -127,7 +127,7 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         if max_iterations:
             ends = min(ends, monotonic() + (max_iterations - 1) * (interval or 0.5))
         while known:
-            wait = min(max(0.0, ends - monotonic()), LONGEST_WAIT)
+            wait = min(max(0.0, ends - monotonic()), LONG_POLL_SECONDS)
             pending = len(known)
             with waiting_for((ids[key] for key in known), None if ends == inf else max(0.0, ends - monotonic())):
                 changes = self.store.changes(dict(islice(known.items(), MAX_KEYS)), wait, ends)

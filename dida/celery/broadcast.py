@@ -18,9 +18,9 @@ from dida.client.sending.shared import Destination
 from dida.client.sync import Client
 from dida.errors import UNKNOWN_VERB, DidaError
 from dida.protocols.clock import monotonic
-from dida.protocols.wire.control import MAX_JSON, MAX_WAIT, Broadcast, CollectReplies
+from dida.protocols.wire.control import MAX_JSON_CHARACTERS, MAX_WAIT, Broadcast, CollectReplies
 
-LONGEST_WAIT = 600.0
+DEFAULT_REPLY_TIMEOUT = 600.0
 """The seconds for which a caller without a timeout waits for the next reply."""
 
 _logger = get_logger("kombu.transport.dida")
@@ -55,7 +55,7 @@ class AwaitedReplies(Replies):
                 self._ready[name] = (errors or replies)[0]
 
     def take(self, timeout: float | None) -> dict[str, Any]:
-        ends = monotonic() + (LONGEST_WAIT if timeout is None else timeout)
+        ends = monotonic() + (DEFAULT_REPLY_TIMEOUT if timeout is None else timeout)
         while self._groups and not self._ready:
             wait = min(MAX_WAIT, max(0.0, ends - monotonic()))
             with connected(self._destination, "collect the replies to a command", wait) as client:
@@ -71,8 +71,8 @@ def encoded_arguments(name: str, arguments: Mapping[str, Any]) -> str:
         text: str = json.dumps(arguments)
     except (TypeError, ValueError) as problem:
         raise EncodeError(f"the arguments of the command {name} must be JSON: {problem}") from None
-    if len(text) > MAX_JSON:
-        raise EncodeError(f"the arguments of the command {name} exceed {MAX_JSON:,} characters: send less")
+    if len(text) > MAX_JSON_CHARACTERS:
+        raise EncodeError(f"the arguments of the command {name} exceed {MAX_JSON_CHARACTERS:,} characters: send less")
     return text
 
 

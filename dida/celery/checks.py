@@ -26,7 +26,7 @@ from dida.functions.signature import signature_of
 from dida.protocols.wire.declarations import is_queue_name
 from dida.protocols.wire.defaults import LATEST
 
-MAX_NAMED = 3
+MAX_NAMED_TASKS = 3
 """The maximum number of task names in one warning."""
 _QUEUE_LIMITS = ("expires", "message_ttl", "max_length", "max_length_bytes")
 
@@ -207,8 +207,8 @@ def _pool(app: Any, tasks: list[Any]) -> Iterator[str]:
 
 
 def _named(tasks: list[Any]) -> str:
-    names = ", ".join(task.name for task in tasks[:MAX_NAMED])
-    return f"{names} and {len(tasks) - MAX_NAMED} more" if len(tasks) > MAX_NAMED else names
+    names = ", ".join(task.name for task in tasks[:MAX_NAMED_TASKS])
+    return f"{names} and {len(tasks) - MAX_NAMED_TASKS} more" if len(tasks) > MAX_NAMED_TASKS else names
 
 
 def pickle_advice(app: Any) -> list[str]:

@@ -27,10 +27,10 @@ from dida.celery.sensitive import with_values_of_others
 from dida.celery.store import MAX_GROUP_KEY as MAX_GROUP_KEY
 from dida.celery.store import GroupsFull, ResultStore, Value, short_key
 
-COMPLETE = 2**32
+COMPLETE_WEIGHT = 2**32
 """The sum of weights at which a chord is complete.
 
-Each finished header task adds 1, and the entry that records the chord's size adds `COMPLETE - size`.
+Each finished header task adds 1, and the entry that records the chord's size adds `COMPLETE_WEIGHT - size`.
 """
 SIZE = "~size"
 """The name of the entry that records a chord's size.
@@ -86,7 +86,7 @@ class Chord:
         `key` is the body's idempotency key, by default a new one.
         """
         try:
-            self._put(SIZE, key or uuid4().hex, COMPLETE - size, finality="sealed")
+            self._put(SIZE, key or uuid4().hex, COMPLETE_WEIGHT - size, finality="sealed")
         except GroupsFull:
             if not key:  # a worker, which has got the key from the sender, tries again
                 self._abandon()
@@ -99,7 +99,7 @@ class Chord:
     def on_part(self, request: Any, state: str, result: Any) -> None:
         """Record the outcome of a header task, and complete the chord if it was the last."""
         backend = self._backend
-        index = COMPLETE if request.group_index is None else request.group_index
+        index = COMPLETE_WEIGHT if request.group_index is None else request.group_index
         outcome = backend.encode([request.id, state, backend.encode_result(result, state)])
         finality = "sealed" if state == states.SUCCESS else "finished"
         name = f"task/{index:012}/{request.id}"
@@ -111,7 +111,7 @@ class Chord:
                 backend.chord_error_from_stack(self._body(request), ChordError(f"The chord is too large: {problem}"))
             self._abandon()
             return
-        if weight not in (0, COMPLETE):  # a closed group weighs nothing
+        if weight not in (0, COMPLETE_WEIGHT):  # a closed group weighs nothing
             return
         parts = self._store.parts(self._group, self._on_sensitive) if weight else {}
         if SIZE in parts:

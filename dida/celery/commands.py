@@ -10,7 +10,7 @@ from typing import Any
 from celery.utils.collections import AttributeDict
 from kombu.utils import json
 
-ANSWERED = (
+ANSWERED_COMMANDS = (
     *("revoke", "terminate", "revoked", "ping", "registered", "stats", "active_queues"),
     *("active", "reserved", "scheduled", "query_task"),
 )
@@ -55,7 +55,7 @@ def runs_on_workers(name: str) -> bool:
     Of the commands that DIDA answers, an application may replace only `ping`. The others would look for tasks in the
     memory of Celery's worker, and so `revoke` would do nothing.
     """
-    if name in ANSWERED and name != "ping":
+    if name in ANSWERED_COMMANDS and name != "ping":
         return False
     return not _is_built_in(_registry().get(name))
 
@@ -68,10 +68,10 @@ def replaced_in_vain() -> list[str]:
 
 def refusal(name: str) -> str:
     """Return why a command is refused, or an empty string if it is not."""
-    if name in ANSWERED or runs_on_workers(name):
+    if name in ANSWERED_COMMANDS or runs_on_workers(name):
         return ""
     real_name = _registry()[name].__name__
-    counterpart = real_name if real_name in ANSWERED else COUNTERPARTS.get(real_name, "a command of your own")
+    counterpart = real_name if real_name in ANSWERED_COMMANDS else COUNTERPARTS.get(real_name, "a command of your own")
     return f"DIDA does not support Celery's command {name}: use {counterpart}"
 
 

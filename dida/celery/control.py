@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from dida.celery.broadcast import broadcast, encoded_arguments
 from dida.celery.client import connected
 from dida.celery.commands import refusal, run_command, runs_on_workers
-from dida.celery.message import EPILOGUE, MAX_TAG, PREFIX, TaskMessage, operator_name
+from dida.celery.message import EPILOGUE, MAX_TAG_LENGTH, PREFIX, TaskMessage, operator_name
 from dida.celery.nodes import Node, addressed, find_nodes
 from dida.celery.replies import Replies
 from dida.celery.replies import Unsupported as Unsupported
@@ -41,7 +41,7 @@ MAX_RESERVED = 10_000
 """The maximum number of tasks that `inspect reserved` lists. Celery also shows only the head of a queue."""
 ATTRIBUTES = ("exchange", "routing_key", "rate_limit")
 """The task attributes that `inspect registered` shows by default."""
-ABOUT_TASKS = ("revoke", "terminate", "registered", "active", "reserved", "scheduled", "query_task")
+TASK_COMMANDS = ("revoke", "terminate", "registered", "active", "reserved", "scheduled", "query_task")
 """The commands that are answered for every worker.
 
 The others, on which health checks rely, are answered only for workers that have the Celery application.
@@ -60,7 +60,7 @@ def answer(destination: Destination, command: Mapping[str, Any], applications: S
     is_selective = command.get("destination") or command.get("pattern")
     with connected(destination, f"send the command {name}") as client:
         nodes = find_nodes(client, name == "stats") if text or is_selective or "ticket" in command else []
-        groups = addressed([node for node in nodes if node.has_application or name in ABOUT_TASKS], command)
+        groups = addressed([node for node in nodes if node.has_application or name in TASK_COMMANDS], command)
         if name in ("revoke", "terminate") and (groups or not is_selective):
             outcome = _revoke(client, arguments, name == "terminate" or bool(arguments.get("terminate")), applications)
             return Replies({each: {"ok": outcome} for each in groups})
@@ -171,7 +171,7 @@ def _revoked(client: Client) -> list[str]:
 
 
 def _task_ids(given: Any) -> tuple[str, ...]:
-    return tuple(str(id)[:MAX_TAG] for id in maybe_list(given) or () if id)
+    return tuple(str(id)[:MAX_TAG_LENGTH] for id in maybe_list(given) or () if id)
 
 
 def _revoke(client: Client, arguments: Mapping[str, Any], terminate: bool, applications: Sequence[Any]) -> str:

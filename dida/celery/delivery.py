@@ -58,7 +58,7 @@ from dida.protocols.wire.runs import Continuation
 from dida.worker.core.effects import StepFailed
 from dida.worker.runner.quoted_errors import without_quoted_errors
 
-MAX_SHOWN = 16_384
+MAX_SHOWN_RESULT_LENGTH = 16_384
 """The maximum length of a JSON result that is stored whole as its run's output, in characters.
 
 A longer one is replaced by a short `repr`, unless a direct caller needs the result.
@@ -297,7 +297,7 @@ class Delivery:
             self._continue(message, 0.0, why)
         if isinstance(problem, Ignore):
             if STAMP in message.properties:
-                self._continue(message, replacements.FIRST_LOOK, replacements.WAITING)
+                self._continue(message, replacements.FIRST_POLL_SECONDS, replacements.WAITING)
             if problem.args == ("Replaced by new task",):
                 return "null"
             if not replacements.is_last(message):
@@ -374,6 +374,6 @@ def _loss(description: str) -> Outcome:
 
 def _shown(value: object) -> str:
     with suppress(Exception):  # encoding may run the application's code
-        if len(text := json.dumps(value)) <= MAX_SHOWN:
+        if len(text := json.dumps(value)) <= MAX_SHOWN_RESULT_LENGTH:
             return str(text)
     return str(json.dumps(saferepr(value, 1024)))

@@ -36,7 +36,7 @@ from dida.functions.context import Context, link_of_context
 from dida.functions.link import on_task_error
 from dida.functions.retry import Unsettled
 from dida.functions.texts import is_debugger_exit
-from dida.protocols.wire.results import MAX_WITH_OUTCOME, PutResult
+from dida.protocols.wire.results import MAX_CHARACTERS_WITH_OUTCOME, PutResult
 from dida.protocols.wire.runs import SENT_BY
 from dida.worker.runner.debugger import reset_debugger
 
@@ -248,7 +248,7 @@ class Ending:
         if self._is_marking:
             return request  # whoever has the decided outcome may store it
         is_success = self.has_entered and not self._is_in_body and request.finality == "sealed"
-        if is_success and self.outcome is None and len(request.value or "") <= MAX_WITH_OUTCOME:
+        if is_success and self.outcome is None and len(request.value or "") <= MAX_CHARACTERS_WITH_OUTCOME:
             self._link.result = request
             return None
         return replace(request, attempt=identity)

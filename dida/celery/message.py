@@ -25,7 +25,7 @@ PREFIX = '{"celery_headers":'
 """The prefix that identifies a run's input as a Celery message."""
 EPILOGUE = "dida.celery.record_ending"
 """The name of the operator that tells Celery about a cancelled or lost task."""
-MAX_TAG = 200
+MAX_TAG_LENGTH = 200
 """The maximum number of characters of a task's id in its run's tag."""
 
 

@@ -22,7 +22,7 @@ from dida.functions.origin import sql_body
 if TYPE_CHECKING:
     from dida.sql.envelope import Envelope
 
-HELD = (
+UNCOMMITTED_TASK_MESSAGE = (
     "the task {} cannot start before this transaction commits, because its outbox row is part of it:"
     " wait for the result after the commit"
 )
@@ -96,7 +96,7 @@ def _unless_held(wait: Callable[..., Any]) -> Callable[..., Any]:
         databases = declared_databases()
         for id in _awaited_tasks(result):
             if any(database.holds(id) for database in databases):
-                raise (ResultTimeout if timeout else RuntimeError)(HELD.format(id))
+                raise (ResultTimeout if timeout else RuntimeError)(UNCOMMITTED_TASK_MESSAGE.format(id))
         return wait(result, timeout, *args, **kwargs)
 
     return guarded

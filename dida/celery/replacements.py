@@ -16,10 +16,10 @@ from dida.functions.context import Context
 from dida.functions.retry import Retry
 from dida.worker.core.effects import StepFailed
 
-FIRST_LOOK = 0.05
-LONGEST_PAUSE = 30.0
+FIRST_POLL_SECONDS = 0.05
+MAX_POLL_SECONDS = 30.0
 """The maximum seconds between two polls for a replacement's outcome. Each pause is a fifth longer than the last."""
-KEPT_FOR = 7 * 86_400.0
+OUTCOME_TTL_SECONDS = 7 * 86_400.0
 WAITING = "is waiting for the tasks that have replaced it"
 
 
@@ -45,7 +45,7 @@ def outcome(app: Any, message: TaskMessage, context: Context) -> str:
     """Return the output of the tasks that replaced a direct call. Raises Retry while they run, or StepFailed."""
     found = _load(app, message.properties[STAMP])
     if found is None:
-        raise Retry(round(min(FIRST_LOOK * 1.2 ** min(context.attempt, 100), LONGEST_PAUSE), 2))
+        raise Retry(round(min(FIRST_POLL_SECONDS * 1.2 ** min(context.attempt, 100), MAX_POLL_SECONDS), 2))
     if "output" in found:
         return str(found["output"])
     kind, text = found["error"]
@@ -57,7 +57,7 @@ def outcome(app: Any, message: TaskMessage, context: Context) -> str:
 
 
 def _store(app: Any, stamp: str, outcome: dict[str, Any]) -> None:
-    ResultStore(broker_of(app)).put(stamp, json.dumps(outcome), KEPT_FOR, finality="sealed")
+    ResultStore(broker_of(app)).put(stamp, json.dumps(outcome), OUTCOME_TTL_SECONDS, finality="sealed")
 
 
 def _load(app: Any, stamp: str) -> dict[str, Any] | None:

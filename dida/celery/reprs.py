@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 
-from dida.base.arguments import MAX_ARGUMENTS, join_arguments
+from dida.base.arguments import MAX_ARGUMENTS_LENGTH, join_arguments
 
 _TOKEN = re.compile(r"""'(?P<key>\w+)': |'(?:[^'\\]|\\.)*+'|"(?:[^"\\]|\\.)*+"|(?P<open>[(\[{])|(?P<close>[)\]}])""")
 
@@ -20,7 +20,7 @@ def arguments_of(argsrepr: object, kwargsrepr: object) -> str:
     if args[:1] + args[-1:] in ("()", "[]"):
         args = args[1:-1].removesuffix(",")
     if kwargs[:1] + kwargs[-1:] == "{}":
-        kwargs = _as_keywords(kwargs[1:-1][:MAX_ARGUMENTS])
+        kwargs = _as_keywords(kwargs[1:-1][:MAX_ARGUMENTS_LENGTH])
     return join_arguments([args, kwargs])
 
 

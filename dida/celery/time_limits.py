@@ -16,7 +16,7 @@ from dida.functions.link import StepLink
 from dida.protocols.clock import monotonic
 from dida.protocols.wire.options import MAX_DELAY
 
-SHORTEST = 0.001
+MIN_LIMIT_SECONDS = 0.001
 _SEEN_RETRY = "dida_retry"
 """The message property with the id of the last `dida retry` before the message was created."""
 
@@ -84,7 +84,7 @@ class TimeLimits:
 
         The hard limit's clock stops. The soft limit's keeps running, but its signal is blocked until the block exits.
         """
-        left = None if self._hard_deadline is None else max(SHORTEST, self._hard_deadline - monotonic())
+        left = None if self._hard_deadline is None else max(MIN_LIMIT_SECONDS, self._hard_deadline - monotonic())
         if left:
             self._link.on_begin(MAX_DELAY, self._is_repeatable)
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1]) if self._has_soft_limit else None

@@ -26,7 +26,7 @@ from dida.blobs.references import MAX_ON_LINE, size_on_line
 from dida.celery.beat_guard import notice_beat
 from dida.celery.client import SCHEME, connected, destination_of
 from dida.celery.deferred_chords import attach_setups
-from dida.celery.message import EPILOGUE, MAX_TAG, TaskMessage, operator_name
+from dida.celery.message import EPILOGUE, MAX_TAG_LENGTH, TaskMessage, operator_name
 from dida.celery.options import attach_options
 from dida.celery.outbox import Beat, current_outbox, send_through
 from dida.celery.replies import Replies, Unsupported
@@ -99,7 +99,7 @@ class Channel(virtual.Channel):
                 self._ensure_queue(queue)
                 continue
             _offer_to_test(task)
-            members = _members(task, queue, run_options)
+            members = _run_fields(task, queue, run_options)
             if outbox is None:
                 self._submit(task, members)
             else:
@@ -250,7 +250,7 @@ def _is_inside(function: str, depth: int) -> bool:
     return any(frame.f_code.co_qualname == function for frame, _ in callers)
 
 
-def _members(task: TaskMessage, queue: str, options: Mapping[str, Any]) -> dict[str, Any]:
+def _run_fields(task: TaskMessage, queue: str, options: Mapping[str, Any]) -> dict[str, Any]:
     """Return the fields of the `Run` request for a task's message, such as its queue, priority and delay."""
     call = CallInfo(
         summary=task.summary,
@@ -266,7 +266,7 @@ def _members(task: TaskMessage, queue: str, options: Mapping[str, Any]) -> dict[
         "queue": queue,
         "priority": task.priority,
         "delay": task.delay(),
-        "tags": {**options.get("tags", {}), TASK_ID: task.id[:MAX_TAG]},
+        "tags": {**options.get("tags", {}), TASK_ID: task.id[:MAX_TAG_LENGTH]},
         "call": with_origin(call),
     }
 

@@ -25,7 +25,7 @@ from dida.protocols.clock import monotonic
 from dida.protocols.wire.chains import MAX_AWAITED
 
 Method = Callable[..., Any]
-EARLIEST = MAX_AWAITED // 2
+ALWAYS_REPORTED_TASKS = MAX_AWAITED // 2
 """How many of the earliest unfinished tasks a waiting step names in every report to its worker.
 
 The later ones are reported in rotation.
@@ -35,7 +35,7 @@ _UNFINISHED = "_dida_unfinished"
 
 Polls of all the results that come later in the canvas share it.
 """
-_TURNS = "_dida_turns"
+_POLL_COUNTER = "_dida_turns"
 """The attribute that counts how often a result was polled."""
 
 _before_group: ContextVar[Any] = ContextVar("before_group", default=None)
@@ -51,7 +51,7 @@ def install() -> None:
         backend.iter_native = _around_iteration(backend.iter_native)
     for method in ("join", "ready", "waiting", "successful", "failed", "completed_count"):
         setattr(ResultSet, method, _around_members(getattr(ResultSet, method)))
-    AsyncResult._get_task_meta = _around_look(AsyncResult._get_task_meta)
+    AsyncResult._get_task_meta = _around_poll(AsyncResult._get_task_meta)
 
 
 class _Unfinished:
@@ -59,7 +59,7 @@ class _Unfinished:
 
     def __init__(self, results: list[Any]) -> None:
         self._tasks = deque(_tasks_of(results))
-        self._later = cycle(list(self._tasks)[EARLIEST:])
+        self._later = cycle(list(self._tasks)[ALWAYS_REPORTED_TASKS:])
 
     def next_ids(self) -> list[str]:
         """Return the task ids for the next report: the earliest ones, and some of the rest in rotation.
@@ -68,7 +68,7 @@ class _Unfinished:
         """
         while self._tasks and self._tasks[0]._cache is not None:
             self._tasks.popleft()
-        tasks = list(islice(self._tasks, EARLIEST))
+        tasks = list(islice(self._tasks, ALWAYS_REPORTED_TASKS))
         tasks += islice(self._later, MAX_AWAITED - 1 - len(tasks))
         return list(dict.fromkeys(task.id for task in tasks))
 
@@ -78,7 +78,7 @@ def _earlier_than(result: Any) -> list[str]:
     before = [each for each in (_before_group.get(), result.parent) if each is not None]
     if not before:
         return []
-    turn = next(vars(result).setdefault(_TURNS, count()))
+    turn = next(vars(result).setdefault(_POLL_COUNTER, count()))
     source = before[turn % len(before)]
     if _UNFINISHED not in vars(source):
         vars(source)[_UNFINISHED] = _Unfinished([source])
@@ -193,7 +193,7 @@ def _around_members(original: Method) -> Method:
     return visit
 
 
-def _around_look(original: Method) -> Method:
+def _around_poll(original: Method) -> Method:
     @wraps(original)
     def look(result: Any) -> Any:
         if result._cache is not None:

@@ -32,7 +32,7 @@ from dida.protocols.wire.settings import parse_duration
 from dida.supervisor.settings import given_flags
 
 TOKEN = "DIDA_JOIN_TOKEN"  # noqa: S105 - the name of a variable
-LONGEST = 365 * 86_400
+MAX_INVITATION_SECONDS = 365 * 86_400
 """The longest time for which an invitation can be valid, in seconds."""
 
 
@@ -66,7 +66,7 @@ def invite(role: Role, expires: str, form: str) -> None:
     folder = _membership()
     facts.require(folder.path.parent, Action.INVITE)
     machine = folder.machine
-    if not 1 <= (seconds := parse_duration(expires, "--expires")) <= LONGEST:
+    if not 1 <= (seconds := parse_duration(expires, "--expires")) <= MAX_INVITATION_SECONDS:
         raise UserError("invalid --expires: choose a time from 1s to 365d")
     token = Registrar(folder).invite(role, until := utc() + timedelta(seconds=seconds))
     server = Address(machine.name, machine.settings.ports.pcs)

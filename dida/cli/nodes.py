@@ -21,13 +21,13 @@ if TYPE_CHECKING:
     from dida.client.sync import Client
     from dida.console.style import Page
 
-REFRESH = 1.0
+TOP_REFRESH_SECONDS = 1.0
 """Seconds between two refreshes of `dida top`."""
 PID_TIMEOUT = 1.0
 """How many seconds to wait for a worker's status, which has its pid."""
-MAX_SILENT = 3
+MAX_SILENT_WORKERS = 3
 """How many workers may fail to report their status before `dida workers` stops asking the others."""
-DRAIN = 130.0
+DRAIN_REPLY_TIMEOUT = 130.0
 """How many seconds to wait for the reply to `drain`. A worker gives its steps 120 (`dida.protocols.wire.runs`)."""
 
 
@@ -142,7 +142,7 @@ def top(url: str | None) -> None:
                 *runs_table(runs, shown.width, shown.paint),
             ):
                 click.echo(line)
-            sleep(REFRESH)
+            sleep(TOP_REFRESH_SECONDS)
 
 
 def _statuses(d: Client, workers: Sequence[Mapping[str, Any]]) -> dict[str, Mapping[str, Any]]:
@@ -152,7 +152,7 @@ def _statuses(d: Client, workers: Sequence[Mapping[str, Any]]) -> dict[str, Mapp
     found = {}
     silent = 0
     for each in workers:
-        if each["reachable"] and silent < MAX_SILENT:  # a firewall may hide hundreds from this machine
+        if each["reachable"] and silent < MAX_SILENT_WORKERS:  # a firewall may hide hundreds from this machine
             try:
                 status = d.ask(each["url"], Status(deadline=PID_TIMEOUT)).object
             except DidaError:
@@ -261,9 +261,9 @@ def drain(worker: str, url: str | None, form: str) -> None:
             raise DidaError(NO_SUCH_NODE, worker, f"the workers are {known}")
         for name in nodes[worker].get("unrepeatable", ()):
             warn(f"{worker} is finishing {name}, which cannot run again")
-        reply = d.ask(nodes[worker]["url"], Drain(deadline=DRAIN))
+        reply = d.ask(nodes[worker]["url"], Drain(deadline=DRAIN_REPLY_TIMEOUT))
         while steps := awaited_steps(reply.object):
             warn(f"{worker} is still finishing {', '.join(steps)}")
-            reply = d.ask(nodes[worker]["url"], Drain(deadline=DRAIN))
+            reply = d.ask(nodes[worker]["url"], Drain(deadline=DRAIN_REPLY_TIMEOUT))
     text = "has finished its steps" if reply.words == ("drained",) else "did not finish its steps in time"
     emit(form, {reply.words[0]: worker}, lambda page: [f"{worker} {text}"], [worker])

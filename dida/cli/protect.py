@@ -22,7 +22,7 @@ from dida.protocols.security.variables import SECRETS_FILE
 
 FOLDER = Path("tls")
 KINDS = ("storage", "worker", "scheduler", "http", "pcs", "puppetmaster", "admin", "runner", "viewer")
-WARN = timedelta(days=30)
+EXPIRY_WARNING_PERIOD = timedelta(days=30)
 """How long before its expiry a certificate is flagged by `dida ca show`, and renewed by default."""
 
 
@@ -80,7 +80,7 @@ def renew(ids: tuple[str, ...], days: int, folder: Path) -> None:
     from dida.protocols.security.authority import issued_in
     from dida.protocols.security.authority import renew as renewed
 
-    near = utc() + WARN
+    near = utc() + EXPIRY_WARNING_PERIOD
     names = ids or tuple(each.file.stem for each in issued_in(folder) if each.identity and each.ends < near)
     for name in names:
         say(f"{renewed(folder, name, utc(), days)}, valid for {days} days")
@@ -96,7 +96,7 @@ def show(folder: Path, form: str) -> None:
     from dida.protocols.security.authority import issued_in
 
     found = issued_in(folder)
-    near = utc() + WARN
+    near = utc() + EXPIRY_WARNING_PERIOD
     rows = [
         {
             "id": each.file.stem,

@@ -36,7 +36,9 @@ def _written(form: str, key: str, version: Version, value: str | None) -> None:
     emit(form, members, lambda page: [escape_controls(f"{key} {version}")], [str(version)])
 
 
-def _swapped(d: Client, form: str, key: str, version: Version | None, value: str | None, expected: str) -> None:
+def _report_conditional_update(
+    d: Client, form: str, key: str, version: Version | None, value: str | None, expected: str
+) -> None:
     """Print the result of a conditional update. If it was refused, fail with the current value and status 1."""
     if version is not None:
         _written(form, key, version, value)
@@ -97,7 +99,7 @@ def cas(key: str, values: tuple[str, ...], version: Version | None, create: bool
             written, expected = d.storage.replace(key, version, new), str(version)
         else:
             written, expected = d.storage.update_if_value_is(key, values[0], new), values[0]
-        _swapped(d, form, key, written, new, expected)
+        _report_conditional_update(d, form, key, written, new, expected)
 
 
 def _pair(word: str, usage: str) -> tuple[str, str]:
@@ -164,7 +166,7 @@ def delete(key: str, version: Version | None, url: str | None, form: str) -> Non
     Its older versions stay readable for a while.
     """
     with system(url) as d:
-        _swapped(d, form, key, d.storage.delete(key, version), None, str(version))
+        _report_conditional_update(d, form, key, d.storage.delete(key, version), None, str(version))
 
 
 @click.command(cls=TakesNumbers)

@@ -32,7 +32,7 @@ def _postponing_signals(notice: str) -> Iterator[None]:
 
     A second Ctrl-C takes effect at once.
     """
-    from dida.supervisor.running import ENDING
+    from dida.supervisor.running import STOP_SIGNALS
 
     received: list[int] = []
 
@@ -42,7 +42,9 @@ def _postponing_signals(notice: str) -> Iterator[None]:
         received.append(number)
         report(notice, error=True)
 
-    handlers = {each: signal.signal(each, postpone) for each in ENDING if signal.getsignal(each) != signal.SIG_IGN}
+    handlers = {
+        each: signal.signal(each, postpone) for each in STOP_SIGNALS if signal.getsignal(each) != signal.SIG_IGN
+    }
     try:
         yield
     finally:

@@ -41,13 +41,13 @@ if TYPE_CHECKING:
 
 FAILED = 1
 """Exit status when a run has failed."""
-STARTING = 10.0
+ACCEPT_TIMEOUT = 10.0
 """How many seconds `dida run` waits at most for its run to be accepted."""
 WAIT_INTERVAL = 30.0
 """Seconds between checks that a scheduler still replies, while `run` waits without a time-out."""
-MAX_SHOWN = 20
+MAX_SHOWN_FAILURES = 20
 """The maximum number of failed runs that `dida map` lists. The rest are only counted."""
-RECENT = 3600.0
+RECENT_RUN_SECONDS = 3600.0
 """Age in seconds above which a run is shown with the time of its submission."""
 INPUT_FIRST = "the input comes first ('' for none), then the operators"
 PHASES = ("queued", "running", "waiting", "parked", "compensating", "done", "failed", "cancelled")
@@ -153,7 +153,7 @@ def _warn_of_plain_run(options: Mapping[str, Any]) -> None:
 def _is_old(run: Mapping[str, Any]) -> bool:
     from dida.protocols.clock import time_of_day
 
-    return bool(run.get("start") and run["start"] < time_of_day() - RECENT)
+    return bool(run.get("start") and run["start"] < time_of_day() - RECENT_RUN_SECONDS)
 
 
 def _report(outcome: Outcome, tree: Mapping[str, Any], published: Mapping[str, Any], page: Page) -> list[str]:
@@ -220,7 +220,7 @@ def run(
 
     has_only_name = not operators and app is None and is_operator_name(input)
     chain, application = chain_of([input] if has_only_name else operators, app)
-    starting = stretched(STARTING)
+    starting = stretched(ACCEPT_TIMEOUT)
     with system(url, deadline=starting if timeout is None else min(starting, max(1.0, timeout))) as d:
         try:
             client = d.options(wait_parked=False, **options)
@@ -368,10 +368,10 @@ def map_(
     took = monotonic() - begun
     summary = f"{counted(len(lines), 'run')}, {len(lines) - len(failed)} done, {len(failed) or 'none'} failed"
     click.echo(f"{summary}, {took:.1f} s, {len(lines) / max(took, 0.001):.0f}/s", err=True)
-    for number, input, reason in failed[:MAX_SHOWN]:
+    for number, input, reason in failed[:MAX_SHOWN_FAILURES]:
         warn(f"{inputs} line {number} ({input[:40]}): {reason}", "  ")
-    if len(failed) > MAX_SHOWN:
-        click.echo(f"  {len(failed) - MAX_SHOWN} more failed", err=True)
+    if len(failed) > MAX_SHOWN_FAILURES:
+        click.echo(f"  {len(failed) - MAX_SHOWN_FAILURES} more failed", err=True)
     if failed:
         sys.exit(FAILED)
 

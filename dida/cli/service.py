@@ -18,7 +18,7 @@ from dida.machine.project.files import FOLDER, StateFolder
 from dida.supervisor.settings import settings
 
 ENVIRONMENT = str(StateFolder.of_project(Path()).environment)
-NEEDED = ("AWS_", "DIDA_BACKUP_PASSPHRASE", "DIDA_ENGINES", "DIDA_OPERATOR_SANDBOX", "OTEL_")
+NODE_VARIABLE_PREFIXES = ("AWS_", "DIDA_BACKUP_PASSPHRASE", "DIDA_ENGINES", "DIDA_OPERATOR_SANDBOX", "OTEL_")
 """The name prefixes of the environment variables that DIDA's own nodes read."""
 UNIT = """\
 [Unit]
@@ -148,7 +148,7 @@ def _directories(project: Project) -> list[str]:
 def _warn_of_dropped_variables(file: Path) -> None:
     lines = file.read_text(errors="replace").splitlines() if os.access(file, os.R_OK) else []
     kept = {line.partition("=")[0].strip() for line in lines}
-    dropped = sorted(name for name in os.environ if name.startswith(NEEDED) and name not in kept)
+    dropped = sorted(name for name in os.environ if name.startswith(NODE_VARIABLE_PREFIXES) and name not in kept)
     if dropped:
         _warn(f"the service does not get {', '.join(dropped)} from this shell: set them in {file}")
 

@@ -62,7 +62,7 @@ class _Servers(NamedTuple):
         raise Unavailable(f"no server answers ({problems[0]}): start one, or check the URL")
 
 
-def _keeper(file: Path | None, url: str | None) -> Path | _Servers:
+def _token_store(file: Path | None, url: str | None) -> Path | _Servers:
     """Return the token file to use, or the cluster's servers that store the tokens."""
     if file and url:
         raise UserError("--url cannot be combined with --file or DIDA_TOKENS: choose one")
@@ -125,7 +125,7 @@ def token() -> None:
 @with_servers
 def new_(permission: Any, name: str, days: int | None, file: Path | None, url: str | None) -> None:
     """Create a token and print it, this one time only."""
-    keeper = _keeper(file, url)
+    keeper = _token_store(file, url)
     if isinstance(keeper, Path) and permission == tokens.WORKER:
         keeper = _own_server(keeper) or keeper  # the server checks that all machines are upgraded
     if isinstance(keeper, _Servers):
@@ -142,7 +142,7 @@ def new_(permission: Any, name: str, days: int | None, file: Path | None, url: s
 @with_form
 def list_(file: Path | None, url: str | None, form: str) -> None:
     """List tokens, without their secrets."""
-    keeper = _keeper(file, url)
+    keeper = _token_store(file, url)
     if isinstance(keeper, _Servers):
         rows = keeper.ask(ListTokens())["tokens"]
     else:
@@ -160,7 +160,7 @@ def revoke(name: str, file: Path | None, url: str | None) -> None:
 
     Nodes refuse it within seconds of getting the new file. Workers that were started with it stop.
     """
-    keeper = _keeper(file, url)
+    keeper = _token_store(file, url)
     if isinstance(keeper, _Servers):
         keeper.ask(RevokeToken(name))
     else:

@@ -42,7 +42,7 @@ from dida.protocols.wire.settings import Duration
 
 T = TypeVar("T")
 
-CONNECT = 3.0
+CONNECT_TIMEOUT = 3.0
 """How many seconds a host gets to accept a connection. It is also the minimum timeout of the handshake."""
 
 
@@ -206,18 +206,18 @@ class _Connections:
         self._connections: set[_Connection] = set()
         """All connections that are not closed yet, including those that accept no further requests."""
 
-    async def connected(self, address: Address, timeout: float = CONNECT) -> _Connection:
+    async def connected(self, address: Address, timeout: float = CONNECT_TIMEOUT) -> _Connection:
         """Return the connection to a node, and open it if necessary.
 
         Concurrent callers share one attempt to connect. `timeout` limits the handshake.
         """
-        task, timeout = self._open.get(address), max(CONNECT, timeout)
+        task, timeout = self._open.get(address), max(CONNECT_TIMEOUT, timeout)
         if task is None or _is_lost(task):
             self._open = {other: each for other, each in self._open.items() if not _is_lost(each)}
             task = self._open[address] = asyncio.create_task(self._connect(address, timeout))
             task.add_done_callback(_is_lost)  # this retrieves an error for which nobody waits any more
         elif not task.done():  # the call that has begun it may have far more time
-            await asyncio.wait([task], timeout=CONNECT + timeout)
+            await asyncio.wait([task], timeout=CONNECT_TIMEOUT + timeout)
             if not task.done():
                 raise slow_handshake(address, timeout)
         return await asyncio.shield(task)
@@ -256,7 +256,7 @@ async def _open(
     """Open a connection, with TLS if `access` has it, and return the transport and the peer's verified identity."""
     if access.pin:
         try:
-            await asyncio.to_thread(access.learn_authority, address, CONNECT, timeout)
+            await asyncio.to_thread(access.learn_authority, address, CONNECT_TIMEOUT, timeout)
         except HandshakeTimeout:
             raise slow_handshake(address, timeout) from None
         except OSError as problem:
@@ -264,11 +264,11 @@ async def _open(
     context = await asyncio.to_thread(access.current) if access.before_connecting else access.current()  # may renew
     made = _dial(address, asyncio.Protocol if context else lambda: protocol)
     try:
-        transport = await asyncio.wait_for(made, CONNECT)
+        transport = await asyncio.wait_for(made, CONNECT_TIMEOUT)
         if not transport.is_closing():  # a node may vanish with its address
             set_option(transport.get_extra_info("socket"), socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     except TimeoutError:
-        raise Unreachable(f"cannot connect to {address}: no connection within {CONNECT:g} s") from None
+        raise Unreachable(f"cannot connect to {address}: no connection within {CONNECT_TIMEOUT:g} s") from None
     except OSError as problem:
         raise refused(address, problem) from None
     try:

@@ -19,7 +19,7 @@ from dida.protocols.wire.settings import Duration, as_seconds
 
 AnyRun = TypeVar("AnyRun", bound=Run[Any])
 
-TURN = 0.1
+BATCH_WAIT_SECONDS = 0.1
 """How many seconds one request waits for a run to finish, if polling all runs takes several requests."""
 
 
@@ -49,7 +49,7 @@ def _completed(systems: list[dict[Started, AnyRun]], ends: float, timeout: float
     while groups := [group for group in groups if group.open]:
         is_last_look = monotonic() >= ends
         for group in groups:
-            longest = inf if len(groups) == 1 and len(group.open) <= MAX_RUNS else TURN
+            longest = inf if len(groups) == 1 and len(group.open) <= MAX_RUNS else BATCH_WAIT_SECONDS
             yield from group.take_ended(max(0.0, min(longest, ends - monotonic())), is_last_look)
         if is_last_look and (left := sum(len(group.open) for group in groups)):
             raise TimedOut(f"{left:,} runs have not ended after {timeout:g} s: wait again, or cancel them")

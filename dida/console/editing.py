@@ -11,7 +11,7 @@ from attrs import define, field
 
 from dida.console.style import columns, graphemes
 
-MAX_TYPED = 10_000
+MAX_TYPED_CHARACTERS = 10_000
 """The maximum length of a typed line, in characters."""
 MAX_HISTORY = 1000
 """The maximum number of lines in the history."""
@@ -27,7 +27,7 @@ class EditedLine:
     cursor: int = 0
     """The index in `text` of the character after the cursor."""
     overlong: bool = False
-    """True if more than MAX_TYPED characters were typed, so that some were dropped."""
+    """True if more than MAX_TYPED_CHARACTERS characters were typed, so that some were dropped."""
     sought: str | None = None
     """The text being searched for in the history, or None outside a search."""
     _killed: str = ""
@@ -48,7 +48,7 @@ class EditedLine:
             self.sought += text
             self._find(self._place)
             return
-        room = MAX_TYPED - len(self.text)
+        room = MAX_TYPED_CHARACTERS - len(self.text)
         self.overlong |= len(text) > room
         text = text[: max(0, room)]
         self.text = self.text[: self.cursor] + text + self.text[self.cursor :]

@@ -9,7 +9,7 @@ from dida.base.addresses import Address
 from dida.base.records import is_operator_name
 from dida.base.versions import Version
 from dida.console.data_files import CSV_SEPARATORS, RAW
-from dida.errors import SHOWN, UserError, shown
+from dida.errors import MAX_QUOTED_CHARACTERS, UserError, shown
 
 MAX_ID = 100
 """Longest node id, in characters."""
@@ -26,7 +26,7 @@ def node_id(word: str) -> str:
 
 def address(word: str) -> Address:
     """Return the address in a URL."""
-    if len(word) > SHOWN * 5:
+    if len(word) > MAX_QUOTED_CHARACTERS * 5:
         raise UserError(f"invalid URL {shown(word)}: expected http://HOST:PORT, as in http://localhost:5001")
     return Address.parse(word)
 

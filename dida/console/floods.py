@@ -14,18 +14,18 @@ from msgspec.structs import replace
 
 from dida.protocols.wire.work_events import WorkEvent
 
-BURST = 200
+BURST_LINES = 200
 LINES_A_SECOND = 10
-INTERVAL = 2.0
+SUMMARY_INTERVAL_SECONDS = 2.0
 """Seconds between two summaries."""
-MAX_KINDS = 10
+MAX_FAILURE_KINDS = 10
 MAX_REMEMBERED = 1000
 
 
 @define
 class _Operator:
     updated: float
-    allowance: float = BURST
+    allowance: float = BURST_LINES
     is_flooding: bool = False
     hidden: Counter[str] = Factory(Counter)
     failures: set[str] = Factory(set)
@@ -71,9 +71,9 @@ class Floods:
         for name, operator in list(self._operators.items()):
             if operator.hidden:
                 lines.append(f"{name} is too busy to show in full: {_counts(operator.hidden)}")
-            if operator.hidden.total() > LINES_A_SECOND * INTERVAL:
+            if operator.hidden.total() > LINES_A_SECOND * SUMMARY_INTERVAL_SECONDS:
                 operator.hidden.clear()
-                self.due = now + INTERVAL
+                self.due = now + SUMMARY_INTERVAL_SECONDS
             elif operator.is_flooding:
                 del self._operators[name]
         return lines
@@ -84,18 +84,18 @@ class Floods:
                 self._operators = {name: each for name, each in self._operators.items() if each.is_flooding}
             self._operators[event.operator] = _Operator(now)
         operator = self._operators[event.operator]
-        allowance = min(BURST, operator.allowance + (now - operator.updated) * LINES_A_SECOND)
+        allowance = min(BURST_LINES, operator.allowance + (now - operator.updated) * LINES_A_SECOND)
         operator.allowance = allowance - 1 - event.traceback.count("\n")
         operator.updated = now
         if allowance < 1:
             operator.is_flooding = True
-            self.due = self.due or now + INTERVAL
+            self.due = self.due or now + SUMMARY_INTERVAL_SECONDS
         return operator
 
 
 def _is_new_failure(operator: _Operator, event: WorkEvent) -> bool:
     kind = event.text.partition(":")[0]
-    if event.event != "failed" or kind in operator.failures or len(operator.failures) >= MAX_KINDS:
+    if event.event != "failed" or kind in operator.failures or len(operator.failures) >= MAX_FAILURE_KINDS:
         return False
     operator.failures.add(kind)
     return True

@@ -10,11 +10,11 @@ from dida.console.reasons import exception_first
 from dida.protocols.wire import calendar
 from dida.protocols.wire.records import short_id
 
-PER_FLOW = 30
+MAX_CHILDREN_PER_FLOW = 30
 """The most children shown for one flow."""
 MAX_FLOWS = 20
 """The maximum number of flows in one tree whose children are loaded."""
-NOTABLE = ("parked", "failed", "compensating", "running", "waiting", "queued")
+NOTABLE_PHASES = ("parked", "failed", "compensating", "running", "waiting", "queued")
 """The phases that are shown in preference to others."""
 ENDED = ("done", "failed", "cancelled")
 
@@ -26,12 +26,16 @@ def load_tree(run: str, fetch: Fetch) -> dict[str, Any]:
     """Fetch a flow's `children`, `total` and `counts`, and those of its child flows, breadth first."""
     flows: list[dict[str, Any]] = [{"run": run}]
     for flow in flows:
-        page = fetch(flow["run"], limit=PER_FLOW)
+        page = fetch(flow["run"], limit=MAX_CHILDREN_PER_FLOW)
         found = []
-        for phase in NOTABLE if page.get("next") else ():
+        for phase in NOTABLE_PHASES if page.get("next") else ():
             if page["counts"].get(phase):
-                found += fetch(flow["run"], limit=PER_FLOW // len(NOTABLE), phase=phase).get("children", ())
-        chosen = list({each["number"]: each for each in (*found, *page.get("children", ()))}.values())[:PER_FLOW]
+                found += fetch(flow["run"], limit=MAX_CHILDREN_PER_FLOW // len(NOTABLE_PHASES), phase=phase).get(
+                    "children", ()
+                )
+        chosen = list({each["number"]: each for each in (*found, *page.get("children", ()))}.values())[
+            :MAX_CHILDREN_PER_FLOW
+        ]
         flow.update(page, children=sorted(chosen, key=lambda each: each["number"]))
         flow.pop("next", None)
         flows += [each for each in chosen if each.get("flow")][: MAX_FLOWS - len(flows)]

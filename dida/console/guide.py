@@ -8,7 +8,7 @@ from dida.console.style import FAINT, PLAIN, STRONG, Style, wrapped
 from dida.console.syntax import Syntax
 from dida.console.tables import WIDTH
 
-NARROW = 20
+MIN_DESCRIPTION_COLUMNS = 20
 """The minimum columns for a command's description beside its usage. With fewer, it goes below."""
 
 
@@ -32,7 +32,7 @@ def _beside(usage: str, longest: int, about: str, width: int, palette: Style) ->
     """Return the usage and the description beside it, or below it where there is too little room."""
     indent = longest + 4
     painted = "  " + palette.word(STRONG, usage)
-    if width - indent < NARROW:
+    if width - indent < MIN_DESCRIPTION_COLUMNS:
         return [painted, *_indented(about, 6, width)]
     first, *more = wrapped(about, width - indent)
     return [painted + " " * (longest - len(usage) + 2) + first, *(" " * indent + line for line in more)]

@@ -169,7 +169,7 @@ def _steps(outcome: Outcome, tree: Mapping[str, Any], width: int | None) -> list
         rows.append([str(position), step.operator, step.worker, start, f"{step.ms:.1f}", *attempt, output])
     if flow and flow["position"] >= len(outcome.steps):
         rows.append([str(flow["position"]), flow["operator"], *[""] * (len(rows[0]) - 3), f"({outcome.phase})"])
-    head, *shown = table(_right(rows, *range(3, len(rows[0]) - 1)), width)
+    head, *shown = table(_align_right(rows, *range(3, len(rows[0]) - 1)), width)
     lines = [head]
     for position, (line, step) in enumerate(zip(shown, outcome.steps, strict=False)):
         lines.append(line)
@@ -188,7 +188,7 @@ def _record(touch: Access, width: int | None) -> str:
     return f"{cut(touch.key, width and MAX_KEY) or repr('')} {touch.version}"
 
 
-def _right(rows: list[list[str]], *columns: int) -> Iterable[list[str]]:
+def _align_right(rows: list[list[str]], *columns: int) -> Iterable[list[str]]:
     """Return the rows with these columns aligned at the right."""
     widths = {column: max(len(row[column]) for row in rows) for column in columns}
     return [[cell.rjust(widths.get(column, 0)) for column, cell in enumerate(row)] for row in rows]

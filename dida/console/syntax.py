@@ -11,7 +11,7 @@ from attrs import frozen
 
 from dida.base.text import escape_controls
 from dida.console.words import Word, literal_words, words_of
-from dida.errors import SHOWN, UserError
+from dida.errors import MAX_QUOTED_CHARACTERS, UserError
 
 SCRIPT = "script"
 """The file name that messages show for a script whose file is unknown."""
@@ -74,5 +74,5 @@ class Line:
 
     def __str__(self) -> str:
         """Return the line for an error message: shortened, escaped, and after its file and number, if any."""
-        text = self.text if len(self.text) <= SHOWN else self.text[:SHOWN] + "…"
+        text = self.text if len(self.text) <= MAX_QUOTED_CHARACTERS else self.text[:MAX_QUOTED_CHARACTERS] + "…"
         return escape_controls(f"{self.file} line {self.number}: {text}" if self.number else text)

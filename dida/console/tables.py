@@ -25,13 +25,13 @@ UNBOUNDED = 10**6
 """Width of an output that is not a terminal."""
 MAX_CELL = 30
 """The maximum width of a table cell, except for the last cell of a row."""
-NARROW = 24
+MIN_LAST_CELL_WIDTH = 24
 """Width below which the last cell of a status row moves to separate lines."""
-SHORT_NAME = 6
+MIN_NAME_WIDTH = 6
 """Minimum width of an application's name."""
-SHORT_INPUT = 8
+MIN_INPUT_WIDTH = 8
 """Minimum width of the input or the arguments in a list of runs."""
-NEWEST = " *"
+NEWEST_SUFFIX = " *"
 """The suffix that marks the newest version of a record."""
 
 Records = Mapping[str, Sequence[tuple[Version, str]]]
@@ -124,7 +124,7 @@ def record_rows(records: Records) -> list[list[str]]:
     rows = [["key", "version", "value"]]
     for key in sorted(records, key=_natural):
         for place, (version, value) in enumerate(records[key]):
-            rows.append([key if place == 0 else "", f"{version}{NEWEST if place == 0 else ''}", value])
+            rows.append([key if place == 0 else "", f"{version}{NEWEST_SUFFIX if place == 0 else ''}", value])
     return rows
 
 
@@ -166,7 +166,7 @@ def global_rows(held: Sequence[Held], groups: bool = False) -> list[list[str]]:
     """
     rows = [["key", "version", *(["group"] if groups else []), "on", "value"]]
     for each in held:
-        key, star = (each.key, NEWEST) if each.newest else ("", "")
+        key, star = (each.key, NEWEST_SUFFIX) if each.newest else ("", "")
         group = [str(each.group)] if groups else []
         rows.append([key, f"{each.version}{star}", *group, "all" if each.everywhere else " ".join(each.on), each.value])
     return rows
@@ -174,7 +174,7 @@ def global_rows(held: Sequence[Held], groups: bool = False) -> list[list[str]]:
 
 def newest_rows(rows: Sequence[Sequence[str]]) -> dict[int, str]:
     """Return the colours, by row index, that highlight the newest versions in a table of records."""
-    return {place: STRONG for place, row in enumerate(rows) if row[1].endswith(NEWEST)}
+    return {place: STRONG for place, row in enumerate(rows) if row[1].endswith(NEWEST_SUFFIX)}
 
 
 # --- runs -----------------------------------------------------------------------------------------
@@ -199,7 +199,7 @@ def run_line(
     name = printable(application.rpartition("/")[2])
     before, behind = printable(f"{masked(input)} "), printable(f" -> {masked(output)}")
     if width is not None:
-        name = cut(name, max(SHORT_NAME, room - columns(before) - columns(behind)))
+        name = cut(name, max(MIN_NAME_WIDTH, room - columns(before) - columns(behind)))
     what = before + name + behind
     return start + padded(cut(what, room) if width is not None else what, room) + end
 
@@ -285,12 +285,12 @@ def _call_cells(runs: Sequence[Mapping[str, Any]], room: int | None) -> dict[str
     names = [printable(" ".join(run["operators"])) for run in runs]
     if not any("arguments" in run for run in runs):
         longest = max(map(columns, names), default=0)
-        most = None if room is None else max(SHORT_INPUT, min(MAX_CELL, room - longest - 2))
+        most = None if room is None else max(MIN_INPUT_WIDTH, min(MAX_CELL, room - longest - 2))
         return {"input": [cut(printable(masked(run["input"])), most) for run in runs], "operators": names}
     calls = []
     for name, run in zip(names, runs, strict=True):
         arguments = printable(masked(run.get("arguments") or f"({run['input']})"))
-        calls.append(name + cut(arguments, None if room is None else max(SHORT_INPUT, room - columns(name))))
+        calls.append(name + cut(arguments, None if room is None else max(MIN_INPUT_WIDTH, room - columns(name))))
     return {"call": calls}
 
 
@@ -359,14 +359,14 @@ def status_lines(
     indent = columns(starts[0]) + 2
     room = width - indent
     lines = [] if host in ("", "localhost") else [f"  on {printable(host)}:"]
-    names = starts[0] + head[-1] if room >= NARROW else starts[0]
+    names = starts[0] + head[-1] if room >= MIN_LAST_CELL_WIDTH else starts[0]
     lines.append(palette(FAINT, "  " + cut(names.rstrip(), max(1, width - 2))))
     for node, start, did in zip(nodes, starts[1:], dids[1:], strict=True):
-        said = wrapped(did, room if room >= NARROW else max(10, width - 6))
-        beside = said.pop(0) if said and room >= NARROW else ""
+        said = wrapped(did, room if room >= MIN_LAST_CELL_WIDTH else max(10, width - 6))
+        beside = said.pop(0) if said and room >= MIN_LAST_CELL_WIDTH else ""
         start_cut = cut(start, max(1, width - 2))
         lines.append("  " + palette(_tone(node), start_cut.rstrip()) + " " * _trailing(start_cut, beside) + beside)
-        lines += [" " * (indent if room >= NARROW else 6) + line for line in said]
+        lines += [" " * (indent if room >= MIN_LAST_CELL_WIDTH else 6) + line for line in said]
     return lines + [palette(BAD, "  " + line) for line in (_presumed_dead(nodes) + _scheduler_notes(nodes))]
 
 
@@ -397,7 +397,7 @@ def _status_row(node: NodeState, host: str, groups: bool, verbose: bool) -> list
         did.append("leader" if says["leading"] else "loading the ledger" if "loading" in says else "standby")
     hidden = (*_SHOWN_ELSEWHERE, *_HIDDEN.get(node.role, ()))
     shown = [name for name in says if name not in hidden and (verbose or name in _NOTEWORTHY)]
-    did += [_did(name, says[name]) for name in shown if says[name]]
+    did += [_status_field_text(name, says[name]) for name in shown if says[name]]
     return [node.id, node.role, at, node.state, view, f"{alive}/{alive + dead}", lag, ", ".join(did)]
 
 
@@ -432,11 +432,11 @@ _COUNTED = {
 }
 
 
-def _did(name: str, value: object) -> str:
+def _status_field_text(name: str, value: object) -> str:
     if isinstance(value, int) and name in _COUNTED:
         return counted(value, _COUNTED[name])
     if name == "disk" and isinstance(value, Mapping) and "free" in value:
-        odd = (_did(each, value[each]) for each in ("unsynced", "orphans") if value.get(each))
+        odd = (_status_field_text(each, value[each]) for each in ("unsynced", "orphans") if value.get(each))
         return ", ".join([f"{value['bytes'] / 2**20:.0f} MiB on disk", f"{value['free'] / 2**30:.1f} GiB free", *odd])
     if name == "drain_left":
         return f"{value} s left"

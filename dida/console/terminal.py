@@ -14,15 +14,15 @@ from typing import Any
 from twisted.conch.insults.insults import ServerProtocol, TerminalProtocol
 
 from dida.console.completion import complete
-from dida.console.editing import MAX_TYPED, EditedLine
+from dida.console.editing import MAX_TYPED_CHARACTERS, EditedLine
 from dida.console.stdio import CLEAR_LINE, PROMPT, Console, ConsoleListener
 from dida.console.style import STRONG, Page, columns
 from dida.console.tables import WIDTH, in_columns
 
 BELL = "\x07"
-PASTES_MARKED, PASTES_PLAIN = "\x1b[?2004h", "\x1b[?2004l"
+BRACKETED_PASTE_ON, BRACKETED_PASTE_OFF = "\x1b[?2004h", "\x1b[?2004l"
 """The escape sequences that turn the terminal's bracketed paste mode on and off."""
-PASTE, PASTED = b"\x1b[200~", b"\x1b[201~"
+PASTE_START, PASTE_END = b"\x1b[200~", b"\x1b[201~"
 MAX_SEQUENCE = 32
 """Longest sequence that one key sends, in bytes."""
 
@@ -110,7 +110,7 @@ class EditedConsole(Console):
     def prompt(self) -> None:
         """Show the prompt, and keep it on the screen until `rest` is called."""
         self._prompting = self._marked = True
-        self._write(PASTES_MARKED)
+        self._write(BRACKETED_PASTE_ON)
         self.draw()
 
     def rest(self) -> None:
@@ -120,7 +120,7 @@ class EditedConsole(Console):
             self._write(CLEAR_LINE)
         if self._marked:
             self._marked = False
-            self._write(PASTES_PLAIN)
+            self._write(BRACKETED_PASTE_OFF)
 
     def say(self, text: str) -> None:
         if self._prompting:
@@ -171,8 +171,8 @@ class EditedConsole(Console):
         last, self._last = self._last, key
         if last == b"\r" and key == b"\n":
             return
-        if key in (PASTE, PASTED):
-            self._pasting = key == PASTE
+        if key in (PASTE_START, PASTE_END):
+            self._pasting = key == PASTE_START
         elif key == b"\t" and self._pasting:
             self.line.put(" ")
         elif (key, modifier) in self._bound:
@@ -192,7 +192,7 @@ class EditedConsole(Console):
         text = self.line.take()
         self._prompting = False
         if overlong:
-            self.say(f"that line was longer than {MAX_TYPED} characters: it was dropped")
+            self.say(f"that line was longer than {MAX_TYPED_CHARACTERS} characters: it was dropped")
         else:
             self.listener.line_typed(text)
         self._prompting = True

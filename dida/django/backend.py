@@ -37,7 +37,7 @@ from dida.protocols.wire.settings import build
 if TYPE_CHECKING:
     from dida.client.sync import Client
 
-MAX_ID = 200
+MAX_RESULT_ID_LENGTH = 200
 
 
 class Backend(api.DEFAULT.BaseTaskBackend):  # type: ignore[misc,name-defined]
@@ -213,7 +213,7 @@ class Backend(api.DEFAULT.BaseTaskBackend):  # type: ignore[misc,name-defined]
 
     def _get_result(self, library: api.Library, id: str, began: float) -> Any:
         options = self._options()
-        if not (isinstance(id, str) and 0 < len(id) <= MAX_ID and id.isascii() and id.isprintable()):
+        if not (isinstance(id, str) and 0 < len(id) <= MAX_RESULT_ID_LENGTH and id.isascii() and id.isprintable()):
             raise library.TaskResultDoesNotExist(id)
         with connected(options, began + options.timeout, f"get the result of {shown(id)}") as client:
             run = _run_of_result(client, id)

@@ -10,7 +10,7 @@ from typing import Any
 
 from dida.base.conflicts import IN_LINE
 from dida.base.versions import Version
-from dida.blobs.references import MAX_INLINE, SETTING, Packed
+from dida.blobs.references import BLOB_SETTING_ADVICE, MAX_INLINE, Packed
 from dida.errors import DidaError, InvalidValue
 from dida.functions.call_shapes import CallRule
 from dida.functions.context import AsyncContext, Context
@@ -143,7 +143,8 @@ class FunctionCall:
                 output = await self._blocking(partial(stored, self._link, output, MAX_ATOMIC_OUTPUT))
             if len(output.encode()) > MAX_ATOMIC_OUTPUT:
                 raise InvalidValue(
-                    f"the result is longer than the {MAX_ATOMIC_OUTPUT} bytes of an atomic step: store it, or {SETTING}"
+                    f"the result is longer than the {MAX_ATOMIC_OUTPUT} bytes of an atomic step: "
+                    f"store it, or {BLOB_SETTING_ADVICE}"
                 )
             return output, stop
 

@@ -14,7 +14,7 @@ from dida.functions.columns import are_identical
 from dida.functions.json_text import SCALARS, builtin, dump, is_plain
 from dida.functions.leaves import JSON_LEAVES, is_leaf
 
-MIN_ROWS = 10
+MIN_ITEMS_FOR_COLUMNS = 10
 """The container length from which the fast column-wise comparison is tried before the item-by-item one."""
 _SEQUENCES = (list, tuple, deque)
 _BINARY = (bytes, bytearray, memoryview)
@@ -82,7 +82,7 @@ def differences(sent: Any, received: Any, annotation: Any, classes: Container[ty
         elif _is_long(sent) and are_identical(sent, received, _is_unchanged):
             continue
         elif (parts := _parts(sent, received, place, classes)) is not None:
-            levels.append(_in_doubt(parts, path, place, received))
+            levels.append(_parts_to_compare(parts, path, place, received))
             continue
         else:
             same = _same_leaf(builtin(sent), received)
@@ -91,10 +91,10 @@ def differences(sent: Any, received: Any, annotation: Any, classes: Container[ty
 
 
 def _is_long(value: Any) -> bool:
-    return type(value) in (list, tuple, dict) and len(value) >= MIN_ROWS
+    return type(value) in (list, tuple, dict) and len(value) >= MIN_ITEMS_FOR_COLUMNS
 
 
-def _in_doubt(parts: _Parts, path: _Path, place: _Place, owner: Any) -> Iterator[_Pair]:
+def _parts_to_compare(parts: _Parts, path: _Path, place: _Place, owner: Any) -> Iterator[_Pair]:
     """Yield the parts of a container or record that need a closer comparison, skipping the plainly unchanged ones."""
     for key, sent, received in parts:
         kind = type(sent)

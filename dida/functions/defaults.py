@@ -20,7 +20,7 @@ from dida.functions.pydantic_types import at_path, has_path, put
 from dida.functions.warnings import warn
 from dida.protocols.wire.messages import Request
 
-MAX_BYTES = 256 * 1024
+MAX_RECORDED_DEFAULTS_BYTES = 256 * 1024
 """The most bytes of generated defaults that are recorded for one value. They must fit into one protocol message."""
 
 
@@ -74,18 +74,18 @@ def stabilized(
     for each in _missing_in(value, data):
         if each.name not in getattr(each.record, "model_fields_set", ()):  # else a validator has filled it in
             fields.setdefault((type(each.record), each.name), []).append(each)
-    generated = _kept([each for group in fields.values() for each in group], text, decode)
+    generated = _recordable([each for group in fields.values() for each in group], text, decode)
     if generated is None:
         generated = []
         again = {each.path: _to_data(each) for each in _missing_in(decode(text), data)}
         for (kind, name), group in fields.items():
-            generated += (kept := _kept(group, text, decode)) or ()
+            generated += (kept := _recordable(group, text, decode)) or ()
             if kept is None and _to_data(first := group[0]) not in (None, again.get(first.path)):
                 warn(f"the default of {kind.__name__}.{name} differs in each attempt, because JSON would change it")
     return value, generated
 
 
-def _kept(fields: list[_Missing], text: str, decode: Callable[[str], Any]) -> Generated | None:
+def _recordable(fields: list[_Missing], text: str, decode: Callable[[str], Any]) -> Generated | None:
     """Return the paths and JSON data of generated fields, or None unless all survive a JSON round trip unchanged."""
     fields = [each for each in fields if each.value is not None and not _is_empty(each.value)]
     generated = [(each.path, _to_data(each)) for each in fields]
@@ -148,8 +148,11 @@ def _completed(text: str, generated: Generated) -> str:
 def defaults_text(generated: object) -> str:
     """Encode generated defaults for recording. Return an empty string if there are none, or if they are too large."""
     text = dump(generated) if generated else b""
-    if len(text) > MAX_BYTES:
-        warn(f"too many generated defaults to record (over {MAX_BYTES >> 10} KiB): they differ in each attempt")
+    if len(text) > MAX_RECORDED_DEFAULTS_BYTES:
+        warn(
+            f"too many generated defaults to record (over {MAX_RECORDED_DEFAULTS_BYTES >> 10} KiB): "
+            "they differ in each attempt"
+        )
         return ""
     return text.decode()
 

@@ -18,7 +18,7 @@ from dida.base.adapters import ADAPTERS
 from dida.errors import NonRetryable
 from dida.functions.sql_step import MARK
 
-HIDDEN = (
+HIDDEN_MARKER_ERROR = (
     "a decorator hides the @db.transaction of {}, so its SQL could commit twice:"
     " add @functools.wraps to {}, or move that decorator below @db.transaction"
 )
@@ -43,7 +43,7 @@ def refuse_hidden_mark(function: Any) -> None:
         is_helper = any(bound is each for each in (*held, inspect.unwrap(inner)))
         # An ordinary local function may well have a local helper in its closure.
         if not is_helper and ("<" not in inner.__qualname__ or _looks_like_wrapper(outer, inner)):
-            raise TypeError(HIDDEN.format(inner.__name__, outer.__code__.co_qualname))
+            raise TypeError(HIDDEN_MARKER_ERROR.format(inner.__name__, outer.__code__.co_qualname))
 
 
 def refuse_unmarked_task(function: Any) -> None:
@@ -55,7 +55,7 @@ def refuse_unmarked_task(function: Any) -> None:
         outer = getattr(bound, "func", None) if _is_task(bound) else None
         is_hidden = inspect.isfunction(outer) and mark_of(outer) is None
     if is_hidden:
-        raise NonRetryable(HIDDEN.format(function.__name__, "its wrapper"))
+        raise NonRetryable(HIDDEN_MARKER_ERROR.format(function.__name__, "its wrapper"))
 
 
 def _looks_like_wrapper(outer: FunctionType, inner: FunctionType) -> bool:

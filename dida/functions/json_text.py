@@ -31,7 +31,7 @@ MASK = "**********"
 """The text that pydantic writes in place of a secret."""
 SCALARS = frozenset({str, int, bool, type(None)})
 """The types whose values always survive a JSON round trip."""
-MIN_FOR_COLUMNS = 1000
+MIN_CHARACTERS_FOR_COLUMNS = 1000
 """The JSON length, in characters, from which `is_written_as_is` is tried before the slower item-by-item check."""
 
 Writer = Callable[[Any], bytes]
@@ -86,7 +86,7 @@ def to_json(value: Any, what: str, write: Writer | None = None) -> str:
         if is_too_deep(text):
             raise RecursionError
         may_need_walk = "[" in text or "null" in text or MASK in text
-        if may_need_walk and not (len(text) >= MIN_FOR_COLUMNS and is_written_as_is(value)):
+        if may_need_walk and not (len(text) >= MIN_CHARACTERS_FOR_COLUMNS and is_written_as_is(value)):
             data = json.loads(text)
             if not is_plain(value, data) and _sort_sets(value, data):
                 return dump(data).decode()

@@ -11,7 +11,16 @@ from itertools import count
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from dida.blobs.handle import Blob, current_store, kept_reference
-from dida.blobs.references import ESCAPED, MAX_INLINE, PREFIX, Packed, Reference, expanded, pack, value_reference
+from dida.blobs.references import (
+    MAX_ESCAPED_CHARACTER_BYTES,
+    MAX_INLINE,
+    PREFIX,
+    Packed,
+    Reference,
+    expanded,
+    pack,
+    value_reference,
+)
 from dida.errors import DidaError, InvalidValue
 from dida.functions.link import StepLink
 
@@ -94,7 +103,7 @@ def loaded(location: str, text: str, members: Members = no_members) -> str:
 def is_small(link: StepLink, output: object, limit: int = MAX_INLINE) -> bool:
     """Return True if an output can stay inline as it is, so that `stored` need not be called."""
     return not isinstance(output, str) or (
-        len(output) <= min(limit, link.room or limit) // ESCAPED and not output.startswith(PREFIX)
+        len(output) <= min(limit, link.room or limit) // MAX_ESCAPED_CHARACTER_BYTES and not output.startswith(PREFIX)
     )
 
 

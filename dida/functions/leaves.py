@@ -14,7 +14,7 @@ from dida.functions.annotations import fields_of
 
 JSON_LEAVES = frozenset({str, int, float, bool, type(None)})
 """The most common leaves. Looking a class up here is quicker than calling `is_leaf`."""
-_BY_NAME = (("decimal", "Decimal"), ("uuid", "UUID"))
+_LEAVES_BY_NAME = (("decimal", "Decimal"), ("uuid", "UUID"))
 """The leaf classes that are recognized by module and class name, because their modules are slow to import."""
 
 
@@ -24,7 +24,7 @@ def _is_leaf(kind: type) -> bool:
         return not is_container and fields_of(kind) is None
     if kind in JSON_LEAVES or kind in (bytes, date, datetime, time, timedelta):
         return True
-    return (kind.__module__, kind.__name__) in _BY_NAME
+    return (kind.__module__, kind.__name__) in _LEAVES_BY_NAME
 
 
 is_leaf: Callable[[type], bool] = lru_cache(maxsize=1024)(_is_leaf)

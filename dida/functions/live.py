@@ -21,7 +21,7 @@ from dida.functions.large import at_once, is_small, loaded, stored
 from dida.functions.link import Durability, StepLink
 from dida.functions.once_arguments import digest_of_arguments
 from dida.functions.storage import AsyncStorage, Storage
-from dida.protocols.wire.live import MAX_ONCE, MAX_VALUE, NEEDS_DURABLE, NEEDS_UPGRADE
+from dida.protocols.wire.live import MAX_ONCE_BYTES, MAX_VALUE, NEEDS_DURABLE, NEEDS_UPGRADE
 from dida.protocols.wire.messages import Request
 
 LEADER_TRIES = 6
@@ -150,9 +150,9 @@ class LiveStep:
                 raise
             finally:
                 _inside.reset(token)
-            kind, text = _record_of(value, annotated, what, references.MAX_VALUE if self._link.room else MAX_ONCE)
-            if not is_small(self._link, text, MAX_ONCE):
-                text = await self._blocking(partial(stored, self._link, text, MAX_ONCE))
+            kind, text = _record_of(value, annotated, what, references.MAX_VALUE if self._link.room else MAX_ONCE_BYTES)
+            if not is_small(self._link, text, MAX_ONCE_BYTES):
+                text = await self._blocking(partial(stored, self._link, text, MAX_ONCE_BYTES))
             record = await self._record(RecordOnce(name, f"{kind} {text}", arguments=arguments))
         kind, _, text = (record or "").partition(" ")
         if text.startswith(PREFIX):

@@ -21,9 +21,9 @@ import msgspec
 from dida.errors import InvalidValue
 from dida.functions.json_text import to_json
 
-MAX_VALUES = 1000
+MAX_ARGUMENT_VALUES = 1000
 """An argument with more nested values than this, counting dictionary keys, is left out of the digest."""
-MAX_LENGTH = 2**16
+MAX_ARGUMENT_LENGTH = 2**16
 """An argument with more characters and bytes than this is left out of the digest."""
 
 
@@ -52,7 +52,7 @@ def _is_small_and_plain(argument: object) -> bool:
         elif _is_exactly(value, int, Decimal):
             length += getsizeof(value)
         elif _is_exactly(value, list, tuple, set, frozenset, dict):
-            if len(values) + len(value) > MAX_VALUES:
+            if len(values) + len(value) > MAX_ARGUMENT_VALUES:
                 return False
             values.extend(value)
             if type(value) is dict:
@@ -62,4 +62,4 @@ def _is_small_and_plain(argument: object) -> bool:
                 return False
         elif not _is_exactly(value, NoneType, bool, float, UUID, date, timedelta):
             return False
-    return length <= MAX_LENGTH and len(values) <= MAX_VALUES
+    return length <= MAX_ARGUMENT_LENGTH and len(values) <= MAX_ARGUMENT_VALUES

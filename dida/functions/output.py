@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 
-from dida.blobs.references import MAX_INLINE, SETTING
+from dida.blobs.references import BLOB_SETTING_ADVICE, MAX_INLINE
 
 
 class NotAnOutput(TypeError):
@@ -25,6 +25,7 @@ def output_of(returned: object) -> str:
         raise NotAnOutput("returned text that can't be encoded as UTF-8 (half a surrogate pair)") from None
     if size > MAX_INLINE:
         raise NotAnOutput(
-            f"returned {size} bytes, more than the {MAX_INLINE} of an output: store it and return its key, or {SETTING}"
+            f"returned {size} bytes, more than the {MAX_INLINE} of an output: "
+            f"store it and return its key, or {BLOB_SETTING_ADVICE}"
         )
     return text

@@ -23,7 +23,7 @@ from dida.functions.json_text import Number, dump, json_base, read_exactly
 from dida.functions.warnings import log_warning
 
 Prepare = Callable[[Any], Any]
-OLDEST = (2, 9)
+MIN_PYDANTIC_VERSION = (2, 9)
 
 Schema = Mapping[str, Any]
 """A node of a pydantic core schema."""
@@ -76,11 +76,13 @@ def is_marker(kind: Any) -> bool:
 
 
 def version_problem() -> str:
-    """Return upgrade advice if the imported pydantic is older than `OLDEST`, or else an empty string."""
+    """Return upgrade advice if the imported pydantic is older than `MIN_PYDANTIC_VERSION`, or else an empty string."""
     version = str(getattr(sys.modules.get("pydantic"), "VERSION", ""))
-    if not version or tuple(map(int, re.findall(r"\d+", version)[:2])) >= OLDEST:
+    if not version or tuple(map(int, re.findall(r"\d+", version)[:2])) >= MIN_PYDANTIC_VERSION:
         return ""
-    return f"DIDA needs pydantic {OLDEST[0]}.{OLDEST[1]} or newer, not {version}: upgrade it"
+    return (
+        f"DIDA needs pydantic {MIN_PYDANTIC_VERSION[0]}.{MIN_PYDANTIC_VERSION[1]} or newer, not {version}: upgrade it"
+    )
 
 
 @cache
@@ -136,7 +138,7 @@ class Adapter:
             each = chain(items, repeat(items[-1])) if isinstance(items, list) else repeat(items)
             return list(map(self._adapted, each, data))
         if isinstance(data, dict | list) and "choices" in node:
-            return self._adapted(max(self._choices(node), key=partial(self._fit, data)), data)
+            return self._adapted(max(self._choices(node), key=partial(self._match_score, data)), data)
         if not isinstance(data, dict):
             return data
         if values := node.get("values_schema"):
@@ -146,7 +148,7 @@ class Adapter:
             fields = [{**field, "validation_alias": None} for field in fields]
         claimed = {path[0] for field in fields for path in _paths(field)}
         for field in fields:
-            name, schema, written = field["name"], field["schema"], _written(field)
+            name, schema, written = field["name"], field["schema"], _serialization_key(field)
             if path := next((path for path in _paths(field) if has_path(result, path)), None):
                 put(result, path, self._adapted(schema, at_path(result, path)))
             elif written in data and (written not in claimed or written == name) and (path := _new_key(field)):
@@ -173,15 +175,15 @@ class Adapter:
         choices = node["choices"].values() if isinstance(node["choices"], dict) else node["choices"]
         return [self._inner(each[0] if isinstance(each, tuple) else each) for each in choices]
 
-    def _fit(self, data: Any, node: Schema) -> float:
+    def _match_score(self, data: Any, node: Schema) -> float:
         """Score how well the data matches one member of a union. Higher is better."""
         if "choices" in node:
-            return max(self._fit(data, each) for each in self._choices(node))
+            return max(self._match_score(data, each) for each in self._choices(node))
         if isinstance(data, list) or not (fields := _fields(node)):
             return 0.5 if ("items_schema" if isinstance(data, list) else "values_schema") in node else 0.0
         score = 0.0
         for field in fields:
-            keys = [key for key in (_written(field), *(path[0] for path in _paths(field))) if key in data]
+            keys = [key for key in (_serialization_key(field), *(path[0] for path in _paths(field))) if key in data]
             tags = self._inner(field["schema"]).get("expected")
             if keys and tags and not any(data[key] in tags for key in keys):
                 return -1.0
@@ -207,7 +209,7 @@ def _fields(node: Schema) -> list[Schema]:
     return [{**field, "name": name} for name, field in fields.items()] if isinstance(fields, dict) else list(fields)
 
 
-def _written(field: Schema) -> str:
+def _serialization_key(field: Schema) -> str:
     key: str = field.get("serialization_alias") or field["name"]
     return key
 
@@ -221,7 +223,7 @@ def _paths(field: Schema) -> list[list[Any]]:
 def _new_key(field: Schema) -> list[Any] | None:
     """Return the path to which a serialized field must move for pydantic to read it, or None if it can stay."""
     paths = _paths(field)
-    return None if [_written(field)] in paths else min(paths, key=len)
+    return None if [_serialization_key(field)] in paths else min(paths, key=len)
 
 
 def has_path(data: Any, path: Any) -> bool:

@@ -56,7 +56,12 @@ from dida.functions.encoding import Codec, codec, encode
 from dida.functions.failure import FAILURE_FORM, Failure
 from dida.functions.json_text import TOO_DEEP, dump, to_json
 from dida.functions.pydantic_types import is_field_info
-from dida.functions.signature_advice import SUPPLIED, USE_WRAPS, annotation_problem, check_not_method_call
+from dida.functions.signature_advice import (
+    DECORATOR_ARGUMENT_ADVICE,
+    USE_WRAPS,
+    annotation_problem,
+    check_not_method_call,
+)
 from dida.functions.surplus import has_surplus
 from dida.functions.unset_fields import TOO_MANY, describe_unset, in_received_order, may_have_unset, restore_unset
 from dida.functions.warnings import advise, warn
@@ -173,7 +178,7 @@ class Signature:
                 if not self._is_wrapped or each.kind is each.POSITIONAL_ONLY or is_field_info(each.default):
                     raise
                 if not may_be_supplied:
-                    raise UserError(f"{problem}; {SUPPLIED}") from None
+                    raise UserError(f"{problem}; {DECORATOR_ARGUMENT_ADVICE}") from None
                 self._supplied[each.name] = str(problem)
             else:
                 sendable.append(parameter)
@@ -323,7 +328,7 @@ class Signature:
     def _advice_on(self, mismatch: TypeError) -> list[str]:
         if self._legacy or not self._is_wrapped:
             return []
-        return [SUPPLIED] if str(mismatch).startswith("missing") else list(self._supplied.values())
+        return [DECORATOR_ARGUMENT_ADVICE] if str(mismatch).startswith("missing") else list(self._supplied.values())
 
     def _member(self, name: str, value: Any) -> str:
         if self._codecs[name].is_bytes and (large := pack_bytes(value, self._what(name))):

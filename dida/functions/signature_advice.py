@@ -9,7 +9,9 @@ from typing import Any
 
 from dida.errors import InvalidValue
 
-SUPPLIED = "if a decorator supplies that argument, give the parameter a default, and pass it by keyword"
+DECORATOR_ARGUMENT_ADVICE = (
+    "if a decorator supplies that argument, give the parameter a default, and pass it by keyword"
+)
 USE_WRAPS = "name each parameter, or add @functools.wraps if this is a decorator's wrapper"
 
 

@@ -86,7 +86,7 @@ class Raised:
         return f"{self.kind}: {self.text}" if self.text else self.kind
 
 
-def _from_operator(problem: BaseException) -> TracebackType | None:
+def _user_traceback(problem: BaseException) -> TracebackType | None:
     """Return an exception's traceback without DIDA's own frames before the user's code."""
     step = problem.__traceback__
     while step is not None and step.tb_next and _is_caller(step.tb_frame):
@@ -117,7 +117,7 @@ def raised(problem: BaseException) -> Raised:
         text = "(without text)"
     try:
         trace = "".join(
-            traceback.format_exception(type(problem), problem, _from_operator(problem), limit=-MAX_FRAMES)
+            traceback.format_exception(type(problem), problem, _user_traceback(problem), limit=-MAX_FRAMES)
         ).rstrip()
     except BaseException:  # noqa: BLE001 - likewise
         trace = f"{type(problem).__name__} (without traceback)"

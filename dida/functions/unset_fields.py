@@ -24,7 +24,7 @@ from dida.functions.comparison import records_in
 from dida.functions.json_text import Writer, dump, is_plain, model_data, to_json, writer
 from dida.functions.leaves import JSON_LEAVES, is_leaf
 
-MAX_BYTES = 32 * 1024
+MAX_DESCRIPTION_BYTES = 32 * 1024
 """The size limit for a compressed description of unset fields, which shares a protocol line with the input."""
 TOO_MANY = "too many"
 """The placeholder for a description of unset fields that is too long.
@@ -46,7 +46,7 @@ def describe_unset(value: Any) -> str:
     if not tree:
         return ""
     text = b64encode(zlib.compress(msgspec.json.encode(tree))).decode()
-    return text if len(text) <= MAX_BYTES else TOO_MANY
+    return text if len(text) <= MAX_DESCRIPTION_BYTES else TOO_MANY
 
 
 def restore_unset(value: Any, description: str, may_have_moved: bool = False) -> None:

@@ -8,7 +8,7 @@ from twisted.internet.defer import Deferred, succeed
 from twisted.internet.interfaces import IPushProducer
 from zope.interface import implementer
 
-PATIENCE = 10.0
+STREAM_STALL_SECONDS = 10.0
 """How long an event stream's write buffer may stay full before its client is disconnected, in seconds."""
 
 
@@ -27,7 +27,7 @@ class Backpressure:
         if not self._is_full:
             return succeed(None)
         self._waiting = Deferred()
-        return self._waiting.addTimeout(self._patience or PATIENCE, self._reactor)
+        return self._waiting.addTimeout(self._patience or STREAM_STALL_SECONDS, self._reactor)
 
     def pauseProducing(self) -> None:
         self._is_full = True

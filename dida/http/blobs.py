@@ -18,7 +18,7 @@ from dida.blobs.store import BlobStore
 from dida.client.requests.conversation import Call
 from dida.errors import BadRequest, Damaged, LineTooLong, plain, shown
 from dida.http.exchange import BINARY, Exchange, Response, Route, prefix_of, problem_response
-from dida.http.transfers import PIECE, Download
+from dida.http.transfers import CHUNK_BYTES, Download
 
 _RANGE = r"bytes=([0-9]{1,18})-([0-9]{0,18})"
 
@@ -107,7 +107,7 @@ def _open(reference: Reference, part: range | None, store: BlobStore) -> Downloa
             if part is None:
                 source = BufferedReader(VerifyingReader(source, reference, store.where))
             size = len(part) if part else reference.size
-            download = Download(source, source.read(min(PIECE, size)), size)
+            download = Download(source, source.read(min(CHUNK_BYTES, size)), size)
         except OSError as problem:
             raise unreadable(store.where, problem) from None
         stack.pop_all()

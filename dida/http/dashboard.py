@@ -6,7 +6,7 @@ from typing import Literal
 
 from msgspec import UNSET, Struct, UnsetType
 
-from dida.base.permissions import OF_PEOPLE
+from dida.base.permissions import USER_ROLES
 from dida.client.requests.conversation import Call
 from dida.http.exchange import Exchange, Response, Route
 from dida.protocols.wire.runs import Stats
@@ -18,7 +18,7 @@ class StatsQuery(Struct, forbid_unknown_fields=True):
 
 def read_caller(request: Exchange) -> Call[Response]:
     yield from ()
-    permissions = [str(each) for each in OF_PEOPLE if each in request.caller.granted]
+    permissions = [str(each) for each in USER_ROLES if each in request.caller.granted]
     return Response(200, {"name": request.caller.name, "permissions": permissions})
 
 

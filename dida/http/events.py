@@ -11,13 +11,13 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from dida.client.requests.conversation import Call, Conversation
-from dida.client.requests.live import POLL, StreamReader, members_of
+from dida.client.requests.live import LONG_POLL_SECONDS, StreamReader, members_of
 from dida.protocols.wire import grammar
 from dida.protocols.wire.live import Items
 from dida.protocols.wire.runs import GOING_ON
 
 EVENT_STREAM = "text/event-stream"
-LOOK = 0.25
+RUN_POLL_SECONDS = 0.25
 """How long one poll of an unfinished run waits, in seconds."""
 END = "end"
 """The name and the id of a stream's last event, which carries the run's outcome."""
@@ -46,7 +46,7 @@ class RunEvents:
         self._steps: Sequence[Any] = ()
         self.ended = False
 
-    def next(self, wait: float = LOOK) -> Call[list[Event]]:
+    def next(self, wait: float = RUN_POLL_SECONDS) -> Call[list[Event]]:
         """Poll the run for up to `wait` seconds, and return any new events. The last event of all is END.
 
         A step that is executed again, because its updates were lost, is reported again.
@@ -83,7 +83,7 @@ class StreamEvents:
         if self._reader.ended and not self._first:
             self.ended = True
             return [Event(END, END, (yield from self._talk.progress(self._run, 0.0)))]
-        page, self._first = self._first or (yield from self._reader.read(POLL)), []
+        page, self._first = self._first or (yield from self._reader.read(LONG_POLL_SECONDS)), []
         return [Event(item.kind, str(item.offset), members_of(item)) for item in self._reader.items(page)]
 
 

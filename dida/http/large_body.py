@@ -11,7 +11,7 @@ from dida.base.text import without_bom
 from dida.errors import BadRequest, LineTooLong
 from dida.functions.json_text import read_exactly
 
-MAX_REST = 2**20
+MAX_OTHER_FIELDS_BYTES = 2**20
 """The size limit for the body's fields other than `input`, in bytes."""
 
 
@@ -37,6 +37,6 @@ def _members(file: IO[bytes]) -> tuple[Any, str]:
     file.seek(0)
     members = msgspec.json.decode(without_bom(file.read()), type=dict[str, msgspec.Raw])
     input = members.pop("input", b"")
-    if sum(len(name) + len(raw) for name, raw in members.items()) > MAX_REST:
-        raise LineTooLong(f"apart from its input, the body is longer than {MAX_REST} bytes")
+    if sum(len(name) + len(raw) for name, raw in members.items()) > MAX_OTHER_FIELDS_BYTES:
+        raise LineTooLong(f"apart from its input, the body is longer than {MAX_OTHER_FIELDS_BYTES} bytes")
     return read_exactly(msgspec.json.encode(members)) | {"input": ""}, str(input, "utf-8")

@@ -22,21 +22,21 @@ from dida.client.awaited import Drive
 from dida.client.requests.conversation import Conversation
 from dida.client.requests.health import health_of, with_the_dead
 from dida.errors import DidaError
-from dida.http.backpressure import PATIENCE
+from dida.http.backpressure import STREAM_STALL_SECONDS
 from dida.http.events import Event
 
-WAIT = 10.0
+LONG_POLL_SECONDS = 10.0
 """How long the scheduler may hold a long poll for changed runs, in seconds."""
-MOST = 100
+MAX_RUNS_PER_EVENT = 100
 """The most runs in one event. If more have changed than a page could show, only the newest are sent."""
-PAUSE = 0.5
+RUN_POLL_PAUSE_SECONDS = 0.5
 """Seconds between two polls for changed runs."""
-NODES = 0.5
+NODE_POLL_PAUSE_SECONDS = 0.5
 """Seconds between two polls of the nodes' states."""
-STATUS = 1.0
+STATUS_TIMEOUT = 1.0
 """The timeout for one node's status request, in seconds."""
 FOREVER = float("inf")
-ALL = 5.0
+DISCOVERY_INTERVAL = 5.0
 """Seconds between two searches for new nodes."""
 
 _log = Logger()
@@ -62,7 +62,7 @@ class _Follower:
     @property
     def is_gone(self) -> bool:
         """True if the write buffer has been full for so long that the client seems to have stopped reading."""
-        return self._now() - self._behind_since > PATIENCE
+        return self._now() - self._behind_since > STREAM_STALL_SECONDS
 
     def pauseProducing(self) -> None:
         self._behind_since = self._now()
@@ -90,7 +90,7 @@ class Live:
         """The latest `nodes` event, encoded."""
         self._search_at = 0.0
         """When to look for new nodes again."""
-        self._looking: set[str] = set()
+        self._active_polls: set[str] = set()
         """The names of the polling loops that are running: "runs" and "nodes"."""
 
     def __len__(self) -> int:
@@ -103,9 +103,12 @@ class Live:
         if self._nodes:
             request.write(self._nodes)
         self._begin(self._greet(request))
-        for what, look, pause in (("runs", self._look_at_runs, PAUSE), ("nodes", self._look_at_nodes, NODES)):
-            if what not in self._looking:  # it may still wait for a reply, though the last client is gone
-                self._looking.add(what)
+        for what, look, pause in (
+            ("runs", self._poll_runs, RUN_POLL_PAUSE_SECONDS),
+            ("nodes", self._poll_nodes, NODE_POLL_PAUSE_SECONDS),
+        ):
+            if what not in self._active_polls:  # it may still wait for a reply, though the last client is gone
+                self._active_polls.add(what)
                 self._begin(self._while_followed(what, look, pause))
 
     def _begin(self, work: Any) -> None:
@@ -113,7 +116,7 @@ class Live:
 
     async def _greet(self, request: Request) -> None:
         try:
-            found = await self._drive(self._talk.run_changes(None, WAIT))
+            found = await self._drive(self._talk.run_changes(None, LONG_POLL_SECONDS))
         except DidaError:
             return  # the client gets the next change instead
         if request in self._followers:
@@ -128,20 +131,22 @@ class Live:
                     self._say(b":\n\n")  # no node replies; a keep-alive reveals disconnected clients
                 await deferLater(self._reactor, pause)
         finally:
-            self._looking.discard(what)
+            self._active_polls.discard(what)
 
-    async def _look_at_runs(self) -> None:
-        found = await self._drive(self._talk.run_changes(self._number, WAIT, MOST))
+    async def _poll_runs(self) -> None:
+        found = await self._drive(self._talk.run_changes(self._number, LONG_POLL_SECONDS, MAX_RUNS_PER_EVENT))
         if self._number is not None and found["runs"]:
             self._say(Event("runs", str(found["number"]), found).encode())
         self._number = found["number"]
 
-    async def _look_at_nodes(self) -> None:
+    async def _poll_nodes(self) -> None:
         if self._reactor.seconds() >= self._search_at:
             with suppress(DidaError):  # then every known node is shown as silent
                 await self._drive(self._talk.find(everywhere=True))
-            self._search_at = self._reactor.seconds() + ALL
-        asked = [self._drive(self._talk.state(*each, STATUS)) for each in self._talk.known() if each[0] != "http"]
+            self._search_at = self._reactor.seconds() + DISCOVERY_INTERVAL
+        asked = [
+            self._drive(self._talk.state(*each, STATUS_TIMEOUT)) for each in self._talk.known() if each[0] != "http"
+        ]
         nodes = [node for _, node in await DeferredList(cast(Any, asked))]
         gateways = self._talk.nodes.others.get("http", {})
         for id, url in gateways.items():

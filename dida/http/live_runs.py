@@ -21,12 +21,12 @@ from dida.http.idempotency import KEY_HEADER, key_of
 from dida.http.relay import NEEDS_TOKEN
 from dida.protocols.wire.tracebacks import OMITTED, find_copies
 
-MAX_DIGITS = 15
+MAX_OFFSET_DIGITS = 15
 """The most digits that a stream offset may have."""
 
 
 class StreamQuery(Struct, forbid_unknown_fields=True):
-    after: Annotated[int, Meta(ge=0, lt=10**MAX_DIGITS)] = 0
+    after: Annotated[int, Meta(ge=0, lt=10**MAX_OFFSET_DIGITS)] = 0
     """The last offset that the client has. `Last-Event-ID` overrides it."""
 
 
@@ -47,7 +47,7 @@ class UpgradeOptions(Struct, forbid_unknown_fields=True):
 
 def _last_offset(headers: Mapping[str, str], default: int) -> int:
     last = headers.get("last-event-id", "")
-    if last and not (last.isascii() and last.isdigit() and len(last) <= MAX_DIGITS):
+    if last and not (last.isascii() and last.isdigit() and len(last) <= MAX_OFFSET_DIGITS):
         raise BadRequest("invalid Last-Event-ID: give the id of an earlier event, which is its offset")
     return int(last or default)
 
@@ -120,7 +120,7 @@ ROUTES = (
         _stream,
         StreamQuery,
         statuses={200: "the events", 204: "`Last-Event-ID` was the end"},
-        headers={"Last-Event-ID": rf"^([0-9]{{1,{MAX_DIGITS}}}|end)$"},
+        headers={"Last-Event-ID": rf"^([0-9]{{1,{MAX_OFFSET_DIGITS}}}|end)$"},
         form=EVENT_STREAM,
     ),
     Route("GET", "/v1/runs/*/published", "A flow's published values.", _all_published, statuses={200: "the values"}),

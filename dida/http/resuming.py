@@ -13,7 +13,7 @@ from dida.http.events import EVENT_STREAM
 from dida.http.exchange import RETRY_AFTER, Response
 from dida.protocols.wire.grammar import encode_object
 
-PASSING = (429, 503, 504)
+TEMPORARY_STATUSES = (429, 503, 504)
 """The HTTP statuses of temporary errors."""
 
 

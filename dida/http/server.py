@@ -49,11 +49,11 @@ from dida.http.live import Live
 from dida.http.openapi import document
 from dida.http.pages import page
 from dida.http.relay import pass_line
-from dida.http.resuming import PASSING, resumable
+from dida.http.resuming import TEMPORARY_STATUSES, resumable
 from dida.http.sensitive import filtered
-from dida.http.transfers import MAX_DOWNLOADS, MAX_UPLOADS, PATIENCE, Upload
+from dida.http.transfers import MAX_DOWNLOADS, MAX_UPLOADS, TRANSFER_STALL_SECONDS, Upload
 from dida.protocols.exposition import TEXT, Exposition
-from dida.protocols.gate import LOOK_AGAIN, MAX_BYTES, Visit
+from dida.protocols.gate import MAX_UNAUTHENTICATED_BYTES, TOKEN_RECHECK_SECONDS, Visit
 from dida.protocols.refusals import Refusals
 from dida.protocols.tls import is_private, is_secured
 from dida.protocols.wire import grammar
@@ -62,20 +62,20 @@ MAX_BODY = 2**20
 """The longest body of a request, in bytes."""
 MAX_LARGE_BODY = MAX_VALUE + MAX_BODY
 """The size limit for a body whose input may be a large value, in bytes."""
-LARGE_BODIES = 2
+MAX_LARGE_BODIES_IN_MEMORY = 2
 """How many bodies over `MAX_BODY` may be in memory at once. The others wait in temporary files."""
 MAX_CONNECTIONS = 1000
-MAX_OPEN = 500
+MAX_CONCURRENT_REQUESTS = 500
 """The most requests that are answered at a time."""
 MAX_STREAMS = 200
 """The limit on concurrent event streams."""
-SILENCE = 10.0
+KEEPALIVE_INTERVAL = 10.0
 """Seconds after which an idle event stream sends a keep-alive comment."""
-COMPLETE = 10.0
+REQUEST_RECEIVE_TIMEOUT = 10.0
 """The time allowed from a request's first byte to its last, in seconds. An upload's progress extends it."""
-PROXIED = frozenset(("forwarded", "x-forwarded-for", "x-forwarded-prefix", "x-real-ip"))
+PROXY_HEADERS = frozenset(("forwarded", "x-forwarded-for", "x-forwarded-prefix", "x-real-ip"))
 """Headers which show that a loopback peer is a proxy, whose client may be anywhere."""
-IDLE = 60.0
+IDLE_TIMEOUT = 60.0
 """Seconds after which an idle connection is closed."""
 
 _log = Logger()
@@ -87,7 +87,7 @@ class BoundedChannel(HTTPChannel):
     transport: Any
     factory: Any
 
-    timeOut = int(IDLE)
+    timeOut = int(IDLE_TIMEOUT)
 
     def __init__(self) -> None:
         super().__init__()
@@ -117,7 +117,7 @@ class BoundedChannel(HTTPChannel):
 
     def dataReceived(self, data: bytes) -> None:
         if self._deadline is None and not self.is_answering:
-            self._deadline = self.factory.reactor.callLater(COMPLETE, self.transport.abortConnection)
+            self._deadline = self.factory.reactor.callLater(REQUEST_RECEIVE_TIMEOUT, self.transport.abortConnection)
         super().dataReceived(data)
 
     def allContentReceived(self) -> None:
@@ -144,7 +144,7 @@ class BoundedChannel(HTTPChannel):
     def extend_deadline(self) -> None:
         """Restart the request's deadline, because an upload has made progress."""
         if self._deadline is not None and self._deadline.active():
-            self._deadline.reset(PATIENCE)
+            self._deadline.reset(TRANSFER_STALL_SECONDS)
         self.factory.look_after(self)
 
     def refuse(self, response: Response) -> None:
@@ -246,7 +246,7 @@ class Gateway(Site):
         self.metrics = Exposition(reactor, self._counted)
         self.guard = guard or Guard()
         self._api = _Api(reactor, talk, drive, applications, status, self.metrics, self.guard)
-        super().__init__(self._api, reactor=reactor, timeout=IDLE)
+        super().__init__(self._api, reactor=reactor, timeout=IDLE_TIMEOUT)
         self.reactor = reactor
         self._waiting: dict[BoundedChannel, None] = {}
         """All open connections, least recently active first."""
@@ -269,7 +269,7 @@ class Gateway(Site):
         channel.is_known = known
         if known and channel.visit is not None:
             channel.visit.leave()
-        return MAX_BODY if known else MAX_BYTES
+        return MAX_BODY if known else MAX_UNAUTHENTICATED_BYTES
 
     def refusal_of_account(self, request: Request) -> Response | None:
         """Return a 403 response if the client is a local OS account without the runner permission, or else None.
@@ -352,7 +352,7 @@ class _Api(Resource):
         self._open = 0
         self._streams = 0
         self._downloads = 0
-        self._large_bodies = DeferredSemaphore(LARGE_BODIES)
+        self._large_bodies = DeferredSemaphore(MAX_LARGE_BODIES_IN_MEMORY)
         self._has_garbage = False
         """True after a large body has failed: its traceback holds copies of it, in reference cycles."""
         self._live = Live(reactor, talk, drive)
@@ -381,10 +381,12 @@ class _Api(Resource):
         self._durations[path].add(self._reactor.seconds() - began)
 
     async def _answer(self, request: BoundedRequest) -> None:
-        if self._open >= MAX_OPEN:
+        if self._open >= MAX_CONCURRENT_REQUESTS:
             send(
                 request,
-                problem_response(429, "unavailable", f"too many concurrent requests (limit {MAX_OPEN}): try again"),
+                problem_response(
+                    429, "unavailable", f"too many concurrent requests (limit {MAX_CONCURRENT_REQUESTS}): try again"
+                ),
             )
             return
         self._open += 1
@@ -451,7 +453,7 @@ class _Api(Resource):
         if self._guard.gate is not None:
             looks = LoopingCall(look)
             looks.clock = self._reactor
-            looks.start(LOOK_AGAIN, now=False)
+            looks.start(TOKEN_RECHECK_SECONDS, now=False)
             request.notifyFinish().addBoth(lambda ended: looks.stop())
 
     async def _follow(self, request: BoundedRequest, response: Response, events: RunEvents | StreamEvents) -> None:
@@ -470,7 +472,7 @@ class _Api(Resource):
                 found = await self._drive(filtered(events.next(), caller))
                 if found:
                     request.write(b"".join(event.encode() for event in found))
-                elif self._reactor.seconds() - heard < SILENCE:
+                elif self._reactor.seconds() - heard < KEEPALIVE_INTERVAL:
                     continue
                 else:
                     request.write(b":\n\n")  # a keep-alive, which reveals a disconnected client
@@ -547,7 +549,7 @@ class _Api(Resource):
             body,
             self._applications,
             caller,
-            is_private(request.transport) and (is_secured(request.transport) or PROXIED.isdisjoint(headers)),
+            is_private(request.transport) and (is_secured(request.transport) or PROXY_HEADERS.isdisjoint(headers)),
             stored_input,
         )
         with_arguments, with_errors = route.answer is pass_line, request.method == b"POST"
@@ -616,7 +618,7 @@ def begin(request: Request, response: Response, headers: Mapping[str, str]) -> N
 
 def send(request: Request, response: Response) -> None:
     """Send a response."""
-    if response.status in PASSING:
+    if response.status in TEMPORARY_STATUSES:
         path = request.path.decode("latin-1")
         response = resumable(request.method.decode("latin-1"), path, _headers(request), response)
     headers: Mapping[str, str] = response.headers

@@ -16,11 +16,11 @@ from twisted.web.server import Request
 from dida.errors import DidaError, StorageFull
 from dida.http.backpressure import Backpressure
 
-PIECE = 2**20
+CHUNK_BYTES = 2**20
 MAX_UPLOADS = 32
 """The most uploads at a time. Each holds a few pieces in memory."""
 MAX_DOWNLOADS = 64
-PATIENCE = 60.0
+TRANSFER_STALL_SECONDS = 60.0
 """Seconds for which a transfer may make no progress."""
 
 
@@ -40,7 +40,7 @@ class Upload:
         if self._problem:
             return
         self._pending += data
-        if len(self._pending) >= PIECE:
+        if len(self._pending) >= CHUNK_BYTES:
             if self._writing:
                 self._transport.pauseProducing()
             else:
@@ -63,7 +63,7 @@ class Upload:
         if failure is not None:
             self._problem = str(getattr(failure.value, "strerror", None) or failure.value).lower()
             self._pending.clear()
-        if len(self._pending) >= PIECE:
+        if len(self._pending) >= CHUNK_BYTES:
             self._flush()
         self._transport.resumeProducing()
         if (waiting := self._waiting) is not None:
@@ -101,15 +101,15 @@ class Download:
     async def send(self, request: Request, reactor: Any) -> None:
         """Write the body as fast as the client reads.
 
-        After an error, or if the client stalls for `PATIENCE`, abort the connection so that it notices.
+        After an error, or if the client stalls for `TRANSFER_STALL_SECONDS`, abort the connection so that it notices.
         """
-        request.registerProducer(backpressure := Backpressure(reactor, PATIENCE), True)
+        request.registerProducer(backpressure := Backpressure(reactor, TRANSFER_STALL_SECONDS), True)
         try:
             request.write(self.first)
             left = self.size - len(self.first) if request.method != b"HEAD" else 0
             while left:
                 await backpressure.room()
-                if not (piece := await deferToThread(self.source.read, min(PIECE, left))):
+                if not (piece := await deferToThread(self.source.read, min(CHUNK_BYTES, left))):
                     raise EOFError
                 request.write(piece)
                 left -= len(piece)

@@ -15,7 +15,7 @@ from twisted.internet.defer import Deferred
 
 from dida.base.addresses import Address, NodeAddress
 
-MAX_HELD = 16 * 2**20
+MAX_HELD_BYTES = 16 * 2**20
 """The most bytes that are buffered on one blocked connection. Beyond that it breaks, as if TCP had given up."""
 
 
@@ -36,7 +36,7 @@ class HeldBytes:
 
     def write(self, data: bytes) -> None:
         """Append bytes to the buffer, or call `on_overflow` if they do not fit."""
-        if len(self.data) + len(data) > MAX_HELD:
+        if len(self.data) + len(data) > MAX_HELD_BYTES:
             self._on_overflow()
         else:
             self.data += data

@@ -11,7 +11,7 @@ from datetime import UTC, date, datetime
 from functools import partial
 from typing import Any, TypeVar
 
-_BOOT: int | None = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", None))
+_MONOTONIC_CLOCK_ID: int | None = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", None))
 """The id of the monotonic system clock, preferably one that also counts while the machine is suspended.
 
 A node that wakes up must not use a lease that has expired.
@@ -28,7 +28,7 @@ def steady(reactor: _Reactor) -> _Reactor:
     from twisted.internet.base import ReactorBase  # clients without Twisted use the other functions
 
     if isinstance(reactor, ReactorBase) and "seconds" not in vars(reactor):
-        read = time.monotonic if _BOOT is None else partial(time.clock_gettime, _BOOT)
+        read = time.monotonic if _MONOTONIC_CLOCK_ID is None else partial(time.clock_gettime, _MONOTONIC_CLOCK_ID)
         ahead = reactor.seconds() - read()
 
         def seconds() -> float:
@@ -43,7 +43,7 @@ def steady(reactor: _Reactor) -> _Reactor:
 
 def monotonic() -> float:
     """Return the seconds on the steady clock, for a process that has no reactor yet."""
-    return time.monotonic() if _BOOT is None else time.clock_gettime(_BOOT)
+    return time.monotonic() if _MONOTONIC_CLOCK_ID is None else time.clock_gettime(_MONOTONIC_CLOCK_ID)
 
 
 def cpu_time() -> float:

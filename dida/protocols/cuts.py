@@ -18,7 +18,7 @@ from dida.base.addresses import NodeAddress
 from dida.errors import BadRequest, UserError
 from dida.protocols.barrier import Barrier
 from dida.protocols.lines import LineServer
-from dida.protocols.wire.cuts import LIFETIME, Cut, Links
+from dida.protocols.wire.cuts import CUT_LIFETIME_SECONDS, Cut, Links
 from dida.protocols.wire.messages import Ok
 
 _log = Logger("dida.cuts")
@@ -27,7 +27,7 @@ _log = Logger("dida.cuts")
 @define
 class _Lease:
     nodes: list[NodeAddress]
-    seconds_left: int = LIFETIME
+    seconds_left: int = CUT_LIFETIME_SECONDS
     """The seconds until the cut expires.
 
     They are counted in timer ticks, not by the clock, because a node that was paused has yet to read the renewals.
@@ -82,7 +82,7 @@ class Cuts:
         for connection, lease in list(self._leases.items()):
             lease.seconds_left -= 1
             if lease.seconds_left <= 0:
-                self._end(connection, f"it was not renewed for {LIFETIME} s")
+                self._end(connection, f"it was not renewed for {CUT_LIFETIME_SECONDS} s")
                 cast(Any, connection.transport).abortConnection()  # a late renewal would hide the gap
 
     def _end(self, connection: LineServer, reason: str) -> None:

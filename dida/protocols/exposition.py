@@ -21,9 +21,9 @@ if TYPE_CHECKING:
     from prometheus_client.core import Metric as Family
 
 TEXT = "text/plain; version=0.0.4; charset=utf-8"
-LOOK = 0.1
+BUSY_LAG_CHECK_SECONDS = 0.1
 """The seconds between two measurements of the event loop's lag while the process is busy."""
-IDLE_LOOK = 1.0
+IDLE_LAG_CHECK_SECONDS = 1.0
 """The seconds between two measurements of the event loop's lag while the process is idle."""
 IDLE_CPU_SHARE = 0.03
 """The share of one core below which a process counts as idle."""
@@ -111,8 +111,8 @@ class Exposition:
         now, used = self._reactor.seconds(), cpu_time()
         lag = max(0.0, now - self._due)
         self._late.add(lag)
-        is_busy = lag > LOOK or used - self._cpu_time > IDLE_CPU_SHARE * (now - self._looked)
-        delay = LOOK if is_busy else until_multiple(IDLE_LOOK, now)
+        is_busy = lag > BUSY_LAG_CHECK_SECONDS or used - self._cpu_time > IDLE_CPU_SHARE * (now - self._looked)
+        delay = BUSY_LAG_CHECK_SECONDS if is_busy else until_multiple(IDLE_LAG_CHECK_SECONDS, now)
         self._looked, self._cpu_time = now, used
         self._due = now + delay
         self._timer = self._reactor.callLater(delay, self._look)

@@ -22,15 +22,15 @@ if TYPE_CHECKING:
     from dida.protocols.security.identity import Identity
     from dida.protocols.security.tokens import Token, Tokens
 
-PATIENCE = 5.0
+AUTHENTICATION_TIMEOUT = 5.0
 """The seconds that a client has to present a certificate or a token."""
-MAX_BYTES = 4096
+MAX_UNAUTHENTICATED_BYTES = 4096
 """The most bytes that a client may send before it has authenticated."""
-MAX_STRANGERS = 200
+MAX_STRANGERS_PER_ADDRESS = 200
 """The most unauthenticated connections from one address."""
-ALL_STRANGERS = 256
+MAX_STRANGERS_IN_TOTAL = 256
 """The most unauthenticated connections from all addresses together. An unfinished handshake takes 70 KiB."""
-LOOK_AGAIN = 2.0
+TOKEN_RECHECK_SECONDS = 2.0
 """The seconds for which a connection's token is trusted before it is validated again."""
 
 
@@ -72,9 +72,9 @@ class Gate:
         """Register an unauthenticated connection. If there are too many, drop the oldest of the busiest address."""
         there = self.strangers.setdefault(host, {})
         there[visit] = None
-        if len(there) > MAX_STRANGERS:
+        if len(there) > MAX_STRANGERS_PER_ADDRESS:
             next(iter(there)).turn_away()
-        elif sum(map(len, self.strangers.values())) > ALL_STRANGERS:
+        elif sum(map(len, self.strangers.values())) > MAX_STRANGERS_IN_TOTAL:
             most = max(self.strangers.values(), key=len)
             next(iter(most)).turn_away()
 
@@ -120,7 +120,7 @@ class Visit:
         self._token = ""
         self._token_name = ""
         self._token_seen = 0.0
-        self._patience: IDelayedCall | None = gate.clock.callLater(PATIENCE, connection.turn_away)
+        self._patience: IDelayedCall | None = gate.clock.callLater(AUTHENTICATION_TIMEOUT, connection.turn_away)
 
     def turn_away(self) -> None:
         """Abort the connection at once, to make room for others."""
@@ -130,7 +130,7 @@ class Visit:
     def take(self, count: int) -> bool:
         """Count received bytes. Return False if the client has sent more than is allowed without authentication."""
         self._read += count
-        return self._patience is None or self._read <= MAX_BYTES
+        return self._patience is None or self._read <= MAX_UNAUTHENTICATED_BYTES
 
     def look(self) -> None:
         """Grant the permissions of the client's certificate, if it has one. This is called after the TLS handshake."""
@@ -197,7 +197,7 @@ class Visit:
     def refusal(self, request: Request) -> Error | None:
         """Return the `forbidden` error for a request that this client may not make, or None if it is allowed."""
         kind = type(request)
-        if self._token and self._gate.clock.seconds() - self._token_seen > LOOK_AGAIN:
+        if self._token and self._gate.clock.seconds() - self._token_seen > TOKEN_RECHECK_SECONDS:
             self._token_seen = self._gate.clock.seconds()
             self.granted = self._gate.permissions(self._token) or NOTHING
         if kind.permission in self.granted:

@@ -10,7 +10,7 @@ then wait; they are no more than one read.
 
 A client that speaks another protocol (`dida.protocols.wire.foreign`) is disconnected. A client that has closed its
 sending side may still read or be gone, which looks the same: it gets the replies that come, and is disconnected when
-none has come for `PATIENCE` seconds. While the server does not read from a connection, it polls for its end.
+none has come for `HALF_CLOSED_TIMEOUT` seconds. While the server does not read from a connection, it polls for its end.
 
 The module is long because `LineServer` is one state machine: order, flow control and the end of a connection depend on
 one another, and the path of a request must not be longer than it is.
@@ -44,7 +44,7 @@ from dida.errors import DidaError
 from dida.protocols.deadlines import Deadlines
 from dida.protocols.gate import Visit
 from dida.protocols.introductions import PeerIdentity
-from dida.protocols.links import FEW
+from dida.protocols.links import MAX_UNBATCHED_REQUESTS
 from dida.protocols.links import LineClient as LineClient
 from dida.protocols.links import ReconnectingClient as ReconnectingClient
 from dida.protocols.protection import gate_of
@@ -80,21 +80,21 @@ MAX_IN_FLIGHT = 1000
 """The most unanswered requests of one connection; the server reads no more until some are answered."""
 MAX_OUTPUT = 2**16
 """How many bytes of replies may be buffered before they must be written to the transport."""
-TURN = 0.005
+TIME_SLICE_SECONDS = 0.005
 """The time slice for serving one connection's lines, in seconds, so that a flood cannot stall other connections."""
-LINES_PER_LOOK = 64
+LINES_PER_CLOCK_CHECK = 64
 """How many fast-path lines are served between two checks of the clock. It is also checked after any other line."""
 LINGER = 5.0
 """The seconds that a client has to read the last reply and close its side, before its connection is aborted."""
-PATIENCE = 9.0
+HALF_CLOSED_TIMEOUT = 9.0
 """The seconds without a reply after which a client that has closed its sending side counts as gone."""
-LOOK_INTERVAL = 0.5
+CLOSE_POLL_INTERVAL = 0.5
 """The seconds between two checks of whether a client has closed a connection whose reading is paused."""
-FAREWELL = 1.0
+REJECTION_LINGER_SECONDS = 1.0
 """The seconds that a rejected client has to read the error, before its connection is aborted."""
-UNREAD = 60.0
+UNREAD_REPLIES_TIMEOUT = 60.0
 """The seconds that a client has to receive the remaining replies once the server closes its connection."""
-HOLD = 0.2
+HTTP_HEADER_WAIT_SECONDS = 0.2
 """The seconds to wait for a header after a first line that could be either an HTTP request or a valid command."""
 GRACE = 1.0
 """The seconds past a request's deadline after which the server cancels the request and replies with an error."""
@@ -198,7 +198,7 @@ class LineServer(Protocol):
         """The connection's first bytes, while the client may still be speaking another protocol; then None."""
         self._waiting: dict[Deferred[Reply] | LateReply, bool] = {}
         """The pending replies, each with its request's `held` flag: True to cancel it when the client's input ends."""
-        self._turn_taken = False
+        self._untagged_request_pending = False
         self._output: list[bytes] = []
         self._output_size = 0
         self._stopped_by: set[str] = set()
@@ -267,7 +267,7 @@ class LineServer(Protocol):
         lines.reverse()
         self._lines = lines + self._lines if self._lines else lines
 
-        may_serve = self._begun is None or self._is_ours(data)
+        may_serve = self._begun is None or self._speaks_line_protocol(data)
         if telnet_answers and not self._closing:
             self._writer.write(telnet_answers)
         if may_serve:
@@ -287,7 +287,7 @@ class LineServer(Protocol):
         self._hung_up = True
         transport = cast(Any, self.transport)
         transport.pauseProducing()  # what else it sends nobody reads
-        self._linger = self.clock.callLater(FAREWELL, transport.abortConnection)
+        self._linger = self.clock.callLater(REJECTION_LINGER_SECONDS, transport.abortConnection)
 
     def _is_scrape(self, data: bytes) -> bool:
         """Return True if the connection has begun by asking for metrics. None of its lines is then executed."""
@@ -296,7 +296,7 @@ class LineServer(Protocol):
             self._scrape.makeConnection(self.transport)
         return self._scrape is not None
 
-    def _is_ours(self, data: bytes) -> bool:
+    def _speaks_line_protocol(self, data: bytes) -> bool:
         """Return True if the client speaks the line protocol, and reject it if it speaks another.
 
         False can also mean that the first bytes are ambiguous, and that more bytes or a short timeout will decide.
@@ -310,7 +310,7 @@ class LineServer(Protocol):
             if foreign.is_foreign(self._lines[-1], self.node.vocabulary):
                 theirs = True
             elif len(self._lines) == 1 and not self._buffer.overlong:
-                self._hold = self._hold or self.clock.callLater(HOLD, self._begin)
+                self._hold = self._hold or self.clock.callLater(HTTP_HEADER_WAIT_SECONDS, self._begin)
                 return False
             else:
                 theirs = len(self._lines) > 1 and foreign.is_header(self._lines[-2])
@@ -337,19 +337,19 @@ class LineServer(Protocol):
     def _serve(self) -> None:
         """Serve the received lines until none is left or flow control intervenes, and write the replies."""
         self._serving = True
-        looks, began = LINES_PER_LOOK, 0.0
+        looks, began = LINES_PER_CLOCK_CHECK, 0.0
         while self._lines and not self._stopped_by and not self._closing:
             looks -= 1
             if looks <= 0:
-                looks, now = LINES_PER_LOOK, self.clock.seconds()
+                looks, now = LINES_PER_CLOCK_CHECK, self.clock.seconds()
                 if not began:
                     began = now
-                elif now - began > TURN / max(1, len(self.factory.crowd)):
+                elif now - began > TIME_SLICE_SECONDS / max(1, len(self.factory.crowd)):
                     self.factory.crowd.add(self)
                     self._stop("turn")
                     self._go_on("turn")
                     break
-            if self._turn_taken and not self._lines[-1].lstrip(b" \t").startswith(b"#"):
+            if self._untagged_request_pending and not self._lines[-1].lstrip(b" \t").startswith(b"#"):
                 self._stop("order")
             else:
                 line = self._lines.pop()
@@ -368,7 +368,7 @@ class LineServer(Protocol):
                 if self._output_size > MAX_OUTPUT:
                     self._write_output()
         if self._buffer.overlong and not (self._lines or self._closing or self._resumption):
-            if self._turn_taken:
+            if self._untagged_request_pending:
                 self._stop("order")
             else:
                 text = f"longer than {self._buffer.limit} bytes: raise --max-line, or send less"
@@ -499,7 +499,7 @@ class LineServer(Protocol):
         """
         self._waiting[answer] = request.held
         if tag is None:
-            self._turn_taken = True
+            self._untagged_request_pending = True
 
         late = False
 
@@ -518,7 +518,7 @@ class LineServer(Protocol):
             self._waiting.pop(answer, None)
             self.factory.count(type(request), reply, began)
             if tag is None:
-                self._turn_taken = False
+                self._untagged_request_pending = False
             if self._given_up:
                 return
             self._send_reply(reply, ignored, tag)
@@ -528,7 +528,7 @@ class LineServer(Protocol):
                 self._go_on("in-flight")
             if self._serving:
                 return
-            if len(self._waiting) <= FEW or self._output_size > MAX_OUTPUT:
+            if len(self._waiting) <= MAX_UNBATCHED_REQUESTS or self._output_size > MAX_OUTPUT:
                 self._flush()
             elif self._flush_call is None:  # others may have their replies in this turn, too
                 self._flush_call = self.clock.callLater(0, self._flush_late)
@@ -559,7 +559,7 @@ class LineServer(Protocol):
         self._output = []
         self._output_size = 0
         if self._patience is not None and self._patience.active():
-            self._patience.reset(PATIENCE)
+            self._patience.reset(HALF_CLOSED_TIMEOUT)
         self._writer.write(b"\r\n".join(output))
 
     def flush(self) -> None:
@@ -622,7 +622,7 @@ class LineServer(Protocol):
             self._hung_up = True
             self._end_monitoring()
             self._refuse_unfinished_line()
-            self._linger = self.clock.callLater(UNREAD, transport.abortConnection)
+            self._linger = self.clock.callLater(UNREAD_REPLIES_TIMEOUT, transport.abortConnection)
             transport.unregisterProducer()
             if is_secured(transport):  # it has no half-closed state
                 transport.loseConnection()
@@ -652,9 +652,9 @@ class LineServer(Protocol):
     def on_end(self) -> None:
         """Start the timeout for a client that has closed its sending side, since it may no longer be reading."""
         if self._patience is None:
-            self._patience = self.clock.callLater(PATIENCE, self._lose_patience)
+            self._patience = self.clock.callLater(HALF_CLOSED_TIMEOUT, self._on_half_closed_timeout)
 
-    def _lose_patience(self) -> None:
+    def _on_half_closed_timeout(self) -> None:
         if self.monitor is None and (self._waiting or self._lines or self._stopped_by):
             self._give_up()
             self._read_closed = True
@@ -749,7 +749,9 @@ class LineServerFactory(Factory):
         self.stopped: dict[LineServer, None] = {}
         """The connections whose reading is paused. They are polled, since the reactor would not notice their close."""
         self.crowd: set[LineServer] = set()
-        """The connections that have used up their time slice (`TURN`) and have lines left. They share one slice."""
+        """The connections that have used up their time slice (`TIME_SLICE_SECONDS`) and have lines left. They share one
+        slice.
+        """
         self._replies: dict[tuple[type[Request], str], int] = {}
         self._waits: dict[type[Request], Durations] = {}
         """A latency histogram for each type of request, counting only replies that were not immediate."""
@@ -794,7 +796,7 @@ class LineServerFactory(Factory):
         """Poll a paused connection until it resumes, to notice if the client closes it."""
         self.stopped[connection] = None
         if self._looking is None:
-            self._looking = self.clock.callLater(LOOK_INTERVAL, self._look)
+            self._looking = self.clock.callLater(CLOSE_POLL_INTERVAL, self._look)
 
     def _look(self) -> None:
         self._looking = None

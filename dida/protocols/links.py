@@ -39,7 +39,7 @@ from dida.protocols.tls import auth_for, close, endpoint, mine
 from dida.protocols.tuning import tune
 from dida.protocols.wire import grammar
 from dida.protocols.wire.messages import (
-    MAX_SEVERAL,
+    MAX_REQUESTS_PER_LINE,
     PORT_IS_CLOSED,
     Auth,
     Error,
@@ -62,11 +62,11 @@ CLOSE_TIMEOUT = 1.0
 """The seconds that a peer has to receive the last bytes, before a closing connection is aborted."""
 RETIRED_CHECK_INTERVAL = 1.0
 """The seconds between two checks of whether a replaced connection has become idle, and can be closed."""
-FEW = 2
+MAX_UNBATCHED_REQUESTS = 2
 """With at most this many requests in flight, a request or reply is written at once instead of being batched."""
-MAX_SHARED = 2**16
+MAX_BATCH_BYTES = 2**16
 """The most bytes of requests that are batched into one line (`several`)."""
-VERB_AND_TAG = 40
+VERB_AND_TAG_BYTES = 40
 """The bytes allowed for the tag and the verb that precede the JSON object in a line."""
 RETRY_DELAYS = (0.001, 0.05, 0.2, 0.5, 1.0)
 """Pauses before the attempts to connect again, in seconds; the last one repeats."""
@@ -109,7 +109,7 @@ class LineClient(Protocol):
         self.heard_at = float("-inf")
         """When the peer last sent anything."""
         self._max_sent = max_sent
-        self._max_shared = min(MAX_SHARED, max_sent // 2)
+        self._max_shared = min(MAX_BATCH_BYTES, max_sent // 2)
         self._sharing: list[tuple[str, bytes]] = []
         """The verbs and encoded objects of the unsent requests that will be batched into one line."""
         self._sharing_bytes = 0
@@ -167,7 +167,7 @@ class LineClient(Protocol):
         number = self._last_tag = self._last_tag + 1
         self._waiting[number] = take
         self._add_deadline(until, number)
-        if len(self._waiting) <= FEW and len(self._output) + len(self._sharing) == 1:
+        if len(self._waiting) <= MAX_UNBATCHED_REQUESTS and len(self._output) + len(self._sharing) == 1:
             self._flush()  # few others are to be expected
         elif self._flush_call is None:
             self._flush_call = self.clock.callLater(0, self._flush)
@@ -178,7 +178,7 @@ class LineClient(Protocol):
 
         The peer would close the connection, which would fail every request in flight.
         """
-        if self._max_sent and len(text) + VERB_AND_TAG > self._max_sent:
+        if self._max_sent and len(text) + VERB_AND_TAG_BYTES > self._max_sent:
             why = f"{len(text)} bytes, over the line length limit ({self._max_sent}): return less, or raise --max-line"
             raise DidaError(errors.LINE_TOO_LONG, why)
         return text
@@ -237,7 +237,7 @@ class LineClient(Protocol):
 
     def _share(self, verb: str, members: bytes, until: float) -> None:
         """Add a request, whose deadline is `until`, to the batch that will be sent as one line."""
-        if self._sharing_bytes + len(members) > self._max_shared or len(self._sharing) == MAX_SEVERAL:
+        if self._sharing_bytes + len(members) > self._max_shared or len(self._sharing) == MAX_REQUESTS_PER_LINE:
             self._end_line()
         self._sharing.append((verb, members))
         self._sharing_bytes += len(members)
@@ -280,7 +280,7 @@ class LineClient(Protocol):
             if not (isinstance(apart, list) and number in apart):
                 take = self._waiting.pop(number, None)
                 if take is not None:
-                    _give(take, reply)
+                    _deliver_outcome(take, reply)
 
     def dataReceived(self, data: bytes) -> None:
         self.heard_at = self.clock.seconds()
@@ -302,7 +302,7 @@ class LineClient(Protocol):
         number = int(tag) if tag is not None and tag.isdecimal() else 0
         take = self._waiting.pop(number, None)
         if take is not None:
-            _give(take, _outcome_of(reply) if isinstance(reply, Error) else reply)
+            _deliver_outcome(take, _outcome_of(reply) if isinstance(reply, Error) else reply)
         elif isinstance(reply, Error) and reply.code in (errors.TLS_REQUIRED, errors.FORBIDDEN):
             self._refusal = DidaError(reply.code, *reply.words)
             self._give_up(str(self._refusal))
@@ -326,7 +326,7 @@ class LineClient(Protocol):
         self._deadlines.clear()
         self._listener.on_lost(self)
         for take in waiting.values():
-            _give(take, self._refusal or Unavailable("the connection broke before the reply came"))
+            _deliver_outcome(take, self._refusal or Unavailable("the connection broke before the reply came"))
 
     # --- deadlines ------------------------------------------------------------------------------
 
@@ -358,7 +358,7 @@ class LineClient(Protocol):
         if self._deadlines:
             self._set_timer()
         for take in late:
-            _give(take, DidaError(errors.TIMED_OUT, "no reply in time"))
+            _deliver_outcome(take, DidaError(errors.TIMED_OUT, "no reply in time"))
         if late:
             self._listener.on_timeout(self)
 
@@ -376,7 +376,7 @@ def _outcome_of(error: Error) -> Error | DidaError:
     return error
 
 
-def _give(take: Taker, came: Reply | DidaError) -> None:
+def _deliver_outcome(take: Taker, came: Reply | DidaError) -> None:
     """Pass a request's outcome to its callback. Log any exception, so that other requests still get their replies."""
     try:
         take(came)

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, NamedTuple
 if TYPE_CHECKING:
     from twisted.internet.interfaces import IReactorTime
 
-STRETCH = 20
+MAX_EXTENSION_FACTOR = 20
 """By default, a deadline is extended to at most this multiple of its usual length."""
 
 IDLE_SHARE = 0.01
@@ -63,7 +63,7 @@ class ProgressDeadline:
     def __init__(self, look: Callable[[], Activity], seconds: float, now: float, limit: float | None = None) -> None:
         self._look = look
         self._interval = seconds / 2
-        self._end = now + max(seconds, STRETCH * seconds if limit is None else limit)
+        self._end = now + max(seconds, MAX_EXTENSION_FACTOR * seconds if limit is None else limit)
         self._last: tuple[float, Activity] | None = None
         self._passed = False
         self.due = now + self._interval

@@ -16,9 +16,9 @@ from dida.errors import Unavailable
 if not WINDOWS:
     import resource
 
-RESERVE = 32
+RESERVED_DESCRIPTORS = 32
 """The number of file descriptors that are kept in reserve, or a quarter of the limit if that is less."""
-WANTED = 65_536
+WANTED_DESCRIPTOR_LIMIT = 65_536
 """The value to which a node raises its limit on open file descriptors, if the hard limit allows."""
 LACKS = {
     errno.EMFILE: "file descriptors (ulimit -n)",
@@ -49,9 +49,11 @@ def lack_of(problem: BaseException) -> str:
 
 
 def raise_descriptor_limit() -> None:
-    """Raise the soft limit on open files, which is usually 1,024, to `WANTED` or to the hard limit if that is lower."""
+    """Raise the soft limit on open files, which is usually 1,024, to `WANTED_DESCRIPTOR_LIMIT` or to the hard limit if
+    that is lower.
+    """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = WANTED if hard == resource.RLIM_INFINITY else min(WANTED, hard)
+    wanted = WANTED_DESCRIPTOR_LIMIT if hard == resource.RLIM_INFINITY else min(WANTED_DESCRIPTOR_LIMIT, hard)
     if 0 <= soft < wanted:
         with suppress(OSError, ValueError):  # macOS has a further limit, below the hard one
             resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
@@ -70,5 +72,5 @@ def lack_of_descriptors() -> str:
     except OSError as problem:
         return LACKS.get(problem.errno or 0, "") if problem.errno != errno.EBADF else ""
     os.close(lowest)
-    few = limit != resource.RLIM_INFINITY and lowest >= limit - min(RESERVE, limit // 4)
+    few = limit != resource.RLIM_INFINITY and lowest >= limit - min(RESERVED_DESCRIPTORS, limit // 4)
     return LACKS[errno.EMFILE] if few else ""

@@ -50,16 +50,16 @@ EXPOSED = (
     "would be open to the network, and anyone who can connect would have full access: create certificates"
     " (dida ca init) and pass --tls, listen on 127.0.0.1, or pass --insecure-network"
 )
-GREETING = 5.0
+CLIENT_HELLO_TIMEOUT = 5.0
 """The seconds that a new connection has to send its first TLS record, the ClientHello.
 
 It is also a client's timeout for fetching the CA certificate that its token pins.
 """
-MAX_SILENT = 1000
+MAX_PENDING_HELLOS = 1000
 """The most connections that have not sent a complete ClientHello yet. Beyond that, the oldest is aborted."""
-MAX_HELLO = 4096
+MAX_HELLO_BYTES = 4096
 """The most bytes that are buffered for an incomplete ClientHello."""
-AT_ONCE = 1
+HELLO_READS_PER_ITERATION = 1
 """How many of the connections that still owe their ClientHello are read in one reactor iteration."""
 REVOCATION_INTERVAL = 0.5
 """The seconds between two checks of the open connections for revoked keys and tokens."""
@@ -274,10 +274,10 @@ class _Greeting(Protocol):
 
     def connectionMade(self) -> None:
         transport: Any = self.transport
-        self._patience = self._sides.reactor.callLater(GREETING, transport.abortConnection)
+        self._patience = self._sides.reactor.callLater(CLIENT_HELLO_TIMEOUT, transport.abortConnection)
         self._sides.silent[self] = None
         self._turn = self._sides.turns.add(transport)
-        if len(self._sides.silent) > MAX_SILENT:
+        if len(self._sides.silent) > MAX_PENDING_HELLOS:
             next(iter(self._sides.silent)).transport.abortConnection()
 
     def dataReceived(self, data: bytes) -> None:
@@ -299,7 +299,7 @@ class _Greeting(Protocol):
             transport.startReading()
             secured.makeConnection(transport)
             secured.dataReceived(self._received)
-        elif len(self._received) > MAX_HELLO:
+        elif len(self._received) > MAX_HELLO_BYTES:
             transport.abortConnection()
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
@@ -314,7 +314,8 @@ class _Greeting(Protocol):
 
 @implementer(IReadDescriptor)
 class Turns:
-    """Reads only `AT_ONCE` of its connections in each reactor iteration, so that a flood does not delay other work.
+    """Reads only `HELLO_READS_PER_ITERATION` of its connections in each reactor iteration, so that a flood does not
+    delay other work.
 
     That matters when hundreds are closed at once. The reactor sees one descriptor, that of a second epoll(7), which is
     readable as long as any of the connections is. Without epoll, the reactor reads them itself.
@@ -345,7 +346,7 @@ class Turns:
                 self._reactor.removeReader(self)
 
     def doRead(self) -> None:
-        for number, _ in self._ready.poll(0, AT_ONCE):
+        for number, _ in self._ready.poll(0, HELLO_READS_PER_ITERATION):
             transport = self._there.get(number)
             why = transport.doRead() if transport is not None else None
             if why is not None:
@@ -449,7 +450,9 @@ class _Pinned:
 
         if self._pin not in _fetched:
             pool = self._reactor.getThreadPool()
-            pem = await deferToThreadPool(self._reactor, pool, fetch_authority, self._address, self._pin, GREETING)
+            pem = await deferToThreadPool(
+                self._reactor, pool, fetch_authority, self._address, self._pin, CLIENT_HELLO_TIMEOUT
+            )
             _fetched[self._pin] = FetchedAuthority(pem)
         there = _Secured(self._reactor, self._endpoint, self._address.host, _fetched[self._pin], self._auth)
         try:

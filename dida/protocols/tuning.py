@@ -1,7 +1,7 @@
 """Sets the socket options of every TCP connection, and asks the kernel whether a connection has closed.
 
-Lines are small and are sent at once. A peer that vanishes with its machine or its network is detected within `IDLE` +
-`PROBES` * `PROBE_INTERVAL` seconds, whether or not something is sent to it.
+Lines are small and are sent at once. A peer that vanishes with its machine or its network is detected within
+`KEEPALIVE_IDLE_SECONDS` + `PROBES` * `PROBE_INTERVAL` seconds, whether or not something is sent to it.
 """
 
 from __future__ import annotations
@@ -13,17 +13,17 @@ from typing import Any
 from dida.protocols.dialling import set_option
 from dida.protocols.tls import is_secured
 
-IDLE = 30
+KEEPALIVE_IDLE_SECONDS = 30
 """The seconds of silence after which the kernel starts to send keepalive probes."""
 PROBE_INTERVAL = 10
 """The seconds between two keepalive probes."""
 PROBES = 3
 """The number of unanswered keepalive probes after which the kernel drops the connection."""
 _OPTIONS = {
-    "TCP_KEEPIDLE": IDLE,
+    "TCP_KEEPIDLE": KEEPALIVE_IDLE_SECONDS,
     "TCP_KEEPINTVL": PROBE_INTERVAL,
     "TCP_KEEPCNT": PROBES,
-    "TCP_USER_TIMEOUT": 1000 * (IDLE + PROBES * PROBE_INTERVAL),
+    "TCP_USER_TIMEOUT": 1000 * (KEEPALIVE_IDLE_SECONDS + PROBES * PROBE_INTERVAL),
 }
 """The TCP keepalive options, by name since some platforms lack them.
 

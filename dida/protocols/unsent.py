@@ -18,7 +18,7 @@ from dida.protocols.clock import monotonic
 from dida.protocols.lines import LineServer
 from dida.protocols.links import LineClient
 
-MAX_SECONDS = 1.0
+FLUSH_TIMEOUT = 1.0
 """The time limit for flushing the buffers."""
 
 
@@ -28,7 +28,7 @@ def send_unsent(reactor: IReactorFDSet, connections: Iterable[LineServer | LineC
         connection.flush()
         tls.flush(connection.transport)
 
-    until = monotonic() + MAX_SECONDS
+    until = monotonic() + FLUSH_TIMEOUT
     ended: set[Any] = set()
     while (transports := _writable(reactor) - ended) and monotonic() < until:
         for transport in transports:

@@ -23,7 +23,7 @@ class Writer:
         self._transport = transport
         self._producer = producer
         self._send = getattr(transport, "writeSomeData", None) if not is_secured(transport) else None
-        self._behind = self._told = False
+        self._behind = self._has_had_initial_resume = False
         if self._send is None and producer is not None:
             transport.registerProducer(producer, True)
 
@@ -42,7 +42,7 @@ class Writer:
                 return
             sent = self._send(rest)
         self._transport.write(bytes(rest))  # the transport also detects a lost connection
-        self._behind, self._told = True, False
+        self._behind, self._has_had_initial_resume = True, False
         if self._producer is not None:
             self._producer.pauseProducing()
         self._transport.registerProducer(self, False)
@@ -52,8 +52,8 @@ class Writer:
 
         The transport also calls this once at registration, and that call is ignored.
         """
-        if not self._told:
-            self._told = True
+        if not self._has_had_initial_resume:
+            self._has_had_initial_resume = True
             return
         self._transport.unregisterProducer()
         self._behind = False

@@ -27,7 +27,7 @@ from dida.functions.context import AsyncContext
 
 Operation = DurableOperation[Any, Any, Any]
 
-MAX_READABLE = 150
+MAX_READABLE_NAME_LENGTH = 150
 """The longest record name that is not truncated and hashed. It leaves room for a number within the limit of `once`."""
 
 
@@ -77,7 +77,7 @@ class OnceBackend(DurableOperationBackend[None]):
         kind = "model" if isinstance(id, ModelRequestId) else JournalOperationNamer("").operation_name(id).lstrip("_")
         parts = (self._name, run.run_step, kind, run.tool_name, run.tool_call_id) if run else (self._name, kind)
         stem = "/".join(str(part) for part in parts if part is not None)
-        if len(stem) <= MAX_READABLE and stem.isprintable():
+        if len(stem) <= MAX_READABLE_NAME_LENGTH and stem.isprintable():
             return stem
         return f"{ascii(stem)[1:100]}…{sha256(ascii(stem).encode()).hexdigest()[:32]}"
 

@@ -14,11 +14,11 @@ from dida.base.cgroups import CGROUPS, OWN_GROUPS, groups, inherited_limits, lim
 from dida.errors import UserError
 
 MIB = 2**20
-LEAST = 1
-MOST = 2**50
-BUFFERS = 8 * MIB
+MIN_MEMORY_BYTES = 1
+MAX_MEMORY_BYTES = 2**50
+BUFFER_BYTES = 8 * MIB
 """Memory for requests, replies and messages in flight, in bytes."""
-SHARE_OF_OWN = 0.75
+MAX_OVERHEAD_SHARE = 0.75
 """The largest fraction of the memory limit that is charged to the process's own overhead.
 
 The cap leaves room for some records even under a small limit.
@@ -32,7 +32,7 @@ def memory_size(text: str) -> int:
     """Parse a number of bytes: `1073741824`, `1024M`, `1G`, `1.5GiB`. UserError when it is invalid."""
     match = re.fullmatch(r"(\d{1,16}(?:\.\d{1,16})?)([kmgt]?)(?:i?b)?", text.strip().lower())
     size = int(float(match[1]) * _UNITS[match[2]]) if match is not None else 0
-    if not LEAST <= size <= MOST:
+    if not MIN_MEMORY_BYTES <= size <= MAX_MEMORY_BYTES:
         raise UserError(f"invalid amount of memory {text!r}: write bytes, or a number followed by K, M, G or T")
     return size
 
@@ -73,11 +73,11 @@ def cores(root: str = CGROUPS, of_process: str = OWN_GROUPS) -> int:
 
 
 def own_memory(most: int) -> int:
-    """Estimate a node's memory overhead without records, in bytes: its current resident size plus `BUFFERS`.
+    """Estimate a node's memory overhead without records, in bytes: its current resident size plus `BUFFER_BYTES`.
 
-    The result is capped at `SHARE_OF_OWN` of the limit `most`.
+    The result is capped at `MAX_OVERHEAD_SHARE` of the limit `most`.
     """
-    return min(_resident() + BUFFERS, int(SHARE_OF_OWN * most))
+    return min(_resident() + BUFFER_BYTES, int(MAX_OVERHEAD_SHARE * most))
 
 
 def _resident() -> int:

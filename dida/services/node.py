@@ -42,7 +42,7 @@ from dida.services.rundir import RunDirectory
 
 _log = Logger()
 
-END_TIME = 10.0
+PREDECESSOR_EXIT_TIMEOUT = 10.0
 """The seconds, in addition to `--drain`, for which a starting node waits for its previous process to exit."""
 READY_INTERVAL = 0.05
 """Seconds between two checks of the node's readiness, while the starting command waits for it."""
@@ -170,7 +170,7 @@ class Options(usage.Options):
         self.account = account_of(self.parent or {})
         self._check_python()
         self._note_relative_paths()
-        self._own_files()
+        self._name_default_files()
 
     @property
     def needs_child_process(self) -> bool:
@@ -247,7 +247,7 @@ class Options(usage.Options):
         """Whether twistd makes a daemon of the process."""
         return self.parent is not None and is_daemon(self.parent)
 
-    def _own_files(self) -> None:
+    def _name_default_files(self) -> None:
         """Name the default pid file and log after the node's id.
 
         twistd's defaults, twistd.pid and twistd.log, would clash, since several nodes often share a directory.
@@ -353,7 +353,7 @@ class NodeOptions(Options):
         if self["wait"] is not None and self.parent is not None and not (self.in_background or is_twist(self.parent)):
             raise usage.UsageError("--wait is for a node in the background: leave out -n")
         if self.parent is not None:
-            patience = stretched(END_TIME) + float(self.get("drain") or DRAIN)
+            patience = stretched(PREDECESSOR_EXIT_TIMEOUT) + float(self.get("drain") or DRAIN)
             self.process = OwnProcess(self.command, self["id"], self.parent, self["wait"], patience, self["log-format"])
 
 
@@ -391,7 +391,7 @@ class Listening(Port):
 
     def __init__(self, node: NodeCommands, options: NodeOptions, reactor: Any) -> None:
         super().__init__(reactor, options, LineServerFactory(node, reactor, int(options["max-line"])))
-        self._readiness = LoopingCall(self._look_whether_ready)
+        self._readiness = LoopingCall(self._check_ready)
         self._readiness.clock = reactor
 
     def startService(self) -> None:
@@ -412,7 +412,7 @@ class Listening(Port):
         """Return the file descriptors of all connections, including those on which reading is paused."""
         return [cast(Any, connection.transport).fileno() for connection in self.factory.connections]
 
-    def _look_whether_ready(self) -> None:
+    def _check_ready(self) -> None:
         node: Any = self.factory.node
         reply = node.cmd_status(Status())
         if isinstance(reply, Ok) and reply.object.get("ready"):

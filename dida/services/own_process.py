@@ -29,15 +29,15 @@ from dida.services.ports import fail_while_starting
 from dida.services.signals import Signals, outlive_signals, postpone_ending
 from dida.services.waiting import fork_and_wait, say_failed, say_ready
 
-YOUNG = 20_000
+GC_YOUNG_THRESHOLD = 20_000
 """The garbage collector's threshold for its youngest generation, in objects, which take a few megabytes.
 
 With Python's default of 700, the objects of a few hundred requests in flight are scanned again and again, which takes a
 fifth of a worker's time.
 """
-BEGIN_TIME = 60.0
+LISTEN_TIMEOUT = 60.0
 """The seconds for which the starting command waits for a daemon to listen, if `--wait` is not given."""
-LOOK_INTERVAL = 1.0
+LOG_CHECK_INTERVAL = 1.0
 """Seconds between two checks of the log's size."""
 
 
@@ -106,7 +106,7 @@ class OwnProcess:
         _replace_closed_streams()
         raise_descriptor_limit()
         if self._in_background or self.wait is not None:
-            seconds = stretched(BEGIN_TIME) if self.wait is None else self.wait
+            seconds = stretched(LISTEN_TIMEOUT) if self.wait is None else self.wait
             self._waiter = fork_and_wait(self.command, self.name, seconds, self.log_path, self._in_background)
         if self.log_path is not None:
             self._log = open_log(self.log_path, self._account)
@@ -221,7 +221,7 @@ class OwnProcess:
         if self._log is not None:
             looking = LoopingCall(self._log.look)
             looking.clock = reactor
-            looking.start(LOOK_INTERVAL, now=False)
+            looking.start(LOG_CHECK_INTERVAL, now=False)
             looking.starttime = 0.0  # on whole seconds, to share a wake-up with the other timers
 
     def _kept_open(self) -> Iterable[int]:
@@ -265,6 +265,6 @@ def shared_reactor() -> Any:
     from twisted.internet import reactor as installed
 
     gc.freeze()  # what was imported stays: no collection goes through it any more
-    gc.set_threshold(YOUNG)
+    gc.set_threshold(GC_YOUNG_THRESHOLD)
     gc.enable()  # where dida.machine.pcs.launch has kept it from the imports
     return steady(installed)

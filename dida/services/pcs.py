@@ -132,7 +132,7 @@ class Options(NodeOptions):
             raise usage.UsageError(f"--restart {self['restart']}: expected never or on-failure")
 
 
-def _shared(options: Options) -> list[str]:
+def _options_for_nodes(options: Options) -> list[str]:
     """Return the command-line options that this PCS passes on to all its nodes: for metrics and the log format.
 
     If the PCS has a separate metrics port, each node picks a free one.
@@ -180,7 +180,7 @@ def makeService(options: Options, reactor: Any = None) -> NodeService:
         folder=LogFolder(logs),
         data=os.path.abspath(options["data"]) if options["data"] is not None else None,
         url=options.address,
-        shared=_shared(options),
+        shared=_options_for_nodes(options),
         node_options=options["node-option"],
     )
 

@@ -21,12 +21,12 @@ from dida.errors import UserError
 from dida.machine.pcs.processes import start_time
 from dida.protocols.clock import monotonic, sleep
 
-NOTICE = 1.0
+SHUTDOWN_NOTICE_SECONDS = 1.0
 """The seconds for which a new process waits for the running node to begin its shutdown, before it refuses to start.
 
 That node may just have been sent a signal.
 """
-INTERVAL = 0.05
+LOCK_RETRY_INTERVAL = 0.05
 """Seconds between two attempts to lock the pid file."""
 READABLE = 0o644
 
@@ -44,7 +44,9 @@ class Unwritable(UserError):
 class PidFile:
     """The pid file of the node `name`. `account` is the account of `--uid`, if root starts the node with one."""
 
-    def __init__(self, path: str, name: str, notice: float = NOTICE, account: Owner | None = None) -> None:
+    def __init__(
+        self, path: str, name: str, notice: float = SHUTDOWN_NOTICE_SECONDS, account: Owner | None = None
+    ) -> None:
         self._account = account
         self.path = os.path.abspath(path)
         self._name = name
@@ -64,15 +66,15 @@ class PidFile:
         ends = monotonic() + self._notice
         waiting = False
         while (descriptor := self._opened()) is not None:
-            if _locked(descriptor, fcntl.LOCK_EX):
-                if self._is_named(descriptor):
+            if _try_lock(descriptor, fcntl.LOCK_EX):
+                if self._is_current_file(descriptor):
                     self._descriptor = descriptor
                     _log.warn("replacing the pid file {path}: it {why}", path=self.path, why=_why_stale(descriptor))
                     return
                 os.close(descriptor)
                 continue
             other = _content(descriptor) or "?"
-            leaving = _locked(descriptor, fcntl.LOCK_SH)
+            leaving = _try_lock(descriptor, fcntl.LOCK_SH)
             os.close(descriptor)
             if leaving and not waiting:
                 waiting = True
@@ -82,7 +84,7 @@ class PidFile:
                 if waiting:
                     raise UserError(f"{self._name} has not ended within {patience:g} s: stop it with kill -9 {other}")
                 raise UserError(f"{self._name} is already running as process {other} ({self.path}): stop it first")
-            sleep(INTERVAL)
+            sleep(LOCK_RETRY_INTERVAL)
 
     def write(self) -> None:
         """Write this process's pid to the file, and hold its lock from now on. Raises Unwritable."""
@@ -90,7 +92,7 @@ class PidFile:
             if self._account is not None or (is_root() and os.stat(os.path.dirname(new)).st_uid != 0):
                 os.fchmod(descriptor, READABLE)  # it stays root's, since init systems distrust any other pid file
             os.fsync(descriptor)
-            _locked(descriptor, fcntl.LOCK_EX)
+            _try_lock(descriptor, fcntl.LOCK_EX)
             os.replace(new, self.path)
         if self._descriptor is not None:
             os.close(self._descriptor)
@@ -99,11 +101,11 @@ class PidFile:
     def leaving(self) -> None:
         """Downgrade to a shared lock, which tells a successor to wait for this process to exit."""
         if self._descriptor is not None:
-            _locked(self._descriptor, fcntl.LOCK_SH)
+            _try_lock(self._descriptor, fcntl.LOCK_SH)
 
     def remove(self) -> None:
         """Delete the pid file, unless another process has replaced it."""
-        if self._descriptor is not None and self._is_named(self._descriptor):
+        if self._descriptor is not None and self._is_current_file(self._descriptor):
             try:
                 os.unlink(self.path)
             except OSError as problem:
@@ -142,7 +144,7 @@ class PidFile:
             _log.warn("replacing the pid file {path}: {why}", path=self.path, why=(problem.strerror or "").lower())
             return None
 
-    def _is_named(self, descriptor: int) -> bool:
+    def _is_current_file(self, descriptor: int) -> bool:
         try:
             return os.path.samestat(os.fstat(descriptor), os.stat(self.path))
         except OSError:
@@ -164,7 +166,7 @@ def _create(path: str) -> int:
     return os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, PRIVATE_FILE)
 
 
-def _locked(descriptor: int, how: int) -> bool:
+def _try_lock(descriptor: int, how: int) -> bool:
     """Try to take or convert a lock without blocking, and return False if another process holds it.
 
     If the file cannot be locked at all, log a warning and return True.

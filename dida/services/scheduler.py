@@ -20,7 +20,7 @@ from dida.scheduler.runs.runs import Runs
 from dida.scheduler.runs.scheduling import POLICIES
 from dida.scheduler.server.blobs import GRACE
 from dida.scheduler.server.node import SchedulerNode
-from dida.scheduler.server.overflow import DEFAULT_SIZE
+from dida.scheduler.server.overflow import DEFAULT_OVERFLOW_MIB
 from dida.services.node import NodeOptions, NodeService, check_distinct, default_reactor, number
 from dida.services.ports import fail
 from dida.services.servers import following_roster, following_servers
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from dida.scheduler.archive.history import Archive
     from dida.scheduler.server.keeping import Keeping
 
-LIFE = 6
+RUN_ID_SUFFIX_LENGTH = 6
 """The length of the random suffix of run ids that identifies one scheduler process. There are 62 ** 6 suffixes."""
 
 
@@ -84,7 +84,13 @@ class Options(NodeOptions):
         ["history-size", None, 2048, "size of the archive of ended runs, in MiB", number(1, 2**30, "MiB")],
         ["blobs", None, None, "where large values go: a directory that all workers see, or s3://BUCKET/PREFIX"],
         ["blob-grace", None, GRACE, "how long a blob outlasts its last use, in s or as in 2d", _grace],
-        ["overflow-size", None, DEFAULT_SIZE, "room for results in the blob store, in MiB", number(0, 2**30, "MiB")],
+        [
+            "overflow-size",
+            None,
+            DEFAULT_OVERFLOW_MIB,
+            "room for results in the blob store, in MiB",
+            number(0, 2**30, "MiB"),
+        ],
         ["start-deadline", None, 30.0, "timeout for a worker to start, in s", number(0, 86_400, "seconds", float)],
     ]
 
@@ -118,7 +124,7 @@ def makeService(options: Options, reactor: Any = None) -> NodeService:
     reactor = default_reactor(reactor, options)
     runs = Runs(
         options["policy"](),
-        suffix="".join(secrets.choice(string.ascii_letters + string.digits) for _ in range(LIFE)),
+        suffix="".join(secrets.choice(string.ascii_letters + string.digits) for _ in range(RUN_ID_SUFFIX_LENGTH)),
         deadline=float(options["run-deadline"]),
         keep=int(options["keep-runs"]),
     )

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from dida.machine.cluster.folder import MachineFolder
     from dida.protocols.wire.cluster import ClusterSettings
 
-INTERVAL = 0.25
+POLL_INTERVAL = 0.25
 """Seconds between two checks of the cluster's files for changes."""
 S = TypeVar("S", bound=MultiService)
 T = TypeVar("T")
@@ -94,7 +94,7 @@ class _Follower(Service, Generic[T]):
 
     def startService(self) -> None:
         super().startService()
-        self._timer.start(INTERVAL, now=True)
+        self._timer.start(POLL_INTERVAL, now=True)
 
     def stopService(self) -> None:
         super().stopService()

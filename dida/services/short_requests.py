@@ -10,7 +10,7 @@ from twisted.python.failure import Failure
 
 from dida.protocols.tls import close
 
-MAX_OPEN = 50
+MAX_CONNECTIONS = 50
 """The maximum number of connections. A further one replaces the oldest."""
 MAX_REQUEST = 8192
 """The longest request, in bytes."""
@@ -29,7 +29,7 @@ class _ShortRequest(Protocol):
     def connectionMade(self) -> None:
         self._timeout = self.factory.reactor.callLater(REQUEST_TIMEOUT, self.transport.abortConnection)
         self.factory.open[self] = None
-        if len(self.factory.open) > MAX_OPEN:
+        if len(self.factory.open) > MAX_CONNECTIONS:
             next(iter(self.factory.open)).transport.abortConnection()
 
     def dataReceived(self, data: bytes) -> None:

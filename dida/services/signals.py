@@ -13,7 +13,7 @@ from typing import Any
 from dida.services.logs import NodeLog
 from dida.services.pid_file import PidFile
 
-ENDING = (signal.SIGTERM, signal.SIGINT)
+STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 
 
 def outlive_signals() -> None:
@@ -54,7 +54,7 @@ class Signals:
 
         Twisted has installed them by now. They stop the reactor, and record the signal for the exit status.
         """
-        for number in ENDING:
+        for number in STOP_SIGNALS:
             first = signal.getsignal(number)
             if first is signal.SIG_DFL and number is signal.SIGINT:
                 first = self._reactor.sigInt

@@ -20,9 +20,9 @@ from dida.protocols.clock import monotonic, sleep
 READY = b"r"
 FAILED = b"f"
 """The byte that a node writes to the pipe if its start has failed. The error message follows."""
-END_TIME = 1.0
+TWISTD_EXIT_TIMEOUT = 1.0
 """The seconds for which the command waits for twistd to exit, once the node is ready or has died."""
-INTERVAL = 0.02
+EXIT_POLL_INTERVAL = 0.02
 """Seconds between two checks of whether twistd has exited."""
 
 
@@ -32,17 +32,17 @@ def fork_and_wait(command: str, name: str, seconds: float, log: str | None, is_d
     The parent never returns: it waits up to `seconds` for the report, and exits with the command's status.
     """
     ends = monotonic() + seconds
-    hears, says = os.pipe()
+    read_end, write_end = os.pipe()
     sys.stdout.flush()
     sys.stderr.flush()
     child = os.fork()
     if child == 0:
-        os.close(hears)
+        os.close(read_end)
         if is_daemon:
-            _leave_to_children(says)
-        return says
-    os.close(says)
-    status, problem = _outcome(hears, child, name, seconds, ends, is_daemon)
+            _close_after_fork(write_end)
+        return write_end
+    os.close(write_end)
+    status, problem = _outcome(read_end, child, name, seconds, ends, is_daemon)
     if problem:
         where = "" if log is None else f"; its log is {log}"
         sys.stderr.write(f"twistd {command}: {problem}{where}\n")
@@ -60,7 +60,7 @@ def _outcome(hears: int, child: int, name: str, seconds: float, ends: float, is_
         if is_daemon:
             # The processes between this one and the node hold its port and its locks until they have ended.
             _status(child)
-            select.select([hears], [], [], END_TIME)
+            select.select([hears], [], [], TWISTD_EXIT_TIMEOUT)
         return 0, ""
     status = _status(child)
     if word == FAILED:
@@ -71,20 +71,20 @@ def _outcome(hears: int, child: int, name: str, seconds: float, ends: float, is_
 
 
 def _status(child: int) -> int:
-    """Return the exit status of the twistd process, and kill it if it has not exited within `END_TIME`.
+    """Return the exit status of the twistd process, and kill it if it has not exited within `TWISTD_EXIT_TIMEOUT`.
 
     twistd would wait forever for a node that has died, because it holds the write end of the pipe that it reads.
     """
-    ends = monotonic() + END_TIME
+    ends = monotonic() + TWISTD_EXIT_TIMEOUT
     while not (ended := os.waitpid(child, os.WNOHANG))[0]:
         if monotonic() >= ends:
             os.kill(child, signal.SIGKILL)
             return -signal.SIGKILL
-        sleep(INTERVAL)
+        sleep(EXIT_POLL_INTERVAL)
     return os.waitstatus_to_exitcode(ended[1])
 
 
-def _leave_to_children(says: int) -> None:
+def _close_after_fork(says: int) -> None:
     """Arrange to close the pipe `says` in this process once it has forked the child that becomes the node."""
     me = os.getpid()
 

@@ -10,7 +10,7 @@ from secrets import token_hex
 
 from dida.base.addresses import HERE, is_loopback
 from dida.protocols.wire.outbox import MAX_ROWS, MAX_TEXT, Backlog, Command, CommandResult, UnsentRow
-from dida.scheduler.ledger.declared.identity import LOCAL, UNCLAIMED, foreign_owner, may_adopt, succeeds
+from dida.scheduler.ledger.declared.identity import LOCAL_PREFIX, UNCLAIMED, foreign_owner, may_adopt, succeeds
 from dida.sql.database import Connection, Database
 from dida.sql.erasing import erase_results, keys_with_results
 from dida.sql.errors import Failure
@@ -26,7 +26,7 @@ def claim(db: Database, system: str) -> str:
     A system of `dida up --local` does not claim a database on another machine, which may be a production database that
     no relay has claimed yet.
     """
-    if system.startswith(LOCAL):
+    if system.startswith(LOCAL_PREFIX):
         owner = db.run(partial(_value, key=OWNER_KEY))
         if owner or not _is_on_this_machine(db):
             return owner
@@ -97,7 +97,7 @@ def execute(db: Database, system: str, command: Command) -> CommandResult:
             return CommandResult(_apply(connection, command), adopted=True)
         if command.runs and not _has_rows_for(connection, command):
             return CommandResult()
-        refusal = UNCLAIMED if system.startswith(LOCAL) and not owner else foreign_owner(db.name, system, owner)
+        refusal = UNCLAIMED if system.startswith(LOCAL_PREFIX) and not owner else foreign_owner(db.name, system, owner)
         return CommandResult(refusal=refusal[:MAX_TEXT])
 
     return db.run(work)

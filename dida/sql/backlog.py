@@ -19,7 +19,7 @@ BATCH_BYTES = 700_000
 """The most bytes of requests in one batch, which must fit into a protocol line. A larger row is sent alone."""
 MAX_BACKOFF = 60.0
 """The longest delay, in seconds, before a row that the scheduler has refused is sent again."""
-MAX_ERROR = 1000
+MAX_ERROR_LENGTH = 1000
 
 _SAME_ROWS = "id IN :ids AND request_key IN :keys"
 """The SQL condition that matches rows by both id and key.
@@ -80,7 +80,7 @@ def record(connection: Connection, outcomes: Outcomes, now: float) -> None:
     for (attempts, error), rows in alike.items():
         connection.execute(
             f"{update} error = :error, attempts = :attempts, retry_at = :retry_at WHERE {_SAME_ROWS}",
-            error=error[:MAX_ERROR].replace("\0", "\\0").encode(errors="backslashreplace").decode(),
+            error=error[:MAX_ERROR_LENGTH].replace("\0", "\\0").encode(errors="backslashreplace").decode(),
             attempts=attempts + 1,
             retry_at=now + min(MAX_BACKOFF, 2.0 ** min(attempts, 10)),
             **_same(rows),

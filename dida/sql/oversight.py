@@ -14,7 +14,7 @@ from dida.base import decoding
 from dida.protocols.clock import monotonic, time_of_day
 from dida.protocols.wire.messages import Request
 from dida.protocols.wire.outbox import MAX_TEXT, Backlog, Command, CommandResult, Instructions, ReportOutbox
-from dida.scheduler.ledger.declared.identity import LOCAL, UNCLAIMED
+from dida.scheduler.ledger.declared.identity import LOCAL_PREFIX, UNCLAIMED
 from dida.sql import administration
 from dida.sql.database import Database
 
@@ -64,7 +64,7 @@ class Oversight:
             backlog = self._inspect()
         except Exception as error:  # noqa: BLE001 - the status shows it
             backlog, problem = None, self._db.explain(error)
-        if self.system.startswith(LOCAL) and backlog is not None and not backlog.owner:
+        if self.system.startswith(LOCAL_PREFIX) and backlog is not None and not backlog.owner:
             problem = UNCLAIMED
         report = ReportOutbox(
             self._db.name, self._id, backlog, problem[:MAX_TEXT], self._results, self._token, self._location

@@ -28,7 +28,7 @@ IDLE_FACTOR = 0.01
 
 The interval therefore starts to exceed `POLL_INTERVAL` after five idle seconds.
 """
-MAX_ROUND = 1.0
+MAX_ROUND_SECONDS = 1.0
 """The seconds after which one polling round of the relay starts no further batch."""
 WRITE_CHECK_INTERVAL = 1.0
 """Seconds between an idle relay's checks that its database server has not become read-only."""
@@ -99,7 +99,7 @@ class Relay:
             return MAX_POLL_INTERVAL
         for ids in backlog.split_by_size(self._measure(due)):
             self._send_batch(ids)
-            if self._clock() > began + MAX_ROUND:
+            if self._clock() > began + MAX_ROUND_SECONDS:
                 return 0.0
         if len(due) == backlog.PAGE_ROWS:
             return 0.0

@@ -13,7 +13,7 @@ from dida.sql.database import Database
 from dida.sql.schema import IDENTITY_KEY, OUTBOX, RECEIPTS
 
 PAGE_SCHEMAS = 100
-INTERVAL = 60.0
+SEARCH_INTERVAL = 60.0
 """The seconds between two searches by a relay."""
 NOT_READ = (
     "no relay reads the outbox in the schema {}, so its tasks are never sent: keep DIDA's tables in the default"
@@ -65,11 +65,11 @@ class StrayRowSearch:
 
     def advance(self, now: float) -> None:
         """Check the next batch of schemas, if a search is under way or due at `now`. Raises the ORM's errors."""
-        if self._pages is None and 0 < self._due - now <= INTERVAL:
+        if self._pages is None and 0 < self._due - now <= SEARCH_INTERVAL:
             return
         pages = self._pages or stray_outboxes(self._db)
         self._pages = None
-        self._due = now + INTERVAL
+        self._due = now + SEARCH_INTERVAL
         page = next(pages, None)
         if page is None:
             self.problem = ""

@@ -8,10 +8,10 @@ from functools import partial
 from typing import Any
 
 from dida.base.addresses import Address
-from dida.client.connections.sockets import CONNECT, Connections
+from dida.client.connections.sockets import ACCEPT_TIMEOUT, Connections
 from dida.errors import BAD_REQUEST, BadRequest, DidaError, TimedOut, Unavailable, Unreachable, plain
 from dida.machine.pcs.client import NodeTable, joint_activity, stop_error
-from dida.machine.pcs.draining import LOOK_INTERVAL
+from dida.machine.pcs.draining import STATUS_POLL_INTERVAL
 from dida.machine.pcs.messages import (
     STOP_DEADLINE,
     NodeEntry,
@@ -24,7 +24,7 @@ from dida.machine.pcs.messages import (
     WatchNodes,
 )
 from dida.protocols.clock import monotonic, sleep
-from dida.protocols.progress import STRETCH, Activity, ProgressDeadline
+from dida.protocols.progress import MAX_EXTENSION_FACTOR, Activity, ProgressDeadline
 from dida.protocols.security.client import Access
 from dida.protocols.slowdown import stretched
 from dida.protocols.wire import grammar
@@ -38,13 +38,13 @@ from dida.supervisor.ledger_wait import LedgerWait
 from dida.supervisor.progress import WaitingNotice, showing_progress
 from dida.supervisor.reporter import Reporter
 
-START = 60.0
+NODE_START_TIMEOUT = 60.0
 """Seconds for a node to become ready, unless it is making progress. A worker also gets the time for its import."""
-WORKER_START = 15.0
+WORKER_START_SECONDS = 15.0
 """Seconds that a restarting worker usually needs at most before its import begins."""
 PROGRESS_INTERVAL = 0.1
 """Seconds between two reports of a PCS that is stopping all nodes."""
-LONG_DRAIN = 1.0
+LONG_DRAIN_SECONDS = 1.0
 """Seconds after which a stopping worker that is still finishing steps counts as slow to drain."""
 GRACE = 2.0
 """Seconds for a reply to arrive after its request's deadline."""
@@ -60,12 +60,16 @@ TAKEOVER_TIMEOUT = 30.0
 
 def start_timeout(app: App | None) -> float:
     """Return the seconds for the nodes of a project with that application to become ready."""
-    return START + import_timeout_on_worker(app, 0)
+    return NODE_START_TIMEOUT + import_timeout_on_worker(app, 0)
 
 
 def restart_timeout(app: App | None) -> float:
     """Return the seconds for which a stopped worker counts as restarting, before it counts as missing."""
-    return START if app is None else import_limit(app, import_timeout_on_worker(app, 0)) + stretched(WORKER_START)
+    return (
+        NODE_START_TIMEOUT
+        if app is None
+        else import_limit(app, import_timeout_on_worker(app, 0)) + stretched(WORKER_START_SECONDS)
+    )
 
 
 class Control:
@@ -94,14 +98,14 @@ class Control:
 
         A connection attempt that times out has sent nothing, so it is retried for a limited time.
         """
-        give_up = monotonic() + stretched(2 * CONNECT)
+        give_up = monotonic() + stretched(2 * ACCEPT_TIMEOUT)
         while True:
             try:
                 return self._connections.ask(self._pcs, request, timeout)
             except Unreachable as problem:
                 if not isinstance(problem.__context__, TimeoutError) or monotonic() >= give_up:
                     raise
-            timeout = max(timeout, CONNECT)
+            timeout = max(timeout, ACCEPT_TIMEOUT)
 
     def _activity_of(self, ids: Iterable[str], cpu_seconds: dict[str, float]) -> Activity:
         try:
@@ -174,7 +178,7 @@ class Control:
             now = monotonic()
             if deadline.passed(now):
                 return True
-            if now > began + seconds + LOOK_INTERVAL and not awaited():
+            if now > began + seconds + STATUS_POLL_INTERVAL and not awaited():
                 notice.show(f"for {', '.join(required())}: the start is slow, but is making progress")
             return False
 
@@ -270,12 +274,14 @@ class Control:
         BadRequest if the import fails. The result is False if the worker has no working code to lose, is too old, or
         does not answer.
         """
-        seconds = stretched(START) + import_limit(app, import_timeout_on_worker(app, 0))
+        seconds = stretched(NODE_START_TIMEOUT) + import_limit(app, import_timeout_on_worker(app, 0))
         line = grammar.encode(TryImport(tuple(labels), deadline=seconds)).decode().strip()
-        ping = grammar.encode(Ping(deadline=START)).decode().strip()
+        ping = grammar.encode(Ping(deadline=NODE_START_TIMEOUT)).decode().strip()
         try:
             with showing_progress(app, lambda: f"{worker.id} to try the import", self._reporter):
-                self.ask(Tell(worker.id, ping, deadline=START))  # a frozen worker is not worth the import's time
+                self.ask(
+                    Tell(worker.id, ping, deadline=NODE_START_TIMEOUT)
+                )  # a frozen worker is not worth the import's time
                 reply = self._deliver(Tell(worker.id, line, deadline=seconds), seconds + GRACE)
         except DidaError:
             return False
@@ -350,7 +356,9 @@ class Control:
         back_within = self._back_within if entry.role == "worker" and not forget else None
         stop = partial(Stop, id=entry.id, forget=forget, back_within=back_within)
         if self._back_within is not None and entry.role in ("storage", "scheduler") and not forget:
-            stop = partial(stop, replaced_within=STRETCH * START)  # as long as `await_ready` may wait
+            stop = partial(
+                stop, replaced_within=MAX_EXTENSION_FACTOR * NODE_START_TIMEOUT
+            )  # as long as `await_ready` may wait
         look = partial(self._activity_of, [entry.id], {})
         if entry.role != "worker" or entry.state != "ready":
             self._stop_without_drain(stop(), look)
@@ -363,7 +371,7 @@ class Control:
                 raise TimedOut(f"it is still running after {monotonic() - began:.0f} s")
             watch.on_status(self.status_of(entry), monotonic())
             if watch.is_waiting:
-                if on_long_drain is not None and monotonic() - began >= LONG_DRAIN:
+                if on_long_drain is not None and monotonic() - began >= LONG_DRAIN_SECONDS:
                     on_long_drain()
                     on_long_drain = None
                 deadline = ProgressDeadline(look, patience, monotonic())
@@ -380,7 +388,7 @@ class Control:
 
     def _has_stopped(self, request: Stop) -> bool:
         try:
-            expect_ok(self._deliver(request, LOOK_INTERVAL))
+            expect_ok(self._deliver(request, STATUS_POLL_INTERVAL))
         except TimedOut:
             return False
         return True

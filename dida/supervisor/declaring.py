@@ -13,7 +13,7 @@ from dida.machine.project.locate import SystemState
 from dida.protocols.clock import monotonic, sleep
 from dida.protocols.slowdown import stretched
 from dida.protocols.wire.loading import progress_in
-from dida.supervisor.control import START
+from dida.supervisor.control import NODE_START_TIMEOUT
 from dida.supervisor.duties import Duty
 from dida.supervisor.reporter import Reporter
 
@@ -25,22 +25,22 @@ REFUSAL_PAUSE = 10.0
 def declare(declared: Declared, state: SystemState, reporter: Reporter) -> None:
     """Apply a project's queues and schedules, as soon as the system has a leader. Raises DidaError.
 
-    It gives up after `START` seconds in which the leader's loading has made no progress.
+    It gives up after `NODE_START_TIMEOUT` seconds in which the leader's loading has made no progress.
     """
-    give_up, progress = monotonic() + stretched(START), 0
+    give_up, progress = monotonic() + stretched(NODE_START_TIMEOUT), 0
     while True:
         try:
             return _apply(declared, state, reporter)
         except TRANSIENT as problem:
             if progress_in(problem.object) > progress:
-                give_up, progress = monotonic() + stretched(START), progress_in(problem.object)
+                give_up, progress = monotonic() + stretched(NODE_START_TIMEOUT), progress_in(problem.object)
             if monotonic() >= give_up:
                 raise
         sleep(1)
 
 
 def _apply(declared: Declared, state: SystemState, reporter: Reporter) -> None:
-    with dida.connect(*state.urls, tls=state.tls or None, deadline=START) as client:
+    with dida.connect(*state.urls, tls=state.tls or None, deadline=NODE_START_TIMEOUT) as client:
         client.queues()
         for line in declared.apply(client):
             reporter.say(line)
@@ -72,7 +72,7 @@ class Declare(Duty):
     """
 
     name = f"apply the queues and schedules of {CONFIG}"
-    timeout = 10 * START
+    timeout = 10 * NODE_START_TIMEOUT
 
     def __init__(self, declared: Declared, reload: Callable[[], Declared], apply: Callable[[Declared], None]) -> None:
         self._declared = declared

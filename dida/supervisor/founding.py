@@ -30,9 +30,20 @@ MARKER = "cluster"
 """The name of the file that ties a server's data directory to a cluster. It holds the cluster's CA certificate."""
 FOUNDING_ID = "founding-id"
 """The file in a server's data directory that distinguishes clusters whose CAs derive from the same secret."""
-SHORTEST, LONGEST = 20.0, 3650 * 86_400.0
+MIN_CERTIFICATE_SECONDS, MAX_CERTIFICATE_SECONDS = 20.0, 3650 * 86_400.0
 """The limits of `certificate-lifetime`, in seconds."""
-PER_MACHINE = {"label", "listen", "host", "files", "operators", "modules", "path", "setup", "django", "env-file"} | {
+PER_MACHINE_OPTIONS = {
+    "label",
+    "listen",
+    "host",
+    "files",
+    "operators",
+    "modules",
+    "path",
+    "setup",
+    "django",
+    "env-file",
+} | {
     "celery",
     "queues",
     "public-name",
@@ -57,8 +68,10 @@ def settings_of(project: Project, file: str = CONFIG) -> ClusterSettings:
         lifetime = parse_duration(str(project.cluster.certificate_lifetime), "certificate-lifetime")
     except BadRequest as problem:
         raise UserError(f"{file} [cluster]: {problem.words[0]}") from None
-    if not SHORTEST <= lifetime <= LONGEST:
-        raise UserError(f"{file} [cluster]: invalid certificate-lifetime: choose one from {SHORTEST:g}s to 3650d")
+    if not MIN_CERTIFICATE_SECONDS <= lifetime <= MAX_CERTIFICATE_SECONDS:
+        raise UserError(
+            f"{file} [cluster]: invalid certificate-lifetime: choose one from {MIN_CERTIFICATE_SECONDS:g}s to 3650d"
+        )
     ports = Ports() if project.ports is None else Ports(*range(project.ports, project.ports + 5))
     defaults: dict[str, Any] = {"worker-nodes": project.worker_nodes, "restart": project.restart}
     if project.blobs and "://" not in project.blobs and not os.path.isabs(project.blobs):
@@ -66,7 +79,9 @@ def settings_of(project: Project, file: str = CONFIG) -> ClusterSettings:
     defaults |= {"blobs": project.blobs} if project.blobs else {}
     defaults |= {"backup": structs.asdict(project.backup)} if project.backup else {}
     for table in ("storage", "worker", "scheduler", "gateway"):
-        defaults[table] = {key: value for key, value in getattr(project, table).items() if key not in PER_MACHINE}
+        defaults[table] = {
+            key: value for key, value in getattr(project, table).items() if key not in PER_MACHINE_OPTIONS
+        }
     return ClusterSettings(servers, structs.replace(ports, http=project.http or ports.http), lifetime, defaults)
 
 

@@ -38,7 +38,7 @@ from dida.supervisor.call_back import answering
 from dida.supervisor.generations import Exchange, node_folders
 from dida.supervisor.layout import in_cluster
 from dida.supervisor.reporter import Reporter
-from dida.supervisor.settings import REMEMBERED, options_of, settings, worker_count
+from dida.supervisor.settings import SAVED_FLAGS, options_of, settings, worker_count
 
 
 def join_with_nodes(
@@ -167,7 +167,7 @@ def _enrol(
             if is_new_server:
                 founding.set_old_records_aside(Path(project.data or ""), folder.path.parent, reporter)
             _adopt_generation(new, folder, server, Path(project.data or ""), reporter)
-            new.change(flags={name: value for name, value in flags.items() if name in REMEMBERED})
+            new.change(flags={name: value for name, value in flags.items() if name in SAVED_FLAGS})
 
     reporter.say(f"joined   as the {role} {name}")
     joined = {each.name for each in folder.roster().active().values() if each.role == "server"}

@@ -35,7 +35,7 @@ from dida.supervisor.founding import TWO_SERVERS
 from dida.supervisor.reporter import Reporter
 from dida.supervisor.stopping import stop_system
 
-DRAIN = 130.0
+DRAIN_REPLY_TIMEOUT = 130.0
 """Seconds to wait for a worker to finish its steps and reply to `drain`."""
 
 
@@ -179,7 +179,7 @@ def _drain(folder: MachineFolder, reporter: Reporter) -> None:
 
         def drain(address: Address) -> None:
             with suppress(DidaError):  # it is not running
-                connections.ask(address, Drain(deadline=DRAIN), DRAIN)
+                connections.ask(address, Drain(deadline=DRAIN_REPLY_TIMEOUT), DRAIN_REPLY_TIMEOUT)
 
         with ThreadPoolExecutor(100) as threads:
             list(threads.map(drain, [address for role, _, address in nodes if role == "worker"]))

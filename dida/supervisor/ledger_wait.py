@@ -8,11 +8,11 @@ from typing import Any
 from dida.protocols.wire.loading import LOADING, describe, progress_in
 from dida.supervisor.reporter import Reporter
 
-FIRST_LINE = 1.0
+FIRST_PROGRESS_SECONDS = 1.0
 """Seconds before the first progress message. A small ledger is loaded sooner, and needs none."""
 INTERVAL = 3.0
 """Seconds between two progress messages."""
-DORMANT_SHARE = 1 / 3
+LEDGER_DISCOVERY_FRACTION = 1 / 3
 """The fraction of the `patience` timeout that a scheduler gets to discover that the storage holds a ledger."""
 
 
@@ -28,7 +28,7 @@ class LedgerWait:
         self._patience = patience
         self._began = self._progressed = now
         self._progress = 0
-        self._next_line = now + FIRST_LINE
+        self._next_line = now + FIRST_PROGRESS_SECONDS
         self._has_shown = False
 
     def is_over(self, status: Mapping[str, Any] | None, now: float) -> bool:
@@ -55,4 +55,4 @@ class LedgerWait:
 
     def _is_unaware(self, status: Mapping[str, Any], now: float) -> bool:
         has_ledger = any(each.get("ledger_rows") for each in self._stores)
-        return has_ledger and "leading" not in status and now < self._began + DORMANT_SHARE * self._patience
+        return has_ledger and "leading" not in status and now < self._began + LEDGER_DISCOVERY_FRACTION * self._patience

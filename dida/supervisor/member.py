@@ -23,7 +23,7 @@ from dida.supervisor import facts, founding
 from dida.supervisor.layout import Layout, in_cluster
 from dida.supervisor.reporter import Reporter
 from dida.supervisor.server.names import address_to_bind
-from dida.supervisor.settings import LISTED, OF_ONE_MACHINE, REMEMBERED, worker_count
+from dida.supervisor.settings import SAVED_FLAGS, SERVERS_FLAG, SINGLE_MACHINE_SETTINGS, worker_count
 from dida.supervisor.store_owner import check_unclaimed
 
 
@@ -54,8 +54,8 @@ class Member:
         workers = worker_count(project, flags)
         self.layout: Layout = in_cluster(self._settings, self.name, role, workers, list(project.workers))
         self.address = founding.listening_address(self.name, self._settings.servers)
-        if LISTED in flags:
-            self.address = address_to_bind(self.name, tuple(flags[LISTED])) or self.address
+        if SERVERS_FLAG in flags:
+            self.address = address_to_bind(self.name, tuple(flags[SERVERS_FLAG])) or self.address
 
     @property
     def listen(self) -> str:
@@ -118,7 +118,7 @@ class Member:
         """Save the machine's settings and flags, after founding the cluster if the machine is not in one yet."""
         if self.folder.read() is None:
             founding.found(self.folder, self.name, self._settings, self._project, self._reporter)
-            for name in OF_ONE_MACHINE:
+            for name in SINGLE_MACHINE_SETTINGS:
                 if getattr(self._project, name) not in (1, getattr(Project(), name), len(self._settings.servers)):
                     self._reporter.warn(
                         f"{name.replace('_', '-')} has no effect, since each server runs one: remove it from {CONFIG}"
@@ -130,7 +130,7 @@ class Member:
             )
             words = (f"--{name.replace('_', '-')} {value}" for name, value in pairs if value)
             self._reporter.say(f"flags    as before: {' '.join(words)}")
-        flags = machine.flags | {name: value for name, value in self._flags.items() if name in REMEMBERED}
+        flags = machine.flags | {name: value for name, value in self._flags.items() if name in SAVED_FLAGS}
         is_due = self._settings.lifetime != machine.settings.lifetime or self._has_damaged_certificate(machine)
         renew_at = 0.0 if is_due else machine.renew_at
         if is_due or (flags, self._settings) != (machine.flags, machine.settings):

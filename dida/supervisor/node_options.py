@@ -15,7 +15,7 @@ from dida.protocols.wire.app import APP, App
 
 ROLES = {"storage": "storage", "worker": "worker", "scheduler": "scheduler", "gateway": "http"}
 """The tables of node options, and the role each applies to."""
-MANAGED = {
+MANAGED_OPTIONS = {
     "id",
     "url",
     "replica",
@@ -69,7 +69,7 @@ def _role_options(role: str, settings: Mapping[str, Any], where: str) -> list[st
     parser = import_module(f"dida.services.{role}").Options()
     parser.postOptions = lambda: None  # checks across options need the full command line: the node makes them
     takes_value = {name.rstrip("="): name.endswith("=") for name in parser.longOpt if name not in ("help", "version")}
-    allowed = takes_value.keys() - MANAGED
+    allowed = takes_value.keys() - MANAGED_OPTIONS
     for key in settings:
         if (
             key.replace("_", "-") in allowed
@@ -79,7 +79,7 @@ def _role_options(role: str, settings: Mapping[str, Any], where: str) -> list[st
             raise UserError(f"{where}: {key} applies to the whole system: move it above the first table")
         if key.replace("-", "_") in App.__struct_fields__:
             raise UserError(f"{where}: {key} is a setting of the application: move it to {APP}")
-        if key in MANAGED:
+        if key in MANAGED_OPTIONS:
             raise UserError(f"{where}: {key} is set by dida up: remove it")
     options = []
     for name, given in known_settings(settings, allowed, where).items():

@@ -18,7 +18,7 @@ from dida.base.file_modes import PRIVATE_DIRECTORY, is_stream, private
 from dida.base.ownership import make_directory
 from dida.client.connections.membership import CONNECT_TIMEOUT, TIMEOUT
 from dida.client.connections.sockets import Connection
-from dida.client.requests.health import KEEPS_DYING, MAX_REASONS
+from dida.client.requests.health import CRASH_LOOP_FAILURES, MAX_REASONS
 from dida.errors import DidaError, Unavailable, UserError, plain
 from dida.machine.cluster.folder import Machine, MachineFolder
 from dida.machine.pcs.kept_table import KeptTable
@@ -38,9 +38,9 @@ from dida.supervisor.layout import Node
 from dida.supervisor.progress import await_end
 from dida.supervisor.reporter import Reporter
 
-PCS_START = 30.0
+PCS_START_TIMEOUT = 30.0
 """Seconds for a PCS to start, unless it is making progress."""
-PCS_END = DRAIN + 8.0
+PCS_STOP_TIMEOUT = DRAIN + 8.0
 """Seconds for a PCS to stop its nodes and exit, unless they are making progress."""
 RETRY_AFTER = 2.0
 """Seconds between two attempts to replace a PCS."""
@@ -87,7 +87,10 @@ class PcsProcess:
             )
         self._published = []
         self._unsent = b""
-        deadline, why = ProgressDeadline(lambda: activity(process.pid, children=False), PCS_START, monotonic()), ""
+        deadline, why = (
+            ProgressDeadline(lambda: activity(process.pid, children=False), PCS_START_TIMEOUT, monotonic()),
+            "",
+        )
         while process.poll() is None and not deadline.passed(monotonic()):
             sleep(0.03)
             try:
@@ -145,7 +148,7 @@ class PcsProcess:
                     ended[entry.id] = entry.pid
                     down.add(entry.id)
                     _report_end(entry, self._reporter)
-                elif entry.state == "ready" and entry.id in down and entry.failures <= KEEPS_DYING:
+                elif entry.state == "ready" and entry.id in down and entry.failures <= CRASH_LOOP_FAILURES:
                     down.remove(entry.id)
                     self._reporter.say(f"ready    {entry.id} is back")
             if (before := losses) < (losses := status.get("data_losses", 0)):
@@ -183,7 +186,7 @@ class PcsProcess:
                 errors = self.control.stop_all()
         self.control.close()
         self._close_input()
-        if not await_end(self._process, PCS_END):
+        if not await_end(self._process, PCS_STOP_TIMEOUT):
             self._process.kill()
             errors.append(f"the nodes did not stop in time: see the logs in {self._logs}")
         end_leftovers(self._logs)
@@ -192,7 +195,7 @@ class PcsProcess:
 
 def refuse_copy(machine: Machine, folder: MachineFolder) -> None:
     """Raise UserError if this directory is a copy of a cluster machine that is running somewhere else."""
-    if _answers(machine, folder) or _answers_others(machine, folder):
+    if _answers(machine, folder) or _is_seen_by_servers(machine, folder):
         advice = "stop the original first, or run dida join in an empty directory"
         raise UserError(f"this directory is a copy of the {machine.role} {machine.name}, which is running: {advice}")
 
@@ -208,7 +211,7 @@ def _answers(machine: Machine, folder: MachineFolder) -> bool:
     return True
 
 
-def _answers_others(machine: Machine, folder: MachineFolder) -> bool:
+def _is_seen_by_servers(machine: Machine, folder: MachineFolder) -> bool:
     """Return True if a server reports that a machine of this name is running.
 
     The servers are asked only if the name resolves to loopback here, as on Debian. A direct connection could not reach
@@ -235,9 +238,9 @@ def _answers_others(machine: Machine, folder: MachineFolder) -> bool:
 def _report_end(entry: NodeEntry, reporter: Reporter) -> None:
     if not entry.failures:
         reporter.say(f"stopped  {entry.id}")
-    elif entry.failures == KEEPS_DYING:
+    elif entry.failures == CRASH_LOOP_FAILURES:
         reporter.say(f"ended    {entry.id} keeps dying, last with {entry.last_failure}; see {entry.log}")
-    elif entry.failures < KEEPS_DYING:
+    elif entry.failures < CRASH_LOOP_FAILURES:
         then = "it will be restarted" if entry.restarting else "dida restart starts it again"
         reporter.say(f"ended    {entry.id} ({entry.last_failure}); {then}")
 
@@ -254,7 +257,7 @@ def end_leftovers(logs: Path) -> None:
                 return True
             return False
 
-        if not _wait_until(is_unlocked, PCS_END):
+        if not _wait_until(is_unlocked, PCS_STOP_TIMEOUT):
             raise Unavailable(f"an earlier system of this directory is still running: end the PCS that logs in {logs}")
         tables = [KeptTable(str(path)) for path in logs.glob("*.nodes")]
         left = [each for table in tables for each in table.read() if not _is_copied(each.entry, logs)]

@@ -15,7 +15,7 @@ from dida.supervisor.reporter import Reporter
 
 INTERVAL = 15.0
 """Seconds between two progress messages."""
-EARLY = 2.0
+FIRST_PROGRESS_SECONDS = 2.0
 """Seconds before the first progress message in a project that sets `import-timeout`, and so expects a slow import."""
 
 
@@ -31,7 +31,7 @@ def showing_progress(app: App | None, awaited: Callable[[], str], reporter: Repo
     limit = f"; import-timeout is {timeout:g} s" if timeout else ""
 
     def show() -> None:
-        pause = EARLY if timeout else INTERVAL
+        pause = FIRST_PROGRESS_SECONDS if timeout else INTERVAL
         while not ended.wait(pause):
             pause = min(2 * pause, INTERVAL)
             what = awaited()

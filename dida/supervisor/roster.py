@@ -12,7 +12,7 @@ from dida.machine.cluster.folder import MachineFolder
 from dida.supervisor.duties import Duty
 from dida.supervisor.generations import Exchange
 
-MAX_ISOLATION = 60.0
+MAX_ISOLATION_SECONDS = 60.0
 """The seconds for which a machine may fail to get the roster from any server before the status reports it."""
 ADVICE = "correct that, since it may accept revoked keys and tokens until then"
 
@@ -113,7 +113,7 @@ class KeepRoster(Duty):
             self._problems = []
         elif self._isolated_since is None:
             self._isolated_since = now
-        elif now - self._isolated_since >= MAX_ISOLATION:
+        elif now - self._isolated_since >= MAX_ISOLATION_SECONDS:
             self._problems = [f"{name} gets the roster from no server ({errors[0]}): start one, or check the firewall"]
 
 

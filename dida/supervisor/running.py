@@ -51,7 +51,7 @@ from dida.supervisor.roster import CopyServerList
 from dida.supervisor.scripted import Puppetmaster
 from dida.supervisor.server.majority import await_majority, is_forming
 from dida.supervisor.server.readiness import STARTING, WatchStorage
-from dida.supervisor.settings import LISTED, fixed_part
+from dida.supervisor.settings import SERVERS_FLAG, fixed_part
 from dida.supervisor.stopping import DISCARDED, interrupt
 from dida.supervisor.store_owner import Claim
 
@@ -59,8 +59,8 @@ if TYPE_CHECKING:
     from dida.supervisor.member import Member
     from dida.supervisor.upkeep import Upkeep
 
-ENDING = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-STORAGE_PATIENCE = 8.0
+STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+STORAGE_WAIT_SECONDS = 8.0
 """Seconds that a server waits for its storage node, which may need other machines, before it counts as started."""
 
 
@@ -221,7 +221,7 @@ class Supervisor:
             self._follow_work(state, layout)
 
             # Neither a slow start nor a slow import may stop this machine, which the others need.
-            patience = stretched(STORAGE_PATIENCE)
+            patience = stretched(STORAGE_WAIT_SECONDS)
             late = pcs.control.await_ready(layout.nodes, ["storage"], patience, self._project.app, strict=False)
             if machine.role == "server":
                 self._watch_storage(folder)
@@ -279,7 +279,7 @@ class Supervisor:
                 self._reporter.warn(NOT_APPLIED.format("a server that joins", "[queues]"))
         elif not note.exists() or note.read_bytes() != applied:
             duty = self._declare_in_background(state, self._reload_declared, lambda: write(note, applied))
-            duty.answered.wait(STORAGE_PATIENCE)
+            duty.answered.wait(STORAGE_WAIT_SECONDS)
 
     def _start_pcs(self, pcs: PcsProcess, layout: Layout) -> None:
         self._reporter.say(f"starting {' '.join(node.id for node in layout.nodes)}; logs in {self._logs}")
@@ -299,7 +299,7 @@ class Supervisor:
         returns.
         """
         early: list[int] = []
-        numbers = [each for each in ENDING if each != signal.SIGHUP or signal.getsignal(each) != signal.SIG_IGN]
+        numbers = [each for each in STOP_SIGNALS if each != signal.SIGHUP or signal.getsignal(each) != signal.SIG_IGN]
         for number in numbers:
             signal.signal(number, lambda number, frame: early.append(number))
         can_stop = False
@@ -389,7 +389,7 @@ class Supervisor:
         """Print what to do next, and record the system as started. `absent` are the cluster's servers yet to join."""
         if "local" not in self._flags or not self._project.data:
             _report_data(self._project.data, self._folder, self._reporter)
-        if LISTED in self._flags:
+        if SERVERS_FLAG in self._flags:
             self._reporter.say(f"started  the dashboard is at {state.http}")
         else:
             self._say_next_steps(state, absent)

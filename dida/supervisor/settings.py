@@ -19,14 +19,14 @@ from dida.machine.project.state import generation_of
 from dida.supervisor.layout import option_prefix
 from dida.supervisor.node_options import ROLES, node_options, reserved_projects
 
-OF_ONE_MACHINE = ("storage_nodes", "scheduler_nodes")
+SINGLE_MACHINE_SETTINGS = ("storage_nodes", "scheduler_nodes")
 """The settings that apply only to a single-machine system. In a cluster, the list of servers replaces them."""
-HAND_OVER = 5
+STORAGE_HANDOVER_SECONDS = 5
 """Seconds for which a server's stopping storage node waits for others to take over. It is short, since the node has a
 disk, and too few others may be running."""
-REMEMBERED = ("worker_nodes", "operators", "data", "restart", "label")
+SAVED_FLAGS = ("worker_nodes", "operators", "data", "restart", "label")
 """The flags that a cluster's machine saves, so that a plain `dida up` starts it the same way."""
-LISTED = "servers"
+SERVERS_FLAG = "servers"
 """The key in the flags that holds the servers from DIDA_SERVERS. Only `dida server` sets it."""
 NOT_FOR_LOCAL = frozenset(
     {"listen", "host", "insecure-network", "metrics", "tokens", "files"}
@@ -59,10 +59,10 @@ def settings(flags: Mapping[str, Any], machine: Machine | None = None, defaults:
     tables = {name: _kebab(defaults.get(name, {})) | _kebab(getattr(project, name)) for name in ROLES if defaults}
     project = structs.replace(project, **tables, **{k: v for k, v in flags.items() if k in Project.__struct_fields__})
 
-    if LISTED in flags:
+    if SERVERS_FLAG in flags:
         project = structs.replace(_without_application(project), workers={})
         if machine is None:
-            cluster = structs.replace(project.cluster or Cluster(), servers=tuple(flags[LISTED]))
+            cluster = structs.replace(project.cluster or Cluster(), servers=tuple(flags[SERVERS_FLAG]))
             project = structs.replace(project, cluster=cluster)
     if "label" in flags:
         project = structs.replace(project, worker=project.worker | {"label": list(filter(None, flags["label"]))})
@@ -116,7 +116,7 @@ def _without_application(project: Project) -> Project:
 
 def worker_count(project: Project, flags: Mapping[str, Any]) -> int:
     """Return the number of workers on a cluster's machine."""
-    return 0 if LISTED in flags else project.all_workers
+    return 0 if SERVERS_FLAG in flags else project.all_workers
 
 
 def _kebab(table: Mapping[str, Any]) -> dict[str, Any]:
@@ -125,7 +125,7 @@ def _kebab(table: Mapping[str, Any]) -> dict[str, Any]:
 
 def for_cluster(project: Project, flags: Mapping[str, Any], file: str = CONFIG) -> Project:
     """Return the settings with TLS and a data directory, which a cluster needs. Raises UserError on a conflict."""
-    for name in (*OF_ONE_MACHINE, "memory"):
+    for name in (*SINGLE_MACHINE_SETTINGS, "memory"):
         if name in flags:
             why = "each server runs one storage node with a disk, and one scheduler"
             raise UserError(f"--{name.replace('_', '-')} is not for clusters: {why}")
@@ -142,7 +142,7 @@ def options_of(project: Project, root: Path, in_cluster: bool, listen: str = "",
     Each `[workers.NAME]` table gets a complete set of its own, with `workers.NAME` in place of the role.
     """
     options = [f"{role}.listen={listen}" for role in ROLES.values() if listen]
-    options += [f"storage.drain={HAND_OVER}"] * in_cluster
+    options += [f"storage.drain={STORAGE_HANDOVER_SECONDS}"] * in_cluster
     options += ["scheduler.local"] * is_local
     if "workers-per-machine" not in project.worker:
         options.append(f"worker.workers-per-machine={max(1, project.worker_nodes)}")

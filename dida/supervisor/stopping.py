@@ -90,17 +90,17 @@ def stop_system(folder: Path, reporter: Reporter, drain_until: float = inf) -> N
     onlooker = _onlooker_of(folder, reporter)
     signalled = False
     last_progress = monotonic()
-    next_look = monotonic() + 1
+    next_poll = monotonic() + 1
 
     def new_deadline() -> ProgressDeadline:
         return ProgressDeadline(lambda: activity(running_pid(folder)), STOP_TIMEOUT, monotonic())
 
     deadline = new_deadline()
     while (pid := running_pid(folder)) is not None or has_pcs(folder):
-        if onlooker is not None and monotonic() > next_look:
+        if onlooker is not None and monotonic() > next_poll:
             if onlooker.is_waiting(is_time_up=monotonic() >= drain_until):
                 last_progress, deadline = monotonic(), new_deadline()
-            next_look = monotonic() + 1
+            next_poll = monotonic() + 1
         timeout = STOP_TIMEOUT + (onlooker.longest_drain if onlooker else 0)
         if deadline.passed(monotonic()) and monotonic() > last_progress + timeout:
             who = f"process {pid}" if pid else "the PCS"

@@ -25,7 +25,7 @@ def _imports(path: str) -> ImportContext:
 
 
 @lru_cache(maxsize=8)
-def _outlined(folder: str, path: str) -> OperatorFolder:
+def _cached_folder(folder: str, path: str) -> OperatorFolder:
     """Return a cached `OperatorFolder`, so that only changed files are parsed again.
 
     `path` is the absolute path, which tells equal relative names apart.
@@ -65,7 +65,7 @@ def imported_files(folder: str) -> ImportedFiles:
 def find_in_folder(folder: str, name: str) -> Target:
     """Return the operator of that name. Raises DidaError."""
     path = os.path.abspath(folder)
-    return _imports(path).run(lambda: _outlined(folder, path).find(name))
+    return _imports(path).run(lambda: _cached_folder(folder, path).find(name))
 
 
 def hooks_of_folder(folder: str) -> Hooks:

@@ -32,7 +32,7 @@ from dida.worker.runner.deferreds import run_on_reactor
 from dida.worker.runner.loops import run_in_this_task
 from dida.worker.runner.policy import Operator
 
-ENDINGS = (Exception, SystemExit, GeneratorExit, BaseExceptionGroup, asyncio.CancelledError)
+STEP_FAILURES = (Exception, SystemExit, GeneratorExit, BaseExceptionGroup, asyncio.CancelledError)
 """The exceptions that fail a step. Any other, such as KeyboardInterrupt or that of `pytest.fail`, ends the test."""
 
 
@@ -76,7 +76,7 @@ class InTest:
             done = self._run_on_asyncio()
         else:
             done = await self._run_with_deferreds()
-        if self.error is not None and self.error is not self._death and not isinstance(self.error, ENDINGS):
+        if self.error is not None and self.error is not self._death and not isinstance(self.error, STEP_FAILURES):
             raise self.error
         connection.receive(done)
         return done

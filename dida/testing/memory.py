@@ -45,7 +45,7 @@ from dida.storage.replication.state.replica_state import ReplicaState
 from dida.worker.server.run_storage import RunStorage
 
 ADDRESS = StorageAddress(1, "memory", Address("memory", 1))
-TICK = 0.001
+TICK_SECONDS = 0.001
 """Virtual time that an operation takes, in seconds."""
 
 _T = TypeVar("_T")
@@ -220,7 +220,7 @@ class _Node:
             self.tick()
         return self._answer.reply
 
-    def tick(self, seconds: float = TICK) -> None:
+    def tick(self, seconds: float = TICK_SECONDS) -> None:
         self.now += seconds
         self._act(self._replica.tick(self.now))
 

@@ -13,7 +13,7 @@ from dida.functions.exception_groups import leaves
 from dida.functions.texts import raised
 from dida.worker.runner.code.packages import PREFIX
 
-MAX_KEPT = 100
+MAX_REMEMBERED_ERRORS = 100
 
 
 class StepErrors:
@@ -24,7 +24,7 @@ class StepErrors:
 
     def collect(self) -> None:
         """Forget the exceptions so far, and keep those that follow."""
-        self._errors = deque(maxlen=MAX_KEPT)
+        self._errors = deque(maxlen=MAX_REMEMBERED_ERRORS)
 
     def add(self, error: BaseException) -> None:
         """Record the exception that has failed an attempt."""

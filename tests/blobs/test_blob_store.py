@@ -121,7 +121,7 @@ def test_a_full_disk_leaves_nothing_behind(store, monkeypatch):
     monkeypatch.setattr(files, "sync_file", full)
     with pytest.raises(StorageFull, match="is full"):
         put(store, CONTENT)
-    assert not any(len(name) == 64 or name.startswith(files.PARTIAL) for name in store.files.listing())
+    assert not any(len(name) == 64 or name.startswith(files.PARTIAL_PREFIX) for name in store.files.listing())
 
 
 @pytest.mark.parametrize("source", ["a path", io.StringIO("text"), None])

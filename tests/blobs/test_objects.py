@@ -95,7 +95,7 @@ def test_a_silent_s3_server_is_given_up(monkeypatch):
 
 @pytest.mark.long
 def test_s3_returns_what_was_stored(store):
-    for content in (b"", b"short", os.urandom(2 * objects.PART + 1)):
+    for content in (b"", b"short", os.urandom(2 * objects.UPLOAD_PART_BYTES + 1)):
         with store.open(store.put_file(chunks_of(content), "")) as stream:
             assert stream.read() == content
             stream.seek(len(content) // 2)

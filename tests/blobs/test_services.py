@@ -26,7 +26,7 @@ pytestmark = pytest.mark.slow
 pytest.importorskip("obstore")
 
 URL = "s3://media/a"
-LARGE = bytes(objects.PART + 1)
+LARGE = bytes(objects.UPLOAD_PART_BYTES + 1)
 
 
 @pytest.fixture
@@ -83,14 +83,14 @@ def at_once(count, work):
 
 
 def test_an_upload_and_the_reads_after_it_write_the_lease_once(s3, store, monkeypatch):
-    monkeypatch.setattr(objects, "RECENT", 3600)  # however busy the machine is
+    monkeypatch.setattr(objects, "MIN_REFRESH_SECONDS", 3600)  # however busy the machine is
     reference = put(store, b"content")
     assert [read(FileStore(Bucket(URL)), reference) for _ in range(3)] == [b"content"] * 3
     assert s3.writes[path(reference, ".lease")] == 1
 
 
 def test_a_later_read_renews_the_lease_and_does_not_insist(s3, store, monkeypatch):
-    monkeypatch.setattr(objects, "RECENT", 0)
+    monkeypatch.setattr(objects, "MIN_REFRESH_SECONDS", 0)
     reference = put(store, b"content")
     s3.writes.clear()
     s3.write_interval = 3600
@@ -198,7 +198,7 @@ def test_a_writer_that_waits_for_the_sweep_renews_its_lease_only_afterwards(s3, 
     reference = put(store, b"content")
     store.files.touch(reference.digest + ".doomed")
     s3.writes.clear()
-    monkeypatch.setattr(objects, "RECENT", 3600)
+    monkeypatch.setattr(objects, "MIN_REFRESH_SECONDS", 3600)
     monkeypatch.setattr(stores, "Event", lambda: SimpleNamespace(wait=wait))
     put(store, b"content")
     assert s3.objects.keys() == {path(reference), path(reference, ".lease")}
@@ -229,7 +229,7 @@ def test_deleting_a_run_erases_its_blob_unless_that_was_stored_again(s3, store, 
     once = put(store, b"once")
     again = put(store, b"again")
     ended = time_of_day()
-    sleep(2 * blobs.SKEW)  # so that the second upload is clearly after the run's end
+    sleep(2 * blobs.FILE_TIME_SKEW_SECONDS)  # so that the second upload is clearly after the run's end
     put(store, b"again")
     delete_run(once, ended)
     delete_run(again, ended)

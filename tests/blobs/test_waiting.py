@@ -29,7 +29,7 @@ from dida.worker.runner.loops import run_in_this_task
 from dida.worker.runner.messages import Start
 from dida.worker.runner.policy import operator_of
 from dida.worker.runner.printing import Printed
-from dida.worker.runner.turns import MAX_CONVERTING, Turns
+from dida.worker.runner.turns import MAX_CONVERSION_SECONDS, Turns
 from tests.worker.test_threads import Reactor
 from tools.harness.nodes import until
 
@@ -90,11 +90,11 @@ def test_a_client_gives_up_on_a_directory_that_hangs(dida_client, location, tmp_
     (marker := tmp_path / "dida-blobs").rename(tmp_path / "saved")
     os.mkfifo(marker)  # opening it blocks, as on a hung mount
     before = set(threading.enumerate())
-    for call in [blob.open, lambda: dida_client.blobs.put(b"more")] * timed.MAX_STUCK:
+    for call in [blob.open, lambda: dida_client.blobs.put(b"more")] * timed.MAX_STUCK_THREADS:
         with pytest.raises(dida.DidaError, match="does not answer: check its mount"):
             call()
     stuck = set(threading.enumerate()) - before
-    assert len(stuck) == timed.MAX_STUCK
+    assert len(stuck) == timed.MAX_STUCK_THREADS
 
     def released():
         os.close(os.open(marker, os.O_RDWR))
@@ -140,7 +140,7 @@ def test_a_client_does_not_clean_up_an_upload_in_a_directory_that_hangs(monkeypa
             monkeypatch.setattr(timed, "TIMEOUT", 0.01)
             made.write(b"content")
 
-    monkeypatch.setattr(timed, "MAX_STUCK", 1)
+    monkeypatch.setattr(timed, "MAX_STUCK_THREADS", 1)
     files = timed.TimedFiles(SimpleNamespace(where="mount", draft=draft))
     with pytest.raises(dida.DidaError, match="does not answer"):
         upload()
@@ -149,7 +149,7 @@ def test_a_client_does_not_clean_up_an_upload_in_a_directory_that_hangs(monkeypa
     assert closers.get(timeout=60) != threading.get_ident()
 
 
-@pytest.mark.parametrize(("seconds", "fatal"), [(20, ""), (MAX_CONVERTING + 6, "pass a dida.Blob")])
+@pytest.mark.parametrize(("seconds", "fatal"), [(20, ""), (MAX_CONVERSION_SECONDS + 6, "pass a dida.Blob")])
 def test_decoding_does_not_count_as_a_flows_own_time(seconds, fatal):
     decoding, decoded = threading.Event(), threading.Event()
 

@@ -107,7 +107,7 @@ def test_the_body_is_sent_once_although_its_sender_dies(app, echo, monkeypatch):
 
 
 def test_the_oldest_finished_results_make_room_but_not_those_of_a_chord(d, app, echo, monkeypatch):
-    monkeypatch.setattr(results, "BUDGET", 6000)
+    monkeypatch.setattr(results, "BUDGET_BYTES", 6000)
     app.backend.set_chord_size("g", 3)
     report(app, echo.s(), 0)
     app.backend.store_result("busy", None, "STARTED")
@@ -126,7 +126,7 @@ def test_the_oldest_finished_results_make_room_but_not_those_of_a_chord(d, app, 
 
 
 def test_open_chords_are_bounded(app, monkeypatch):
-    monkeypatch.setattr(results, "BUDGET", 500)
+    monkeypatch.setattr(results, "BUDGET_BYTES", 500)
     app.backend.set_chord_size("one", 2)
     with pytest.raises(OperationalError, match="open groups"):
         app.backend.set_chord_size("two", 2)
@@ -135,14 +135,14 @@ def test_open_chords_are_bounded(app, monkeypatch):
 @pytest.mark.parametrize("size", [10_000, 400_000])
 @pytest.mark.slow
 def test_a_chord_may_have_more_results_than_fit_the_ledger(app, echo, monkeypatch, size):
-    monkeypatch.setattr(results, "BUDGET", 100_000)
+    monkeypatch.setattr(results, "BUDGET_BYTES", 100_000)
     chord([echo.s("x" * size) for _ in range(12)], echo.s(), app=app).delay()
     assert echo.calls[12:] == [["x" * size] * 12]
 
 
 @pytest.mark.slow
 def test_a_chord_that_cannot_fit_fails_and_gives_its_room_back(app, echo, monkeypatch):
-    monkeypatch.setattr(results, "BUDGET", 100_000)
+    monkeypatch.setattr(results, "BUDGET_BYTES", 100_000)
     result = chord([echo.s(number) for number in range(135)], echo.s(), app=app).delay()
     with pytest.raises(ChordError, match=r"open groups.*MiB"):
         app.AsyncResult(result.id).get()
@@ -194,5 +194,5 @@ def test_a_full_storage_keeps_the_newest_results_and_reports_the_others(d):
     assert warnings == [problem]
     metrics = {each.name: each.values for each in ledger_metrics(election)}
     assert metrics["results_dropped_total"] == [({}, 35)]
-    d.advance(results.REPORTED_FOR + 1)
+    d.advance(results.DROP_REPORT_SECONDS + 1)
     assert "problems" not in election.status()

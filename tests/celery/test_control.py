@@ -57,7 +57,7 @@ def test_revocations_are_durable_and_bounded(d, app, echo, monkeypatch):
     d.system.durable.crash()
     assert echo.apply_async((1,), task_id="displaced").state == "SUCCESS"
     assert echo.apply_async((1,), task_id="kept").state == "REVOKED"
-    d.advance(tasks.REMEMBERED_FOR + 1)
+    d.advance(tasks.REVOCATION_SECONDS + 1)
     assert echo.apply_async((1,), task_id="expired").state == "SUCCESS"
 
 

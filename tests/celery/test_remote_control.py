@@ -117,7 +117,7 @@ def test_a_command_gets_its_state_and_json_arguments(app):
 @pytest.mark.parametrize("name", BUILT_IN)
 def test_a_worker_runs_no_built_in_command_and_each_has_a_counterpart(name):
     assert list(json.loads(commands.run_command(SimpleNamespace(), name, "{}"))) == ["error"]
-    assert Panel.data[name].__name__ in (*commands.ANSWERED, *commands.COUNTERPARTS)
+    assert Panel.data[name].__name__ in (*commands.ANSWERED_COMMANDS, *commands.COUNTERPARTS)
 
 
 def test_an_application_may_replace_ping_but_not_revoke(d, app, echo):

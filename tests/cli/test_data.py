@@ -168,7 +168,7 @@ def test_a_rescue_names_its_shard_and_all_messages_count_the_ledger(
 
 @pytest.mark.parametrize("part", [100_000, 50])
 def test_packed_runs_are_counted(part, monkeypatch):
-    monkeypatch.setattr("dida.scheduler.ledger.store.table.PART", part)
+    monkeypatch.setattr("dida.scheduler.ledger.store.table.MAX_RECORD_CHARACTERS", part)
     stored, store = Aged(), Store()
     stored.succeed(12, key="k")
     assert len(stored.jobs.all) < 12

@@ -8,7 +8,7 @@ from dida.machine.pcs.client import NodeTable
 from dida.machine.pcs.messages import NodeEntry
 from dida.machine.project.config import Project, load
 from dida.protocols.wire.app import App
-from dida.supervisor.control import START, Control
+from dida.supervisor.control import NODE_START_TIMEOUT, Control
 from dida.supervisor.layout import Node
 from tests.support.reporter import RecordingReporter
 
@@ -39,7 +39,9 @@ def test_the_wait_grows_with_the_setting(monkeypatch):
 
 @pytest.mark.parametrize("timeout", [None, 300])
 def test_the_wait_ends_and_names_the_setting(monkeypatch, timeout):
-    with pytest.raises(Unavailable, match=rf"not ready after {START + (timeout or 60):g} s.*import-timeout in \[app\]"):
+    with pytest.raises(
+        Unavailable, match=rf"not ready after {NODE_START_TIMEOUT + (timeout or 60):g} s.*import-timeout in \[app\]"
+    ):
         SlowWorker(999, monkeypatch).await_ready([WORKER], app=App(import_timeout=timeout))
 
 

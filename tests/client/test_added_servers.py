@@ -5,7 +5,7 @@ import pytest
 
 from dida.base.addresses import NodeAddress, StorageAddress
 from dida.client.requests.conversation import Conversation
-from dida.client.requests.servers import REFRESH
+from dida.client.requests.servers import REFRESH_INTERVAL_SECONDS
 from dida.client.storage.operations import Pause
 from dida.errors import DidaError, TimedOut
 from dida.protocols.wire.messages import Ok, Read, System
@@ -59,7 +59,7 @@ def test_a_client_uses_the_servers_that_were_added(role):
 
     assert who_answers() == "host1"
     cluster.servers = cluster.servers.adding("host2").adding("host3")
-    cluster.now += REFRESH
+    cluster.now += REFRESH_INTERVAL_SECONDS
     who_answers()
     cluster.silent = "host1"
     assert who_answers() in ("host2", "host3")

@@ -132,7 +132,7 @@ def test_a_slow_reader_holds_the_map_up():
 
 
 def test_others_go_on_behind_a_slow_item_but_not_without_bound(monkeypatch):
-    monkeypatch.setattr(map_window, "MAX_AHEAD", 10)
+    monkeypatch.setattr(map_window, "MAX_ITEMS_AHEAD", 10)
     slow, *others = nap.map([1000] + [1] * 12, concurrency=2)
     assert [ended < slow for ended in others] == [True] * 9 + [False] * 3
 

@@ -98,7 +98,7 @@ def test_a_long_secret_leaves_room_for_the_arguments_behind_it():
     def fetch(token: str, page: int) -> None:
         raise ValueError
 
-    [error] = fetch.map(["x" * map_notices.MAX_SHOWN], [7], return_exceptions=True)
+    [error] = fetch.map(["x" * map_notices.MAX_SHOWN_ARGUMENT_CHARACTERS], [7], return_exceptions=True)
     assert str(error).startswith("item 0 of fetch.map, fetch(token=***, page=7): ")
 
 

@@ -75,7 +75,7 @@ def test_results_that_are_read_in_time_need_no_file(dida_client, files):
 
 
 def test_a_long_map_closes_the_files_that_it_has_read(dida_client, files, monkeypatch):
-    monkeypatch.setattr(map_window, "MAX_AHEAD", 21)
+    monkeypatch.setattr(map_window, "MAX_ITEMS_AHEAD", 21)
     open_files = [sum(not file.closed for file in files) for _ in late.map(DELAYS * 4, concurrency=2)]
     assert 1 < max(open_files) < len(files) / 2
     assert open_files[-1] == 0

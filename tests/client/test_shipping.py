@@ -19,7 +19,7 @@ from dida.errors import BadRequest
 from dida.protocols.security import tokens
 from dida.protocols.wire import bundles
 from dida.protocols.wire.app import APP_FILE, App
-from dida.protocols.wire.bundles import MAX_UNPACKED, app_in, unpack
+from dida.protocols.wire.bundles import MAX_UNPACKED_BYTES, app_in, unpack
 from dida.protocols.wire.requirements import Requirements
 from dida.storage.disk.folder import DataFolder
 from tests.support.apps import write
@@ -216,7 +216,7 @@ def test_secrets_and_data_are_withheld_and_named(tmp_path):
     project(tmp_path, code | silent | secret | {"records/notes": ""}, config)
     with closing(sqlite3.connect(tmp_path / "store")) as database:
         database.execute("create table t (c)")
-    os.truncate(tmp_path / "store", MAX_UNPACKED + 1)
+    os.truncate(tmp_path / "store", MAX_UNPACKED_BYTES + 1)
     DataFolder(str(tmp_path / "old" / "s1"), "storage", "s1").close()
     (tmp_path / "mine.txt").write_text(tokens.new(tmp_path / "access", Permission.ADMIN, "me") + "\n")
     links = {"to-env": ".env", "to-conf": "conf/production", "to-log": "x.log", "to-data": "records", "out": ".."}
@@ -336,7 +336,7 @@ def test_other_locations_are_left_to_the_installer(tmp_path, line):
 def test_an_application_that_is_too_large_is_told_what_to_ignore(tmp_path, monkeypatch):
     for module in (shipping, bundles):
         monkeypatch.setattr(module, "MAX_FILES", 50)
-    os.truncate(project(tmp_path, {"media/film": ""}) / "media/film", MAX_UNPACKED)
+    os.truncate(project(tmp_path, {"media/film": ""}) / "media/film", MAX_UNPACKED_BYTES)
     with pytest.raises(BadRequest, match=r"too large.*media/film in \.gitignore.* path in \[app\]"):
         bundle_of(tmp_path)
     write(tmp_path, {"media/film": ""} | {f"static/img/{number}": "" for number in range(50)})

@@ -42,8 +42,8 @@ def ask_with_asyncio(address, access):
 
 @pytest.mark.parametrize("ask", [ask_blocking, ask_with_asyncio])
 def test_a_handshake_may_take_as_long_as_a_reply(ask, tmp_path, monkeypatch):
-    monkeypatch.setattr(sockets, "CONNECT", 0.2)
-    monkeypatch.setattr(aio, "CONNECT", 0.2)
+    monkeypatch.setattr(sockets, "ACCEPT_TIMEOUT", 0.2)
+    monkeypatch.setattr(aio, "CONNECT_TIMEOUT", 0.2)
     pem = authority.create(tmp_path, "dida", utc())
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(pem, pem.with_suffix(".key"))
@@ -158,7 +158,7 @@ def test_a_client_without_a_deadline_finds_its_nodes():
 
 
 def test_a_call_keeps_its_own_timeout_behind_the_handshake_of_a_longer_one(monkeypatch):
-    monkeypatch.setattr(aio, "CONNECT", 0.01)
+    monkeypatch.setattr(aio, "CONNECT_TIMEOUT", 0.01)
     monkeypatch.setattr(aio, "_connect", lambda *arguments: asyncio.Event().wait())
     address = Address("localhost", 1)
 

@@ -55,8 +55,8 @@ class Side:
 @pytest.mark.parametrize(("release", "by_columns"), [("b201ddc5", False), ("ea2b78c6", True)])
 def test_values_keep_their_texts_warnings_and_errors(release, by_columns, tmp_path, monkeypatch):
     if by_columns:  # generated values are small
-        monkeypatch.setattr("dida.functions.comparison.MIN_ROWS", 0)
-        monkeypatch.setattr("dida.functions.json_text.MIN_FOR_COLUMNS", 0)
+        monkeypatch.setattr("dida.functions.comparison.MIN_ITEMS_FOR_COLUMNS", 0)
+        monkeypatch.setattr("dida.functions.json_text.MIN_CHARACTERS_FOR_COLUMNS", 0)
     with released_package(release, tmp_path) as package:
         compare(Side(package, monkeypatch), Side("dida", monkeypatch))
 

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from dida.console.editing import MAX_HISTORY, MAX_TYPED, EditedLine
+from dida.console.editing import MAX_HISTORY, MAX_TYPED_CHARACTERS, EditedLine
 from dida.console.style import columns
 
 
@@ -71,8 +71,8 @@ def test_put() -> None:
     edited = line("é|")
     edited.put("a\tb\x1b✓")
     assert shown(edited) == "éab✓|"
-    edited.put("x" * MAX_TYPED)
-    assert edited.overlong and len(edited.text) == MAX_TYPED
+    edited.put("x" * MAX_TYPED_CHARACTERS)
+    assert edited.overlong and len(edited.text) == MAX_TYPED_CHARACTERS
     edited.take()
     assert not edited.overlong and edited.history == []
 

@@ -20,7 +20,7 @@ from dida.scheduler.core.ended import Ended
 from dida.scheduler.runs import endings, placement, recovery, reported
 from dida.scheduler.runs.kept_run import kept, restored
 from dida.scheduler.runs.run_view import RunView, summary
-from dida.worker.core.reports import SPARE, Outcomes
+from dida.worker.core.reports import RESERVED_LINE_BYTES, Outcomes
 from tests.support.leaders import LeadingScheduler
 
 REASONS = [
@@ -198,7 +198,7 @@ def test_a_report_leaves_out_the_parts_if_they_do_not_fit_its_line():
     leader.submit("a")
     request = leader.asked(Execute)[-1].request
     bare = Outcomes().failed(request, "on w1 raised E")
-    tight = Outcomes(len(grammar.encode(bare)) + SPARE)
+    tight = Outcomes(len(grammar.encode(bare)) + RESERVED_LINE_BYTES)
     assert Outcomes().failed(request, "on w1 raised E", error_start=13).reason_parts is not None
     assert tight.failed(request, "on w1 raised E", error_start=13) == bare
 

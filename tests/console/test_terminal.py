@@ -7,7 +7,7 @@ import re
 import pytest
 
 from dida.console.completion import USAGE
-from dida.console.editing import MAX_TYPED, EditedLine
+from dida.console.editing import MAX_TYPED_CHARACTERS, EditedLine
 from dida.console.puppetmaster.commands import COMMANDS
 from dida.console.stdio import ConsoleListener
 from dida.console.style import Page, Style
@@ -250,7 +250,7 @@ def test_any_text() -> None:
 def test_overlong() -> None:
     """A line that is too long is dropped, and that is said."""
     typist = Typist()
-    typist.type("x" * (MAX_TYPED + 1) + "\r", at_once=True)
+    typist.type("x" * (MAX_TYPED_CHARACTERS + 1) + "\r", at_once=True)
     assert typist.taken == []
     assert "that line was longer than 10000 characters" in " ".join(typist.screen.lines)
 

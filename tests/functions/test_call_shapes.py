@@ -251,7 +251,7 @@ def test_a_workflow_keeps_its_input_when_the_defaults_change_in_mid_history(tmp_
 
 
 def test_unset_fields_that_cannot_be_carried_fail_the_run(new, monkeypatch):
-    monkeypatch.setattr(unset_fields, "MAX_BYTES", 10)
+    monkeypatch.setattr(unset_fields, "MAX_DESCRIPTION_BYTES", 10)
     assert "smaller batches" in changes.enqueue(Patch(price=3)).outcome().reason
 
 
@@ -521,7 +521,7 @@ def test_a_whole_input_never_loses_a_value_to_a_validator_that_sorts(new):
 
 
 def test_a_whole_input_with_too_many_models_only_warns(new, monkeypatch):
-    monkeypatch.setattr(unset_fields, "MAX_BYTES", 1)
+    monkeypatch.setattr(unset_fields, "MAX_DESCRIPTION_BYTES", 1)
     with pytest.warns(dida.DidaWarning, match="too many Pydantic models"):
         assert new.run(Patch(price=3), [changes]).value() == ALL_SET
 

@@ -294,7 +294,7 @@ class Visit:
     ],
 )
 def test_a_default_that_cannot_be_recorded_gets_a_warning(parameters, text, warning, monkeypatch):
-    monkeypatch.setattr(defaults, "MAX_BYTES", 2048)
+    monkeypatch.setattr(defaults, "MAX_RECORDED_DEFAULTS_BYTES", 2048)
     with pytest.warns(DidaWarning, match=warning):
         assert not signature(parameters).bind(text).defaults
 

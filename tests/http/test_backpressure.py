@@ -4,7 +4,7 @@ from twisted.internet.defer import Deferred, succeed
 from twisted.internet.task import Clock
 
 from dida.client.requests.conversation import Conversation
-from dida.http.backpressure import PATIENCE
+from dida.http.backpressure import STREAM_STALL_SECONDS
 from dida.http.events import Event, StreamEvents
 from dida.http.exchange import Response
 from dida.http.server import Gateway
@@ -31,11 +31,11 @@ def test_nothing_is_fetched_for_a_client_without_room_and_then_it_is_disconnecte
     channel.makeConnection(transport)
     channel.dataReceived(b"GET /v1/runs/r/stream HTTP/1.1\r\nHost: x\r\n\r\n")
     fill()
-    clock.advance(PATIENCE - 1)
+    clock.advance(STREAM_STALL_SECONDS - 1)
     assert len(pages) == 1
     transport.producer.resumeProducing()
     fill()
-    clock.advance(PATIENCE - 1)
+    clock.advance(STREAM_STALL_SECONDS - 1)
     assert (len(pages), transport.aborted) == (2, False)
     clock.advance(1)
     assert (len(pages), transport.aborted) == (2, True)

@@ -51,7 +51,7 @@ def test_an_outage_gives_an_event_source_a_stream_without_events(path, problem, 
 
 
 def test_a_gateway_with_too_many_requests_does_the_same(monkeypatch):
-    monkeypatch.setattr(server, "MAX_OPEN", 0)
+    monkeypatch.setattr(server, "MAX_CONCURRENT_REQUESTS", 0)
     assert respond(None, "/v1/events", BROWSER)[0] == 200
     assert respond(None, "/v1/events", "Accept: */*")[0] == 429
 

@@ -69,15 +69,15 @@ def test_a_request_must_be_complete_in_time(port: _Port) -> None:
     """From its first byte on; a response may take longer, and a connection may rest between two requests."""
     channel, transport = port.connect()
     channel.dataReceived(HEALTH[:10])
-    port.clock.advance(server.COMPLETE - 1)
+    port.clock.advance(server.REQUEST_RECEIVE_TIMEOUT - 1)
     assert not transport.aborted
     port.clock.advance(1)
     assert transport.aborted
     channel, transport = port.connect()
     channel.dataReceived(HEALTH)
-    port.clock.advance(server.COMPLETE + 1)
+    port.clock.advance(server.REQUEST_RECEIVE_TIMEOUT + 1)
     channel.dataReceived(b"GET /v1/nodes HTTP/1.1\r\nHost: x\r\n\r\n")
-    port.clock.advance(server.COMPLETE + 1)
+    port.clock.advance(server.REQUEST_RECEIVE_TIMEOUT + 1)
     assert len(port.calls) == 1
     assert not transport.aborted
 
@@ -94,7 +94,7 @@ def test_the_connection_that_was_idle_longest_makes_room(port: _Port, monkeypatc
 
 def test_too_many_requests_at_once(port: _Port, monkeypatch: pytest.MonkeyPatch) -> None:
     """The response says when to try again."""
-    monkeypatch.setattr(server, "MAX_OPEN", 1)
+    monkeypatch.setattr(server, "MAX_CONCURRENT_REQUESTS", 1)
     port.connect()[0].dataReceived(b"GET /v1/nodes HTTP/1.1\r\nHost: x\r\n\r\n")
     channel, transport = port.connect()
     channel.dataReceived(b"GET /v1/nodes HTTP/1.1\r\nHost: x\r\n\r\n")

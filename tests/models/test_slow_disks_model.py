@@ -75,10 +75,10 @@ def test_the_view_settles_on_the_quick_members():
 @pytest.mark.parametrize(
     ("name", "value", "problem"),
     [
-        ("FAR_SLOWER", 0, "it flaps"),
-        ("FAR_SLOWER", 1e9, "a slow member stays"),
-        ("COMPARABLE", 1e9, "it flaps"),
-        ("COMPARABLE", 0, "a member that is no slower stays out"),
+        ("STEP_OUT_FACTOR", 0, "it flaps"),
+        ("STEP_OUT_FACTOR", 1e9, "a slow member stays"),
+        ("RETURN_FACTOR", 1e9, "it flaps"),
+        ("RETURN_FACTOR", 0, "a member that is no slower stays out"),
     ],
 )
 def test_each_comparison_is_needed(monkeypatch, name, value, problem):

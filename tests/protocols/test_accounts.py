@@ -11,7 +11,7 @@ from dida.base.permissions import Permission, granted
 from dida.client.effects import Ask
 from dida.http.sensitive import filtered
 from dida.protocols.accounts import AccountGate
-from dida.protocols.gate import PATIENCE, Caller
+from dida.protocols.gate import AUTHENTICATION_TIMEOUT, Caller
 from dida.protocols.lines import LineServerFactory, NodeCommands, ok
 from dida.protocols.wire.history import PullHistory
 from dida.protocols.wire.messages import NODE, Crash, Write, vocabulary
@@ -81,7 +81,7 @@ def test_only_an_account_without_a_role_is_turned_away(roles, monkeypatch):
     server = connected(OTHER, roles, monkeypatch)
     assert r"add runner = [\"54321\"] under [access]" in ask(server, b"write k v")
     server.transport.clear()
-    server.clock.advance(PATIENCE)
+    server.clock.advance(AUTHENTICATION_TIMEOUT)
     assert (b"the account 54321" in server.transport.value()) == (not roles)
 
 

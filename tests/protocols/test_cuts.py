@@ -7,7 +7,7 @@ from dida.http import relay
 from dida.machine.pcs.node import RELAYED
 from dida.protocols import barrier
 from dida.protocols.links import ReconnectingClient
-from dida.protocols.wire.cuts import LIFETIME
+from dida.protocols.wire.cuts import CUT_LIFETIME_SECONDS
 from dida.protocols.wire.messages import Write
 from tests.support.monitored import Group
 
@@ -65,7 +65,7 @@ def test_a_closed_port_behind_a_cut_proves_no_death(group):
 
 
 def test_a_connection_that_holds_too_much_breaks_and_nothing_is_lost(group, monkeypatch):
-    monkeypatch.setattr(barrier, "MAX_HELD", 500)
+    monkeypatch.setattr(barrier, "MAX_HELD_BYTES", 500)
     monitor = group.monitor("s1", "gossip")
     console = cut(group)
     group.ask("s1", f"write a {'x' * 600}")
@@ -85,9 +85,9 @@ def test_each_cut_ends_with_its_own_connection(group):
 
 def test_it_ends_without_renewal_and_takes_no_late_one(group):
     console = cut(group)
-    group.network.run(LIFETIME - 3)
+    group.network.run(CUT_LIFETIME_SECONDS - 3)
     console.ask("cut s2=a:5002")
-    group.network.run(LIFETIME - 3)
+    group.network.run(CUT_LIFETIME_SECONDS - 3)
     assert is_cut(group)
     group.network.run(4)
     assert not is_cut(group)
@@ -96,7 +96,7 @@ def test_it_ends_without_renewal_and_takes_no_late_one(group):
 
 def test_a_pause_of_the_node_does_not_end_it(group):
     cut(group)
-    group.network.advance(2 * LIFETIME)
+    group.network.advance(2 * CUT_LIFETIME_SECONDS)
     assert is_cut(group)
 
 

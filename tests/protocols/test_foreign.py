@@ -124,7 +124,7 @@ def test_a_record_may_say_what_http_says(then: bytes) -> None:
     server = Server()
     server.hear(b"write /k HTTP/1.1\r\n")
     assert server.desk.seen == []
-    server.clock.advance(lines.HOLD)
+    server.clock.advance(lines.HTTP_HEADER_WAIT_SECONDS)
     assert [type(request).__name__ for request in server.desk.seen] == ["Write"]
     server = Server()
     server.hear(b"write /k HTTP/1.1\r\n", then)

@@ -9,7 +9,7 @@ from twisted.internet.task import Clock
 from twisted.internet.testing import StringTransport
 
 from dida.errors import FORBIDDEN
-from dida.protocols.gate import ALL_STRANGERS, LOOK_AGAIN, Gate
+from dida.protocols.gate import MAX_STRANGERS_IN_TOTAL, TOKEN_RECHECK_SECONDS, Gate
 from dida.protocols.security import tokens
 from dida.protocols.wire.durable import ChangeQueue, ListQueues
 from dida.protocols.wire.messages import Ok
@@ -22,7 +22,7 @@ def test_strangers_of_many_addresses_are_bounded() -> None:
     transports = [StringTransport(peerAddress=IPv4Address("TCP", host, 1)) for host in hosts]
     for transport in transports:
         gate.enter(SimpleNamespace(transport=transport, turn_away=transport.abortConnection))
-    assert sum(not each.disconnecting for each in transports) == ALL_STRANGERS
+    assert sum(not each.disconnecting for each in transports) == MAX_STRANGERS_IN_TOTAL
     assert not transports[0].disconnecting
 
 
@@ -46,6 +46,6 @@ def test_a_busy_connection_loses_the_rights_of_a_revoked_token(tmp_path):
     clock, visit = viewer(tmp_path / "tokens")
     tokens.revoke(tmp_path / "tokens", "ada")
     for _ in range(5):
-        clock.advance(LOOK_AGAIN / 4)
+        clock.advance(TOKEN_RECHECK_SECONDS / 4)
         refusal = visit.refusal(ListQueues())
     assert refusal.code == FORBIDDEN

@@ -42,7 +42,7 @@ def test_a_half_closed_client_is_given_up(server: Server, said: list[str]) -> No
     """Who has closed its sending side and hears nothing for a while is gone: nothing waits for it, all is closed."""
     server.say(*said)
     server.connection.readConnectionLost()
-    server.clock.advance(lines.PATIENCE - 0.1)
+    server.clock.advance(lines.HALF_CLOSED_TIMEOUT - 0.1)
     assert (was_given_up(server, "a"), server.wire.closed) == (False, "")
     server.clock.advance(0.2)
     assert (was_given_up(server, "a"), server.wire.closed) == (True, "wholly")
@@ -56,7 +56,7 @@ def test_a_half_closed_client_that_is_answered_is_not_given_up(server: Server) -
     server.say(*[f"write {key} 1" for key in "abc"], "read d")
     server.connection.readConnectionLost()
     for key in "abc":
-        server.clock.advance(lines.PATIENCE - 1)
+        server.clock.advance(lines.HALF_CLOSED_TIMEOUT - 1)
         server.desk.waiting[key].callback(ok(key))
         assert server.answers()[0] == f"ok {key}"
     server.clock.advance(0)
@@ -72,7 +72,7 @@ def test_a_half_closed_client_that_reads_slowly_is_not_given_up() -> None:
     server.say(*[f"read {key}"] * 20)
     server.connection.readConnectionLost()
     for _ in range(8):
-        server.clock.advance(lines.PATIENCE - 1)
+        server.clock.advance(lines.HALF_CLOSED_TIMEOUT - 1)
         server.connection.resumeProducing()
         server.clock.advance(0)
     assert len(server.desk.seen) == 20
@@ -106,9 +106,9 @@ def test_answers_that_a_half_closed_client_does_not_read(server: Server) -> None
     server.connection.pauseProducing()
     server.say("read a", "read b")
     server.connection.readConnectionLost()
-    server.clock.advance(lines.PATIENCE)
+    server.clock.advance(lines.HALF_CLOSED_TIMEOUT)
     assert (server.desk.seen, server.wire.closed) == ([], "wholly")
-    server.clock.advance(lines.UNREAD)
+    server.clock.advance(lines.UNREAD_REPLIES_TIMEOUT)
     assert server.wire.closed == "aborted"
 
 
@@ -116,7 +116,7 @@ def test_a_client_that_reads_no_answers_after_quit(server: Server) -> None:
     """A connection that the node wants to close is closed, whether its client takes the answers or not."""
     server.say("quit")
     assert server.wire.closed == "writing"
-    server.clock.advance(lines.UNREAD)
+    server.clock.advance(lines.UNREAD_REPLIES_TIMEOUT)
     assert server.wire.closed == "aborted"
 
 
@@ -136,8 +136,8 @@ async def test_a_client_that_hangs_up_while_it_is_not_read_from(
     listener: Listener, monkeypatch: pytest.MonkeyPatch, behind: bytes
 ) -> None:
     """A connection whose lines wait for their turn is not read from; its end is seen all the same."""
-    monkeypatch.setattr(lines, "PATIENCE", 0.05)
-    monkeypatch.setattr(lines, "LOOK_INTERVAL", 0.01)
+    monkeypatch.setattr(lines, "HALF_CLOSED_TIMEOUT", 0.05)
+    monkeypatch.setattr(lines, "CLOSE_POLL_INTERVAL", 0.01)
     netcat = Netcat(listener.number)
     netcat.socket.setblocking(False)
     sent = netcat.socket.send(b'write a 1 {"deadline": 3600}\n' + behind)

@@ -169,7 +169,7 @@ def test_many_floods_share_the_time_of_one(monkeypatch: pytest.MonkeyPatch) -> N
         connection._resume()
         worked.append(time.thread_time() - began)
     assert sum(worked) < STALL * slowness()
-    assert lines.TURN < STALL / 10
+    assert lines.TIME_SLICE_SECONDS < STALL / 10
     for connection in connections:
         connection.connectionLost()
     assert factory.crowd == set()

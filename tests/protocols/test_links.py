@@ -94,7 +94,7 @@ def test_many_requests_in_flight(asker: Asker) -> None:
 @pytest.fixture
 def sharer(monkeypatch: pytest.MonkeyPatch) -> Iterator[Asker]:
     """One whose requests share lines, of at most 60 bytes, as soon as another one is in flight."""
-    monkeypatch.setattr(links, "FEW", 1)
+    monkeypatch.setattr(links, "MAX_UNBATCHED_REQUESTS", 1)
     sharer = Asker(max_sent=120)
     yield sharer
     sharer.hang_up()

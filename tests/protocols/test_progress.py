@@ -7,7 +7,7 @@ import sys
 import pytest
 from twisted.internet.task import Clock
 
-from dida.protocols.progress import STRETCH, Activity, ProgressDeadline, ProgressTimer, activity
+from dida.protocols.progress import MAX_EXTENSION_FACTOR, Activity, ProgressDeadline, ProgressTimer, activity
 
 
 def ending(at, **options):
@@ -28,7 +28,7 @@ def ending(at, **options):
         pytest.param(lambda now: Activity(now / 1000), (10, False), id="only its timers run"),
         pytest.param(lambda now: Activity(min(now, 40) / 15), (45, False), id="slow, then stuck"),
         pytest.param(lambda now: Activity(0, runnable=now < 30), (30, False), id="waits for a core"),
-        pytest.param(Activity, (10 * STRETCH, True), id="endless loop"),
+        pytest.param(Activity, (10 * MAX_EXTENSION_FACTOR, True), id="endless loop"),
     ],
 )
 def test_a_timer_fires_once_there_is_no_progress(at, expected):

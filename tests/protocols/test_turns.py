@@ -7,7 +7,7 @@ from typing import Any
 
 from twisted.internet.error import ConnectionDone
 
-from dida.protocols.tls import AT_ONCE, Turns
+from dida.protocols.tls import HELLO_READS_PER_ITERATION, Turns
 
 MANY = 10
 
@@ -61,10 +61,10 @@ def test_hundreds_that_hang_up_at_once_leave_turns_to_others() -> None:
     assert not any(stranger.read_by_reactor for stranger in strangers)
     for stranger in strangers:
         stranger.theirs.close()
-    for turn in range(1, MANY // AT_ONCE + 1):
+    for turn in range(1, MANY // HELLO_READS_PER_ITERATION + 1):
         assert reactor.readers, "the reactor comes back as long as there is something to read"
         turns.doRead()
-        assert len(reactor.ended) == turn * AT_ONCE
+        assert len(reactor.ended) == turn * HELLO_READS_PER_ITERATION
     assert set(reactor.ended) == set(strangers)
     assert not reactor.readers
 

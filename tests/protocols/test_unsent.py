@@ -22,7 +22,7 @@ async def test_the_requests_of_a_turn_leave_over_tls_and_a_full_socket_is_not_wa
     create(tmp_path, "dida", utc())
     issue(tmp_path, Identity("dida", "storage", "s1"), utc())
     monkeypatch.setattr(tls, "_mine", [Credentials(tmp_path, "s1")])
-    monkeypatch.setattr("dida.protocols.unsent.MAX_SECONDS", float("inf"))
+    monkeypatch.setattr("dida.protocols.unsent.FLUSH_TIMEOUT", float("inf"))
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(tmp_path / "s1.pem", tmp_path / "s1.key")
     reactor = the_reactor()

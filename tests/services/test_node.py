@@ -276,7 +276,7 @@ def test_a_nodes_process_is_not_searched_for_garbage_again_and_again() -> None:
     program += "; print(gc.get_freeze_count(), gc.get_threshold()[0] * gc.isenabled())"
     words = [sys.executable, "-c", program]
     frozen, young = subprocess.run(words, env=environment(), check=True, capture_output=True, text=True).stdout.split()
-    assert int(frozen) > 10_000 and int(young) == own_process.YOUNG
+    assert int(frozen) > 10_000 and int(young) == own_process.GC_YOUNG_THRESHOLD
 
 
 # --- as processes -------------------------------------------------------------------------------

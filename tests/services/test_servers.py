@@ -22,7 +22,7 @@ def test_only_servers_that_have_joined_and_are_still_listed_count(tmp_path, monk
         folder.update_roster(lambda roster: roster.merged(news))
 
     def known():
-        clock.advance(servers.INTERVAL)
+        clock.advance(servers.POLL_INTERVAL)
         joined, removed = told[-1]
         return [str(each) for each in joined], set(removed)
 

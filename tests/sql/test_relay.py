@@ -214,7 +214,7 @@ def test_each_row_is_measured_once_and_only_by_the_relay_that_sends_it(site, db,
 
     site.engine.dispose()
     sqlalchemy.event.listen(site.engine, "connect", lambda driver, _: driver.create_function("length", 1, length))
-    monkeypatch.setattr("dida.sql.relay.MAX_ROUND", -1)  # there is time for one batch
+    monkeypatch.setattr("dida.sql.relay.MAX_ROUND_SECONDS", -1)  # there is time for one batch
     monkeypatch.setattr(backlog, "BATCH_BYTES", 1)
     insert(db, *map(row_of, "abcde"))
     for input in "abcde":

@@ -142,7 +142,7 @@ def test_a_cancellation_waits_for_the_database_and_a_retry_passes_the_fence(bank
 
 @once
 def test_a_run_whose_database_is_gone_can_be_cancelled_in_the_end(bank, monkeypatch):
-    monkeypatch.setattr(settlement, "MIN_TRIES", 3)
+    monkeypatch.setattr(settlement, "MIN_TRIES_BEFORE_ABANDONING", 3)
     bank.fault(True, bank.go_down, die)
     run = bank.submit()
     bank.cancel()

@@ -15,7 +15,7 @@ from dida.machine.pcs.messages import NodeEntry, Output, Start, Stop, Tell
 from dida.machine.pcs.planned_restarts import PlannedRestarts
 from dida.protocols import slowdown
 from dida.protocols.links import LineClient, LineClientListener
-from dida.protocols.progress import STRETCH, Activity
+from dida.protocols.progress import MAX_EXTENSION_FACTOR, Activity
 from dida.protocols.wire.app import IMPORT_STRETCH, IMPORT_TIMEOUT, App
 from dida.protocols.wire.deployments import Deploy
 from dida.protocols.wire.messages import Ok, Status, expect_ok
@@ -87,7 +87,7 @@ def test_a_start_is_awaited_while_it_makes_progress(monkeypatch):
     assert "waiting  for s1: the start is slow, but is making progress" in pcs.reporter.lines
 
 
-@pytest.mark.parametrize(("busy_until", "ends"), [(0, 60), (200, 240), (NEVER, STRETCH * 60)])
+@pytest.mark.parametrize(("busy_until", "ends"), [(0, 60), (200, 240), (NEVER, MAX_EXTENSION_FACTOR * 60)])
 def test_a_start_that_is_stuck_or_loops_fails(monkeypatch, busy_until, ends):
     pcs = SlowPcs(monkeypatch, NEVER, busy_until)
     with pytest.raises(Unavailable, match=f"s1 is not ready after {ends} s"):
@@ -195,7 +195,7 @@ def test_a_client_asks_a_late_node_again_within_its_deadline(problem, attempts):
     assert clock.seconds() == 3 * attempts
 
 
-@pytest.mark.parametrize(("details", "attempts"), [({"importing": True}, deployments.MAX_CHECKS), (None, 1)])
+@pytest.mark.parametrize(("details", "attempts"), [({"importing": True}, deployments.MAX_DEPLOY_ATTEMPTS), (None, 1)])
 def test_a_deployment_is_requested_again_while_the_workers_import_it(details, attempts):
     requests = []
 
@@ -248,7 +248,7 @@ def test_a_worker_that_is_removed_is_not_expected_back(monkeypatch):
     ("app", "limit"), [(App(), IMPORT_STRETCH * IMPORT_TIMEOUT), (App(import_timeout=200), 200)], ids=["usual", "own"]
 )
 def test_a_restart_is_planned_for_as_long_as_the_import_may_take(app, limit):
-    assert control.restart_timeout(app) == limit + control.WORKER_START
+    assert control.restart_timeout(app) == limit + control.WORKER_START_SECONDS
 
 
 def test_a_node_that_becomes_ready_does_not_hide_the_progress_of_a_slower_one(monkeypatch):

@@ -92,7 +92,7 @@ class SlowWorker:
         self._status = status
         monkeypatch.setattr(control, "Connections", lambda access: self)
         monkeypatch.setattr(control, "monotonic", lambda: self.now)
-        monkeypatch.setattr(control, "LOOK_INTERVAL", 5.0)
+        monkeypatch.setattr(control, "STATUS_POLL_INTERVAL", 5.0)
 
     def ask(self, address, request, timeout):
         if isinstance(request, Tell):

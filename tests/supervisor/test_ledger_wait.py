@@ -105,7 +105,7 @@ def test_queues_are_declared_however_long_the_leader_loads_but_not_if_it_is_stuc
     monkeypatch.setattr(declaring, "_apply", apply)
     with pytest.raises(Unavailable):
         declaring.declare(None, None, None)
-    assert sum(pauses) == 200 + control.START
+    assert sum(pauses) == 200 + control.NODE_START_TIMEOUT
 
 
 def test_a_restart_goes_on_to_the_workers_only_when_the_ledger_is_loaded(tmp_path):

@@ -13,7 +13,7 @@ from dida.protocols.wire.cluster import ClusterSettings, Ports
 from dida.services.worker import Options
 from dida.supervisor.founding import settings_of
 from dida.supervisor.layout import FreePorts, in_cluster, on_one_machine
-from dida.supervisor.settings import LISTED, options_of, settings
+from dida.supervisor.settings import SERVERS_FLAG, options_of, settings
 from dida.supervisor.stand_in import StandIn
 from tools.harness.nodes import free_port
 
@@ -60,7 +60,7 @@ def test_in_a_cluster_a_reservation_stays_on_its_machine(project):
     assert settings_of(found).defaults["worker"] == {}
     layout = in_cluster(ClusterSettings(("a",), Ports(), 60), "a", "server", found.all_workers, list(found.workers))
     assert layout.reserved == {"a-w3": "checkout"}
-    assert not project(TABLES, **{LISTED: ["a"]}).workers
+    assert not project(TABLES, **{SERVERS_FLAG: ["a"]}).workers
 
 
 @pytest.mark.parametrize(("id", "queues"), [("w1", []), ("w2", ["checkout", "mail"])])

@@ -15,7 +15,7 @@ from dida.protocols.clock import utc
 from dida.protocols.wire.backups import ExchangeGeneration, Generation
 from dida.supervisor.certificates import RenewCertificates
 from dida.supervisor.duties import Duties, Duty
-from dida.supervisor.roster import MAX_ISOLATION
+from dida.supervisor.roster import MAX_ISOLATION_SECONDS
 from dida.supervisor.upkeep import Upkeep
 from tests.protocols.security.test_cluster_port import SETTINGS, join
 from tests.support.reporter import RecordingReporter
@@ -69,7 +69,7 @@ def test_a_roster_that_cannot_be_saved_is_a_problem_until_it_is_copied(pair, tmp
 def test_a_machine_that_reaches_no_server_for_long_has_a_problem(pair):
     pair.is_up = False
     assert pair.problems_after(2 * Duty.grace) == []
-    assert "gets the roster from no server" in pair.problems_after(MAX_ISOLATION)[0]
+    assert "gets the roster from no server" in pair.problems_after(MAX_ISOLATION_SECONDS)[0]
     pair.is_up = True
     assert pair.problems_after(1) == []
 

@@ -33,7 +33,7 @@ from dida.supervisor.server import names
 from dida.supervisor.server.bootstrap import Bootstrap
 from dida.supervisor.server.port import Cipher, ServerPort, inquire
 from dida.supervisor.server.volume import Volume
-from dida.supervisor.settings import LISTED, settings
+from dida.supervisor.settings import SERVERS_FLAG, settings
 from tests.support.memory_cluster import SERVERS, MemoryCluster
 from tests.support.reporter import RecordingReporter
 
@@ -55,7 +55,7 @@ def start_first(**answers):
     """Let the first server take two steps. Return its volume, and why it still waits."""
     Path("a").mkdir(exist_ok=True)
     volumes = {name: volume_of(name) for name in SERVERS}
-    flags = {LISTED: SERVERS}
+    flags = {SERVERS_FLAG: SERVERS}
 
     def ask(name):
         answer = answers.get(name) or volumes[name].report("a")

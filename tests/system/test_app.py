@@ -6,7 +6,7 @@ import pytest
 
 import dida
 from dida.errors import BadRequest, NoSuchOperator
-from dida.worker.server.bundles import MAX_IDLE, MAX_LIVE
+from dida.worker.server.bundles import MAX_IDLE_VERSIONS, MAX_LIVE_VERSIONS
 from tests.support.apps import System, is_alive, runners, write
 from tools.harness.nodes import until
 
@@ -217,7 +217,7 @@ def test_deploys_and_rollbacks_under_load_mix_no_versions(system, d, tmp_path):
 
     (thread := threading.Thread(target=load)).start()
     try:
-        for version in range(2, MAX_IDLE + 4):
+        for version in range(2, MAX_IDLE_VERSIONS + 4):
             d.deploy(shop(tmp_path / str(version), version))
             assert d.call("prices") == [version] * 3
             if version % 3 == 0:
@@ -228,7 +228,7 @@ def test_deploys_and_rollbacks_under_load_mix_no_versions(system, d, tmp_path):
         thread.join()
     assert {each.state for each in results} == {"done"}
     assert all(len(set(each.output[1:-1].split(","))) == 1 for each in results)
-    until("idle versions are closed", lambda: len(runners(system.workers[0])) <= MAX_IDLE + 2)
+    until("idle versions are closed", lambda: len(runners(system.workers[0])) <= MAX_IDLE_VERSIONS + 2)
     flow.signal("go")
     assert (flow.value(), first.version in str(system.workers[0].status()["runners"])) == ([1] * 4, True)
     assert d.call("isolated")[1] == d.call("prices")[0]
@@ -237,14 +237,14 @@ def test_deploys_and_rollbacks_under_load_mix_no_versions(system, d, tmp_path):
 @pytest.mark.long
 def test_the_versions_that_run_at_a_time_are_bounded(system, d, tmp_path):
     flows = []
-    for version in range(MAX_LIVE + 3):
+    for version in range(MAX_LIVE_VERSIONS + 3):
         d.deploy(shop(tmp_path / str(version), 100 + version))
         flows.append(d.submit("waits"))
         until("the flow waits", lambda: flows[-1].status().phase == "waiting")
     for flow in flows:
         system.scheduler.ask(f"signal {flow.id} go 1")
     assert [flow.value() for flow in flows] == [[100 + version] * 4 for version in range(len(flows))]
-    until("the others have ended", lambda: len(runners(system.workers[0])) <= MAX_LIVE + 2)
+    until("the others have ended", lambda: len(runners(system.workers[0])) <= MAX_LIVE_VERSIONS + 2)
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from dida.errors import BadRequest
-from dida.worker.server.bundles import MAX_IDLE
+from dida.worker.server.bundles import MAX_IDLE_VERSIONS
 from tests.support.apps import System, is_alive, runners, write
 from tools.harness import nodes
 from tools.harness.nodes import until
@@ -118,7 +118,7 @@ def test_a_deployed_folder_keeps_its_background_programs_but_not_its_pools(d, tm
     d.deploy(write(tmp_path, {"tasks.py": TASKS + "# idle"}))
     pool, program = d.call("children")
     try:
-        for version in range(MAX_IDLE + 1):
+        for version in range(MAX_IDLE_VERSIONS + 1):
             d.deploy(write(tmp_path, {"tasks.py": f"{TASKS}# {version}"}))
         assert_ended([pool])
         assert is_alive(program)

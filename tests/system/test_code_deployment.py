@@ -12,7 +12,7 @@ import pytest
 import dida
 from dida.errors import BadRequest, NoSuchOperator, Unavailable
 from dida.storage.disk import archive
-from dida.worker.server.bundles import MAX_IDLE
+from dida.worker.server.bundles import MAX_IDLE_VERSIONS
 from tests.support.bundles import release
 from tests.support.engines import cluster_of
 from tools.harness.nodes import NodeProcess, environment, free_port, until
@@ -199,7 +199,7 @@ def test_a_worker_removes_idle_versions_and_downloads_them_again(cluster, d, tmp
     d.deploy(release(tmp_path, "old", CLOSING.format(tmp_path / "closed")))
     flow, file = d.submit("waits"), Path(d.call("where"))
     until("the flow waits", lambda: flow.status().phase == "waiting")
-    for number in range(MAX_IDLE + 1):
+    for number in range(MAX_IDLE_VERSIONS + 1):
         d.deploy(release(tmp_path, f"v{number}"))
     until("its resource is closed", (tmp_path / "closed").exists)
     assert not file.exists()

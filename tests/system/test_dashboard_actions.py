@@ -13,7 +13,7 @@ import pytest
 from axe_playwright_python.sync_playwright import Axe
 from playwright.sync_api import expect
 
-from dida.base.permissions import OF_PEOPLE
+from dida.base.permissions import USER_ROLES
 from dida.client.sync import connect
 from dida.errors import Forbidden
 from dida.protocols.security import tokens
@@ -36,7 +36,7 @@ def system(tmp_path_factory):
     (folder / "operators").mkdir()
     for name in ("dashboard_operators.py", "live_operators.py"):
         shutil.copy(Path(__file__).parents[1] / "support" / name, folder / "operators")
-    secrets = {str(role): tokens.new(folder / "tokens", role, str(role)) for role in OF_PEOPLE}
+    secrets = {str(role): tokens.new(folder / "tokens", role, str(role)) for role in USER_ROLES}
 
     def dida(*words):
         command, env = [sys.executable, "-m", "dida.cli.main", *words], environment({"DIDA_TOKENS": f"{folder}/tokens"})

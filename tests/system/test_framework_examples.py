@@ -12,7 +12,7 @@ import pytest
 from attrs import evolve
 
 import dida
-from dida.worker.server.bundles import MAX_IDLE
+from dida.worker.server.bundles import MAX_IDLE_VERSIONS
 from tests.support.apps import System, runners, write
 from tests.support.installed import install
 from tests.support.postgres import Postgres
@@ -164,7 +164,7 @@ async def waits(flow) -> list[int]:
 @pytest.mark.release
 @each_example
 def test_deploys_and_rollbacks_under_load_fail_no_run_and_mix_no_versions(example, tmp_path):
-    rounds = MAX_IDLE + 3  # more versions than a worker keeps
+    rounds = MAX_IDLE_VERSIONS + 3  # more versions than a worker keeps
 
     def deploy(version):
         call = "count_votes.call(id)" if example is DJANGO else "write_invoice(id)"
@@ -206,4 +206,4 @@ def test_deploys_and_rollbacks_under_load_fail_no_run_and_mix_no_versions(exampl
         deploy(rounds + 1)
         flow.signal("go")
         assert flow.value() == [0] * 4
-        until("idle versions are closed", lambda: len(runners(system.workers[0])) <= MAX_IDLE + 2)
+        until("idle versions are closed", lambda: len(runners(system.workers[0])) <= MAX_IDLE_VERSIONS + 2)

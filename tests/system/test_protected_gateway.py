@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from dida.base.permissions import OF_PEOPLE, Permission
+from dida.base.permissions import USER_ROLES, Permission
 from dida.client.sync import connect
 from dida.errors import Forbidden
 from dida.protocols.clock import monotonic, time_of_day
@@ -34,7 +34,7 @@ class System:
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.file = folder / "tokens"
-        self.admin, self.runner, self.viewer = (tokens.new(self.file, each, str(each)) for each in OF_PEOPLE)
+        self.admin, self.runner, self.viewer = (tokens.new(self.file, each, str(each)) for each in USER_ROLES)
         self.dida("up", "--tls", "--detach", "--storage-nodes", "1", "--ports", str(free_port()))
         self.gateway = json.loads((folder / ".dida/system.json").read_text())["http"].removeprefix("https://")
 

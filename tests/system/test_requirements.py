@@ -16,7 +16,7 @@ from dida.client.deploying.deployments import bundle_of
 from dida.errors import BadRequest
 from dida.protocols.wire.app import APP_FILE
 from dida.protocols.wire.bundles import unpack
-from dida.worker.runner.code.environment_cache import LOCK, MAX_UNUSED, READY, remove_unused, try_lock
+from dida.worker.runner.code.environment_cache import LOCK, MAX_UNUSED_ENVIRONMENTS, READY, remove_unused, try_lock
 from dida.worker.runner.process.sandbox import landlock_version
 from tests.support.apps import System, is_alive, write
 from tests.support.wheels import installer_variables, wheel
@@ -304,11 +304,11 @@ def test_a_workers_own_application_uses_its_environment(tmp_path):
 
 
 def test_unused_environments_are_bounded(tmp_path):
-    names = [f"{number:016x}" for number in range(MAX_UNUSED + 3)]
+    names = [f"{number:016x}" for number in range(MAX_UNUSED_ENVIRONMENTS + 3)]
     for age, name in enumerate(names):
         os.utime(write(tmp_path / name, {LOCK: "", READY: "", "lib/a": ""}) / READY, (1000 - age, 1000 - age))
     write(tmp_path, {f"{'e' * 16}/{LOCK}": "", f"{'f' * 16}/not-ours": ""})
     in_use = try_lock(tmp_path / names[-1], exclusive=False)
     remove_unused(tmp_path)
     os.close(in_use)
-    assert sorted(os.listdir(tmp_path)) == [*names[:MAX_UNUSED], names[-1], "f" * 16]
+    assert sorted(os.listdir(tmp_path)) == [*names[:MAX_UNUSED_ENVIRONMENTS], names[-1], "f" * 16]

@@ -21,7 +21,7 @@ from dida.client.sync import connect
 from dida.errors import DidaError
 from dida.protocols import tls
 from dida.protocols.clock import utc
-from dida.protocols.gate import MAX_BYTES, MAX_STRANGERS
+from dida.protocols.gate import MAX_STRANGERS_PER_ADDRESS, MAX_UNAUTHENTICATED_BYTES
 from dida.protocols.links import ReconnectingClient
 from dida.protocols.replication.peers import PROTOCOL
 from dida.protocols.security import tokens
@@ -289,7 +289,7 @@ def test_clear_text_is_refused(protected: Protected) -> None:
 def test_strangers_send_little_and_stay_briefly(protected: Protected) -> None:
     connection = protected.connect()
     with connection.socket:
-        connection.socket.sendall(b"#" * (MAX_BYTES + 1))
+        connection.socket.sendall(b"#" * (MAX_UNAUTHENTICATED_BYTES + 1))
         assert "authentication timed out" in connection.line()
     silent = protected.connect()
     with silent.socket, socket.create_connection(("localhost", protected.port), 10) as half_open:
@@ -361,7 +361,7 @@ def test_a_renewed_certificate_needs_no_restart(protected: Protected) -> None:
 def test_nobody_can_keep_others_out(protected: Protected) -> None:
     """Of too many that show nothing the first must go, not those that come later."""
     with ExitStack() as idle:
-        for _ in range(MAX_STRANGERS + 50):
+        for _ in range(MAX_STRANGERS_PER_ADDRESS + 50):
             idle.enter_context(socket.create_connection(("localhost", protected.port), 10))
         assert protected.ask("ping", "viewer") == "ok"
 

@@ -7,7 +7,7 @@ import pytest
 
 import dida
 from dida.protocols.wire.app import App
-from dida.scheduler.ledger.queueing.rates import SPACING
+from dida.scheduler.ledger.queueing.rates import INTERVAL_FACTOR
 from dida.testing import every_crash, local_client
 from dida.worker.runner.code.app import AppCode
 from tests.support.apps import write
@@ -34,7 +34,7 @@ def project(tmp_path, monkeypatch):
 
 def test_declared_queues_apply_but_schedules_do_not():
     with local_client() as d:
-        assert d.call(queued) == pytest.approx(60 * SPACING, abs=0.1)
+        assert d.call(queued) == pytest.approx(60 * INTERVAL_FACTOR, abs=0.1)
         assert d.state.get("n") == 2
 
 

@@ -11,7 +11,7 @@ from dida.worker.core.awaited import AwaitedRuns
 from dida.worker.core.budget import Budget
 from dida.worker.core.state import WorkerState
 from dida.worker.runner.threads import Threads
-from dida.worker.server.holding import WAIT_DELAY, HeldSteps
+from dida.worker.server.holding import WAIT_BATCH_SECONDS, HeldSteps
 from tests.worker.test_waiting_for_dida import request_of
 
 
@@ -59,7 +59,7 @@ def test_a_wait_is_reported_at_once_and_the_reply_marks_the_borrowers():
     held.watch(request)
     block(budget)
     held.on_run_wait(budget)
-    clock.advance(WAIT_DELAY)
+    clock.advance(WAIT_BATCH_SECONDS)
     _, _, report, _, answered = pool.send.call_args.args
     assert report.awaits == {"r1": RunWait(("child",), is_bounded=False)}
     answered(Ok((), {BORROWERS: ["r1"]}))

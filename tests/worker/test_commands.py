@@ -9,12 +9,12 @@ from twisted.internet.task import Clock
 
 from dida.base.permissions import Permission
 from dida.errors import BadRequest, Unavailable
-from dida.protocols.wire.control import MAX_JSON, AwaitCommand, Broadcast, CollectReplies, StartCommand
+from dida.protocols.wire.control import MAX_JSON_CHARACTERS, AwaitCommand, Broadcast, CollectReplies, StartCommand
 from dida.protocols.wire.messages import No
 from dida.worker.core.effects import RunnerLost
 from dida.worker.runner import messages as m
-from dida.worker.runner.commands import MAX_WAITING, CommandThread
-from dida.worker.server.commands import MAX_KEPT, Commands
+from dida.worker.runner.commands import MAX_WAITING_COMMANDS, CommandThread
+from dida.worker.server.commands import MAX_CACHED_COMMANDS, Commands
 
 
 class Worker:
@@ -59,10 +59,10 @@ def test_a_command_that_loses_its_process_is_not_repeated():
 
 def test_waiting_and_finished_commands_are_bounded():
     worker = Worker()
-    for id in range(MAX_KEPT):
+    for id in range(MAX_CACHED_COMMANDS):
         worker.start(id)
         worker.running[-1].callback("null")
-    for id in range(MAX_WAITING):
+    for id in range(MAX_WAITING_COMMANDS):
         worker.start(f"slow {id}")
     with pytest.raises(Unavailable, match="behind a slow one"):
         worker.start("one more")
@@ -81,7 +81,7 @@ def test_the_thread_keeps_the_order_and_says_when_a_fork_is_safe():
         return arguments
 
     thread = CommandThread(SimpleNamespace(send=sent.append), SimpleNamespace(on_command=on_command))
-    for id, (name, arguments) in enumerate([("exit", ""), ("long", "1" * (MAX_JSON + 1)), ("echo", "1")]):
+    for id, (name, arguments) in enumerate([("exit", ""), ("long", "1" * (MAX_JSON_CHARACTERS + 1)), ("echo", "1")]):
         thread.submit(m.Command(id, name, arguments))
     assert not thread.has_ended(0)
     may_return.set()

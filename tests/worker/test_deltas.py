@@ -28,7 +28,7 @@ async def test_a_hop_does_not_grow_with_the_chain(system):
 
 @pytest_twisted.ensureDeferred
 async def test_a_worker_that_has_forgotten_the_chain_gets_all_of_it(system, monkeypatch):
-    monkeypatch.setattr("dida.worker.core.deltas.MAX_BYTES", 0)
+    monkeypatch.setattr("dida.worker.core.deltas.MAX_CACHED_BYTES", 0)
     calls = define(system, "Step", "pass")
     system.start()
     assert (await system.run("13" + " Step" * 20)).words == ("done", "+" * 20)

@@ -279,7 +279,7 @@ async def test_another_worker_at_the_address(stage: Stage) -> None:
 
 def test_a_reply_that_comes_too_late(monkeypatch: pytest.MonkeyPatch) -> None:
     """No other call gets it: there is none."""
-    monkeypatch.setattr(channel, "SPARE", 0.1)
+    monkeypatch.setattr(channel, "REPLY_MARGIN_SECONDS", 0.1)
     with socket.create_server(("127.0.0.1", 0)) as server:
         home = Home(id="w1", address=f"127.0.0.1:{server.getsockname()[1]}", ticket="t")
         start = m.Start(1, "Op", StepMeta("r1", ""), "", "", 0.1, 1, (1, 0, 0, "", 0, "", "", 0), "bounded lines")
@@ -298,7 +298,7 @@ def test_a_reply_that_comes_too_late(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_files_that_a_cleaner_has_taken(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """They are written again; of old ones only some are kept, but for those in use."""
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
-    monkeypatch.setattr(unpacked, "MAX_KEPT", 2)
+    monkeypatch.setattr(unpacked, "MAX_UNUSED_FILE_SETS", 2)
     kept = unpacked.Unpacked()
     with kept.folder({"sub/a.py": b"one"}) as first:
         for number in range(5):

@@ -23,7 +23,7 @@ from dida.worker.hosts import forks, pool
 from dida.worker.hosts.child import ChildProcess
 from dida.worker.hosts.connection import Connection
 from dida.worker.hosts.forked import ForkedRunners
-from dida.worker.hosts.group import TICK, RunnerLimits, RunnerSettings
+from dida.worker.hosts.group import HEALTH_CHECK_INTERVAL_SECONDS, RunnerLimits, RunnerSettings
 from dida.worker.hosts.parent import BLOCKED, ParentProcess
 from dida.worker.hosts.slots import Slots
 from dida.worker.runner import messages as m
@@ -90,7 +90,7 @@ class Worker:
         return outcomes
 
     def wait(self, seconds):
-        self.clock.pump([TICK] * int(seconds / TICK))
+        self.clock.pump([HEALTH_CHECK_INTERVAL_SECONDS] * int(seconds / HEALTH_CHECK_INTERVAL_SECONDS))
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from dida.functions.resources import CLOSE_TIMEOUT
 from dida.protocols.wire.runs import ListOperators
 from dida.worker.hosts.forked import ForkedRunners
-from dida.worker.hosts.group import TICK
+from dida.worker.hosts.group import HEALTH_CHECK_INTERVAL_SECONDS
 from dida.worker.hosts.relay import RelayProcess
 from dida.worker.runner import messages as m
 from dida.worker.runner.code.source import CodeSource
@@ -40,7 +40,7 @@ class Site:
 
     def follow(self, deployment=""):
         self.relays.follow(ListOperators(semantics=1, since=1.0, code=deployment, has_databases=True))
-        self.worker.wait(TICK)
+        self.worker.wait(HEALTH_CHECK_INTERVAL_SECONDS)
 
     def load_parent(self):
         self.runners.warm_up()
@@ -99,7 +99,7 @@ def test_the_relay_of_an_earlier_version_works_until_the_next_does(site):
     site.follow("v2")
     assert not old.was_closed
     site.start_relay(site.load_parent(), 1003, "v2")
-    site.worker.wait(TICK)
+    site.worker.wait(HEALTH_CHECK_INTERVAL_SECONDS)
     assert old.was_closed
 
 
@@ -113,7 +113,7 @@ def test_a_deployment_is_imported_for_its_relay_and_a_failure_is_reported(site):
 
 def test_a_parent_that_does_not_fork_the_relay_is_killed(site):
     parent = site.load_parent()
-    site.worker.wait(TICK)  # a parent without a pool is not watched from now on
+    site.worker.wait(HEALTH_CHECK_INTERVAL_SECONDS)  # a parent without a pool is not watched from now on
     site.follow()
-    site.worker.wait(site.runners.import_timeout + TICK)
+    site.worker.wait(site.runners.import_timeout + HEALTH_CHECK_INTERVAL_SECONDS)
     assert parent in site.worker.killed

@@ -20,7 +20,7 @@ from dida.worker.runner.interrupts import Blocked, interrupts
 
 @pytest.fixture(autouse=True)
 def quick(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    monkeypatch.setattr(module, "LOOK", 0.02)
+    monkeypatch.setattr(module, "CHECK_INTERVAL_SECONDS", 0.02)
     interrupts.stop()
     yield
     interrupts.stop()
@@ -73,7 +73,7 @@ def test_it_is_ended_where_it_blocks(block: Callable[[], None], late: bool) -> N
 
 def test_who_awaits_goes_on(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each look finds another piece: they may take as long as they like in all, and get results and exceptions."""
-    monkeypatch.setattr(module, "LOOK", 60)
+    monkeypatch.setattr(module, "CHECK_INTERVAL_SECONDS", 60)
 
     def work() -> None:
         signal.raise_signal(signal.SIGALRM)
@@ -96,7 +96,7 @@ def test_who_awaits_goes_on(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_an_operator_is_cancelled(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "LOOK", 60)
+    monkeypatch.setattr(module, "CHECK_INTERVAL_SECONDS", 60)
     never: Deferred[None] = Deferred()
     cancelled: list[bool] = []
 

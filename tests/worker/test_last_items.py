@@ -39,7 +39,7 @@ class Leader(Listener):
 
 @pytest_twisted.ensureDeferred
 async def test_an_outcome_is_reported_only_after_the_last_item_is_stored(tmp_path, monkeypatch):
-    monkeypatch.setattr(live, "LINGER", 0.0)  # its timer would outlast the test
+    monkeypatch.setattr(live, "BATCH_SECONDS", 0.0)  # its timer would outlast the test
     monkeypatch.setattr(outbox, "BYTES_PER_SECOND", inf)  # so would the pause before it
     leader = Leader()
     with closing(Stage(tmp_path, told=leader)) as stage:

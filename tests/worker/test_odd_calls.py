@@ -242,7 +242,7 @@ async def test_a_value_that_is_another_one_now(stage: Stage) -> None:
 @pytest_twisted.ensureDeferred
 async def test_a_try_that_has_read_too_much(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
     """Above the limit nothing is kept: what a next try would need before its last update is gone, and it says so."""
-    monkeypatch.setattr(dida.protocols.wire.journal, "MAX_JOURNAL", 1000)
+    monkeypatch.setattr(dida.protocols.wire.journal, "MAX_JOURNAL_BYTES", 1000)
     body = """
 for n in range(40):
     self.storage.read(f"k{n}")

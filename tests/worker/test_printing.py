@@ -14,9 +14,9 @@ from zope.interface import provider
 
 from dida.protocols.wire.chains import Ended, Failed
 from dida.protocols.wire.records import Meta
-from dida.worker.runner.printing import MAX_PRINTED, Printed, Streams
+from dida.worker.runner.printing import MAX_PRINTED_BYTES, Printed, Streams
 from dida.worker.server.step_events import StepOutput
-from dida.worker.server.step_log import LINES_A_SECOND, LogOfSteps
+from dida.worker.server.step_log import MAX_LINES_PER_SECOND, LogOfSteps
 from tests.support.fakes import until
 from tests.support.runs import step_request
 from tests.worker.test_node import ASYNC, PLAIN, Stage, no_pipes
@@ -93,8 +93,8 @@ async def test_more_than_is_kept(printing: Stage, form: str, log: list[str]) -> 
     printing.operator("print(('x' * 99 + '\\n') * 30_000, end=''); return 'out'", form)
     ended = await outcome(printing, "Op@w1")
     assert isinstance(ended, Ended), ended
-    assert ended.printed == (("x" * 99 + "\n") * 1000)[:MAX_PRINTED] + "… 2,934,464 bytes more"
-    assert len([line for line in log if "printed" in line]) <= LINES_A_SECOND * 3
+    assert ended.printed == (("x" * 99 + "\n") * 1000)[:MAX_PRINTED_BYTES] + "… 2,934,464 bytes more"
+    assert len([line for line in log if "printed" in line]) <= MAX_LINES_PER_SECOND * 3
     await until(no_pipes)
 
 
@@ -176,9 +176,9 @@ def test_the_log_is_not_flooded(log: list[str]) -> None:
     steps = [StepOutput(step_request(Meta(f"r{number}", "localhost:1")), logs) for number in range(10)]
     for step in steps:
         step.write(b"line\n" * 100)
-    assert len(log) == LINES_A_SECOND
+    assert len(log) == MAX_LINES_PER_SECOND
     clock.advance(1)
     steps[0].write(b"y" * 5000 + b"\n")
-    more, last = log[LINES_A_SECOND:]
+    more, last = log[MAX_LINES_PER_SECOND:]
     assert more == "800 more lines that operators printed are not in this log"
     assert last == f"run r0: AnyOperator at position 0 printed: {'y' * 1000}"

@@ -6,7 +6,7 @@ import pytest
 from twisted.internet.task import Clock
 
 from dida.protocols.wire.deployments import Manifest
-from dida.worker.hosts.group import RETRY_IMPORT_AFTER, TICK, RunnerLimits
+from dida.worker.hosts.group import HEALTH_CHECK_INTERVAL_SECONDS, RETRY_IMPORT_AFTER, RunnerLimits
 from dida.worker.hosts.relay import MAX_STUCK_BEATS, STABLE_BEATS, RelayHost, RelayProcess
 from dida.worker.runner import messages as m
 from dida.worker.runner.code.source import CodeSource
@@ -33,7 +33,7 @@ class Worker:
         process = self.started[-1]
         for message in [m.Loaded(0, Manifest()), *[m.Beat(0, stuck)] * beats]:
             process.on_message(message)
-        self.clock.advance(TICK)
+        self.clock.advance(HEALTH_CHECK_INTERVAL_SECONDS)
         return process
 
 

@@ -101,7 +101,7 @@ def test_what_can_wait_goes_with_the_turn(scheduler: Scheduler) -> None:
 def test_a_scheduler_that_is_away_is_told_in_order(scheduler: Scheduler) -> None:
     """What failed is said again after a pause, before what was told meanwhile; and with longer pauses each time."""
     scheduler.tell(1, 2, 3)
-    for pause in (*module.PAUSES, module.PAUSES[-1]):
+    for pause in (*module.RETRY_PAUSES, module.RETRY_PAUSES[-1]):
         first, *others = scheduler.asked
         scheduler.asked = [*others, first]
         scheduler.answer(Unavailable("away"))
@@ -144,7 +144,7 @@ def test_the_oldest_is_dropped_for_a_newer_one(scheduler: Scheduler) -> None:
     scheduler.answer(Unavailable("away"))
     scheduler.tell(2, 3, 4, 5)
     assert scheduler.reports.waiting == 3 and scheduler.reports.undelivered == 2
-    scheduler.clock.advance(module.PAUSES[0])
+    scheduler.clock.advance(module.RETRY_PAUSES[0])
     assert scheduler.heard() == [3, 4, 5]
 
 
@@ -155,7 +155,7 @@ def test_all_that_was_told_is_dropped(scheduler: Scheduler) -> None:
     scheduler.answer(Unavailable("away"))
     elsewhere = Address("127.0.0.1", 2001)
     scheduler.reports.tell(elsewhere, Ended(run="r1", chain=()), RUN)  # which drops the report for the other
-    scheduler.clock.advance(module.PAUSES[0])
+    scheduler.clock.advance(module.RETRY_PAUSES[0])
     scheduler.tell(2)
     assert scheduler.heard() == [2]
 

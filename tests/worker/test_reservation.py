@@ -17,7 +17,7 @@ from dida.protocols.wire.live import LEDGER_FORMAT, SHARING_FORMAT
 from dida.protocols.wire.messages import Error, Ok
 from dida.protocols.wire.runs import CallInfo, ListOperators
 from dida.worker.core.reservation import Reservation
-from dida.worker.server.older_schedulers import RECENTLY, OlderSchedulers
+from dida.worker.server.older_schedulers import PRESENCE_SECONDS, OlderSchedulers
 from tests.worker.test_node import stage
 
 __all__ = ["stage"]
@@ -111,5 +111,5 @@ def test_what_an_older_scheduler_ignores_is_logged_once():
         "the queue sync is declared, but not fully applied",
         "an older scheduler gets no operators",
     ]
-    clock.advance(RECENTLY)
+    clock.advance(PRESENCE_SECONDS)
     assert not older.are_present

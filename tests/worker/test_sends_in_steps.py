@@ -68,7 +68,7 @@ async def test_what_follows_a_send_is_the_steps_time(stage, body):  # noqa: F811
 @pytest.mark.system
 @pytest_twisted.ensureDeferred
 async def test_an_isolated_step_cannot_stop_its_clock_for_ever(stage, monkeypatch):  # noqa: F811
-    monkeypatch.setattr(connection, "MAX_BOUNDED_WAIT", 0.3)
+    monkeypatch.setattr(connection, "MAX_UNTRUSTED_WAIT_SECONDS", 0.3)
     body = "with dida.functions.origin.sending.get()(): time.sleep(600)"
     stage.put(OPERATOR.format(options="isolation='process'", body=body))
     assert "did not return within 1.0 s" in (await stage.outcome(durable(stage))).reason

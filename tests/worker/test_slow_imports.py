@@ -6,14 +6,14 @@ import pytest
 from twisted.internet.defer import Deferred
 
 from dida.errors import BadRequest, Unavailable
-from dida.protocols.progress import STRETCH, Activity
+from dida.protocols.progress import MAX_EXTENSION_FACTOR, Activity
 from dida.protocols.wire.app import IMPORT_STRETCH, IMPORT_TIMEOUT, App
 from dida.protocols.wire.deployments import Manifest
 from dida.worker.core.budget import Budget
 from dida.worker.core.effects import NotLoaded
 from dida.worker.hosts import process
-from dida.worker.hosts.group import MAX_SLOW_IMPORTS, RETRY_IMPORT_AFTER, TICK
-from dida.worker.hosts.process import KILL_MARGIN, SILENT_AFTER
+from dida.worker.hosts.group import HEALTH_CHECK_INTERVAL_SECONDS, MAX_SLOW_IMPORTS, RETRY_IMPORT_AFTER
+from dida.worker.hosts.process import KILL_MARGIN_SECONDS, SILENT_AFTER
 from dida.worker.runner import loops
 from dida.worker.runner import messages as m
 from dida.worker.runner.code.source import CodeSource
@@ -23,7 +23,7 @@ from dida.worker.server import bundles
 from dida.worker.server.versions import Versions
 from tests.worker.test_forked_pool import MANIFEST, die, worker  # noqa: F401
 
-STALLED = IMPORT_TIMEOUT + crashes.START_MARGIN + KILL_MARGIN
+STALLED = IMPORT_TIMEOUT + crashes.START_MARGIN + KILL_MARGIN_SECONDS
 
 
 @pytest.fixture
@@ -41,7 +41,7 @@ def slowly(now):
 
 def stall(site):
     """Let the current import be killed."""
-    site.wait(STALLED + TICK)
+    site.wait(STALLED + HEALTH_CHECK_INTERVAL_SECONDS)
     assert site.killed[-1] is site.parents[-1]
     die(site.parents[-1])
 
@@ -86,9 +86,9 @@ def test_a_stalled_import_is_tried_again_after_ever_longer_pauses(site):
     site.runners.warm_up()
     for tries, pause in enumerate([5, 10, 20, 40, 60, 60], start=1):
         stall(site)
-        site.wait(pause - TICK)
+        site.wait(pause - HEALTH_CHECK_INTERVAL_SECONDS)
         assert len(site.parents) == tries
-        site.wait(TICK)
+        site.wait(HEALTH_CHECK_INTERVAL_SECONDS)
         assert len(site.parents) == tries + 1
     site.warm_up()
     assert (site.runners.problem, site.runners.slow_imports) == ("", 0)
@@ -98,10 +98,10 @@ def test_a_failing_import_backs_off_however_often_it_is_asked_for(site):
     site.runners.warm_up()
     for tries, pause in enumerate([5, 10, 20, 40, 60, 60], start=1):
         die(site.parents[-1])
-        site.wait(pause - TICK)
+        site.wait(pause - HEALTH_CHECK_INTERVAL_SECONDS)
         site.runners.warm_up()
         assert len(site.parents) == tries
-        site.wait(TICK)
+        site.wait(HEALTH_CHECK_INTERVAL_SECONDS)
         site.runners.warm_up()
         assert len(site.parents) == tries + 1
 
@@ -147,14 +147,14 @@ def test_a_slow_parent_is_not_killed_while_a_child_waits_to_be_forked(site):
         pytest.param(lambda now: Activity(), SILENT_AFTER, id="asleep"),
         pytest.param(lambda now: Activity(now, runnable=True), SILENT_AFTER, id="holds the GIL"),
         pytest.param(lambda now: Activity(0, runnable=now < 30), 30, id="waits for a core"),
-        pytest.param(lambda now: Activity(0, runnable=True), STRETCH * SILENT_AFTER, id="never gets one"),
+        pytest.param(lambda now: Activity(0, runnable=True), MAX_EXTENSION_FACTOR * SILENT_AFTER, id="never gets one"),
     ],
 )
 def test_a_silent_runner_is_not_blocked_while_it_waits_for_a_core(site, activity, seconds):
     site.activity = activity
     _, child = site.warm_up()
     while not child.is_blocked():
-        site.wait(TICK)
+        site.wait(HEALTH_CHECK_INTERVAL_SECONDS)
     assert site.clock.seconds() == seconds
 
 
@@ -215,7 +215,7 @@ def test_the_check_of_a_deployment_goes_on_for_the_next_request(site):
     it.ask()
     (check,) = it.checks
     check.callback(MANIFEST)
-    site.wait(TICK)
+    site.wait(HEALTH_CHECK_INTERVAL_SECONDS)
     assert (it.outcomes[1], it.version.busy) == (MANIFEST, False)
 
 
@@ -240,7 +240,7 @@ def test_a_quick_or_failed_check_is_made_again_for_the_next_deployment(site, sec
     site.wait(seconds)
     it.ask()
     (it.checks[0].callback if outcome is MANIFEST else it.checks[0].errback)(outcome)
-    site.wait(TICK)
+    site.wait(HEALTH_CHECK_INTERVAL_SECONDS)
     it.ask()
     assert len(it.checks) == 2
 
@@ -250,7 +250,7 @@ def test_a_step_does_not_cut_the_pause_before_the_next_import_short(site):
     stall(site)
     site.wait(RETRY_IMPORT_AFTER)
     stall(site)
-    site.wait(2 * RETRY_IMPORT_AFTER - TICK)
+    site.wait(2 * RETRY_IMPORT_AFTER - HEALTH_CHECK_INTERVAL_SECONDS)
     outcomes, _ = start_step(site)
     assert (outcomes, len(site.parents)) == ([], 2)
 
@@ -275,7 +275,7 @@ def test_an_import_that_has_ended_itself_at_its_timeout_is_tried_again(site):
 def test_a_worker_that_was_paused_reads_its_pipe_before_it_ends_an_import(site):
     site.runners.warm_up()
     (parent,) = site.parents
-    site.wait(STALLED - KILL_MARGIN - TICK)
+    site.wait(STALLED - KILL_MARGIN_SECONDS - HEALTH_CHECK_INTERVAL_SECONDS)
     parent.take_rest = lambda *pipes: parent.manifest or parent.on_message(m.Loaded(0, MANIFEST))
     site.wait(5)
     assert (parent.usable, site.killed) == (True, [])

@@ -5,7 +5,7 @@ from twisted.internet.task import Clock
 
 from dida.base.conflicts import OUTDATED
 from dida.protocols.wire.messages import Commit
-from dida.worker.server.contention import TURN_MARGIN, Contention
+from dida.worker.server.contention import KEY_HOLD_MARGIN_SECONDS, Contention
 
 
 def commit(keys):
@@ -79,7 +79,7 @@ def test_a_slow_step_gets_a_longer_turn_but_loses_it_when_stuck(worker):
     worker.conflict(2, "a")
     worker.clock.advance(2)
     assert worker.woken == [1]
-    worker.clock.advance(TURN_MARGIN)
+    worker.clock.advance(KEY_HOLD_MARGIN_SECONDS)
     assert worker.woken == [1, 2]
 
 

@@ -110,7 +110,7 @@ def test_an_absent_leader_is_awaited_for_a_permit_until_the_run_is_cancelled():
     budget = Budget(request, 0.0)
     work = attempts.Attempts(WorkerState("w1", "life", lambda: 0.0, Mock()), request, budget).execute()
     assert isinstance(next(work), effects.Ask)
-    for _ in range(attempts.PERMIT_TRIES + 1):
+    for _ in range(attempts.MAX_PERMIT_REFUSALS + 1):
         assert isinstance(work.throw(Unavailable("away")), effects.Pause)
         assert isinstance(next(work), effects.Ask)
     budget.stopping = True
@@ -149,7 +149,7 @@ class Leader(Listener):
 
 @pytest.fixture
 def stage(tmp_path, monkeypatch):
-    monkeypatch.setattr(live, "LINGER", 0.0)  # its timer would outlast the test
+    monkeypatch.setattr(live, "BATCH_SECONDS", 0.0)  # its timer would outlast the test
     monkeypatch.setattr(outbox, "BYTES_PER_SECOND", inf)  # so would the pause before it
     with closing(Stage(tmp_path, storage=2, told=Leader())) as made:
         made.start("w1").storage_client.deadline = 0.3
@@ -349,7 +349,7 @@ async def test_a_stall_of_the_reactor_fails_no_step_that_waits_for_a_busy_import
 @pytest.mark.parametrize("is_starved", [True, False])
 @pytest_twisted.ensureDeferred
 async def test_a_turn_gets_back_the_time_for_which_it_had_no_core(is_starved, monkeypatch):
-    monkeypatch.setattr(turns, "MIN_STARVATION", 0.0)
+    monkeypatch.setattr(turns, "MIN_STARVATION_SECONDS", 0.0)
     monkeypatch.setattr(
         thread_times, "thread_times", lambda id: thread_times.ThreadTimes(0, time.monotonic() * is_starved)
     )

@@ -44,7 +44,7 @@ def with_rare_ticks(nodes: int) -> Iterator[None]:
     """Make ticks and joins rarer than the product's, which saves most of the time."""
     with (
         patch.object(ticks, "TICK", 0.1 if nodes == 3 else 0.2),
-        patch.object(joining, "JOIN_AGAIN", 0.1 if nodes == 3 else 0.45),
+        patch.object(joining, "JOIN_INTERVAL_SECONDS", 0.1 if nodes == 3 else 0.45),
         patch.object(events, "MAX_EVENTS", 5_000_000),
     ):
         yield

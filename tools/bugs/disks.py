@@ -137,7 +137,10 @@ DISK_BUGS = (
     Bug("answered before it is on disk", ((Durable, "say", _replies_do_not_wait),), ALONE),
     Bug(
         "reports what is not on disk",
-        ((TimestampTable, "advertised_ts", property(lambda self: self._log.have)), (replica_state, "TRUNCATED", 1)),
+        (
+            (TimestampTable, "advertised_ts", property(lambda self: self._log.have)),
+            (replica_state, "TRUNCATION_ENTRY_RECORDS", 1),
+        ),
         ALONE | {"sync": "0.2"},
     ),
     Bug(

@@ -30,6 +30,6 @@ SLOWNESS_BUGS = tuple(
         ("a worker that reports late has nothing", around(RollCall, "awaited", _impatient), STARVED),
         ("a worker that accepts late is replaced", ((dispatch, "MAX_ASKS", 0),), STARVED),
         ("deadlines pass while the scheduler is away", AWAY, STARVED),
-        ("a step gives up on an absent storage", ((outages, "OUTAGE", ()),), STARVED | {"replicas": "3"}),
+        ("a step gives up on an absent storage", ((outages, "OUTAGE_ERRORS", ()),), STARVED | {"replicas": "3"}),
     )
 )

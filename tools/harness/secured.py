@@ -45,11 +45,11 @@ def begin() -> None:
 
 def known(kind: str, id: str) -> None:
     """Issue the certificate of a node, unless it has one."""
-    from dida.protocols.security.authority import LOCAL, issue
+    from dida.protocols.security.authority import LOOPBACK_HOSTS, issue
 
     folder = Path(os.environ["DIDA_TLS"]).parent
     if not (folder / f"{id}.pem").exists():
-        issue(folder, Identity("dida", kind, id), utc(), (*LOCAL, "127.0.0.2", "127.0.0.3"))
+        issue(folder, Identity("dida", kind, id), utc(), (*LOOPBACK_HOSTS, "127.0.0.2", "127.0.0.3"))
 
 
 def prepare(command: str, options: Iterable[str]) -> None:

@@ -84,7 +84,7 @@ class Leader:
         self._clock.callFromThread = partial(self._clock.callLater, TICK / 8)  # the time that a thread takes
         election = SimpleNamespace(environment=ledger.environment, state=ledger, wake=self._commit)
         machine = SimpleNamespace(election=election, runs=ledger.environment)
-        self._mover = overflow.Overflow(self._clock, machine, self._disk, overflow.DEFAULT_SIZE * SCALED_MIB)
+        self._mover = overflow.Overflow(self._clock, machine, self._disk, overflow.DEFAULT_OVERFLOW_MIB * SCALED_MIB)
         self._commit()
 
     def _commit(self, seconds: float = 0.0) -> None:
@@ -136,7 +136,7 @@ def scaled_leader(disk: Disk) -> Iterator[Leader]:
     """Scale the limits down while the leader is in use."""
     with (
         patch.object(retention, "MAX_BYTES", ROOM),
-        patch.object(packs, "PACK_BYTES", 5 * PACK_ROWS),
+        patch.object(packs, "PACK_OVERHEAD_BYTES", 5 * PACK_ROWS),
         patch.object(overflow, "BATCH_BYTES", overflow.BATCH_BYTES // SCALE),
         patch.object(overflow, "BATCH_RUNS", overflow.BATCH_RUNS // SCALE),
         patch.object(overflow, "Thread", lambda target, args, daemon: SimpleNamespace(start=partial(target, *args))),

@@ -20,7 +20,7 @@ from dida.protocols.wire import grammar
 from dida.protocols.wire.messages import DEFAULT_DEADLINE, vocabulary
 from dida.protocols.wire.monitor import Monitor
 
-PATIENCE = 9 * DEFAULT_DEADLINE
+REPLY_TIMEOUT = 9 * DEFAULT_DEADLINE
 """How many seconds to wait for one reply. It is generous, since a typed request may set a longer deadline."""
 POLL_INTERVAL = 0.05
 """Seconds between checks for new input or a closed output, while a `monitor` request yields no events."""
@@ -68,7 +68,7 @@ class _Shell:
     def _ask(self, request: str) -> bool:
         """Print the reply to a request, and return True if it is an untagged `ok`."""
         with self._connection_errors():
-            lines = list(self._connection.say(request, PATIENCE))
+            lines = list(self._connection.say(request, REPLY_TIMEOUT))
         _show(*lines)
         return lines[-1].partition(" ")[0] == "ok"
 
@@ -102,7 +102,7 @@ class _Shell:
         Any line stops a monitor. This sends a tagged `ping`, whose reply marks the end of the events.
         """
         with self._connection_errors():
-            lines = list(self._connection.say("#end ping", PATIENCE))
+            lines = list(self._connection.say("#end ping", REPLY_TIMEOUT))
             if not lines[-1].startswith("#end "):  # the permission has just been revoked
                 lines += self._connection.next_reply()
         _show(*lines[:-1])

@@ -13,7 +13,7 @@ from types import SimpleNamespace
 from typing import Any, BinaryIO, NamedTuple, cast
 
 from dida.base.addresses import Address
-from dida.blobs.ranges import RANGE, SLOWEST, RangeReader
+from dida.blobs.ranges import MAX_RANGE_BYTES, MIN_BYTES_PER_SECOND, RangeReader
 from dida.blobs.references import Reference, parse
 from dida.blobs.store import BlobStore, MissingBlob, chunks_of
 from dida.client.connections import relay
@@ -69,7 +69,7 @@ class GatewayStore(BlobStore):
 
     def stream(self, reference: Reference) -> BinaryIO | None:
         try:
-            first = self._range(reference, 0, min(RANGE, reference.size))
+            first = self._range(reference, 0, min(MAX_RANGE_BYTES, reference.size))
         except MissingBlob:
             return None
         return io.BufferedReader(RangeReader(partial(self._range, reference), reference.size, first))
@@ -79,7 +79,7 @@ class GatewayStore(BlobStore):
 
     def _get(self, reference: Reference, start: int, end: int) -> _Reply:
         headers = [f"Range: bytes={start}-{end - 1}"] if end > start else []
-        return self._ask(f"GET /v1/blobs/{reference}", *headers, timeout=TIMEOUT + (end - start) / SLOWEST)
+        return self._ask(f"GET /v1/blobs/{reference}", *headers, timeout=TIMEOUT + (end - start) / MIN_BYTES_PER_SECOND)
 
     @contextmanager
     def _errors(self) -> Iterator[None]:
@@ -124,4 +124,4 @@ class GatewayStore(BlobStore):
                 connection.send(b"%x\r\n%b\r\n" % (len(chunk), chunk), TIMEOUT)
         with self._errors():
             # The gateway now passes the upload on to the store, which may be behind a slow link.
-            connection.send(b"0\r\n\r\n", TIMEOUT + size / SLOWEST)
+            connection.send(b"0\r\n\r\n", TIMEOUT + size / MIN_BYTES_PER_SECOND)

@@ -13,7 +13,7 @@ import msgspec
 
 from dida.base import decoding
 from dida.base.addresses import Address
-from dida.client.connections.sockets import CONNECT, TLS_MISMATCH, Connection, Connections
+from dida.client.connections.sockets import ACCEPT_TIMEOUT, TLS_MISMATCH, Connection, Connections
 from dida.client.requests.servers import KnownServers
 from dida.compat import stored_as
 from dida.errors import (
@@ -77,7 +77,7 @@ def introduction_of(server: Address, token: str) -> Introduction:
 
     pinned = Invitation.parse(token).authority
     try:
-        with closing(Connection(server, Access.trusting_anybody(), stretched(CONNECT))) as connection:
+        with closing(Connection(server, Access.trusting_anybody(), stretched(ACCEPT_TIMEOUT))) as connection:
             reply = expect_ok(connection.ask(Authority(), stretched(TIMEOUT)))
         authority = x509.load_pem_x509_certificate(reply.words[0].encode())
         alone = authority.public_bytes(Encoding.PEM).decode()  # OpenSSL would trust whatever else the text has
@@ -147,7 +147,7 @@ def _ask(server: Address, authority: str, request: Request) -> object:
     access = Access.by(authority, "")
     access.kinds = ("pcs",)
     is_join = isinstance(request, JoinCluster)  # a renewal has other servers to turn to
-    with closing(Connection(server, access, stretched(CONNECT) if is_join else CONNECT_TIMEOUT)) as connection:
+    with closing(Connection(server, access, stretched(ACCEPT_TIMEOUT) if is_join else CONNECT_TIMEOUT)) as connection:
         if not is_join:
             return expect_ok(connection.ask(request, TIMEOUT)).object
         with finishing_join():

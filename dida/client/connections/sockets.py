@@ -21,9 +21,9 @@ from dida.protocols.security.proofs import token_for
 from dida.protocols.wire import grammar
 from dida.protocols.wire.messages import Auth, Error, Reply, Request
 
-CONNECT = 3.0
+ACCEPT_TIMEOUT = 3.0
 """How many seconds a host gets to accept a connection. Its kernel does so even while the node gets no CPU time."""
-SPARE = 8
+MAX_IDLE_CONNECTIONS = 8
 """The maximum number of idle connections to one node that are retained for reuse."""
 TLS_MISMATCH = "tls_mismatch"
 """The field that marks an `Unreachable` error whose port answered, but not with the TLS that the client expects."""
@@ -52,9 +52,9 @@ def slow_handshake(address: Address, timeout: float) -> Unreachable:
 def after_handshake(timeout: float, spent: float) -> float:
     """Return the timeout that remains for a request after connecting has taken `spent` seconds.
 
-    Only the time beyond CONNECT is deducted, and the timeout is never cut to less than CONNECT.
+    Only the time beyond ACCEPT_TIMEOUT is deducted, and the timeout is never cut to less than ACCEPT_TIMEOUT.
     """
-    return min(timeout, max(CONNECT, timeout + CONNECT - spent))
+    return min(timeout, max(ACCEPT_TIMEOUT, timeout + ACCEPT_TIMEOUT - spent))
 
 
 @contextmanager
@@ -72,7 +72,7 @@ def connection_errors(address: Address, timeout: float) -> Iterator[None]:
 class Connection:
     """One connection to one node."""
 
-    def __init__(self, address: Address, access: Access, timeout: float = CONNECT, auth: bool = True) -> None:
+    def __init__(self, address: Address, access: Access, timeout: float = ACCEPT_TIMEOUT, auth: bool = True) -> None:
         """Connect to a node. `timeout` limits each reply of the handshake.
 
         With `auth`, the token, if any, is sent in an `auth` request.
@@ -84,8 +84,8 @@ class Connection:
         self.kind = ""
         """The kind of node in the server's certificate; empty without TLS."""
         try:
-            access.learn_authority(address, min(CONNECT, timeout), timeout)
-            self._socket = dial(address, min(CONNECT, timeout))
+            access.learn_authority(address, min(ACCEPT_TIMEOUT, timeout), timeout)
+            self._socket = dial(address, min(ACCEPT_TIMEOUT, timeout))
         except HandshakeTimeout:
             raise slow_handshake(address, timeout) from None
         except OSError as problem:
@@ -220,7 +220,7 @@ class Connections:
                 _close_all(pools)  # a NAT that has forgotten one connection has forgotten the idle ones too
             raise
         free = pools.setdefault(address, free)  # another thread may have dropped it while it was empty
-        if len(free) < SPARE:
+        if len(free) < MAX_IDLE_CONNECTIONS:
             free.append(connection)
         else:
             connection.close()

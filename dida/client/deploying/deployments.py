@@ -18,7 +18,7 @@ from dida.machine.project.config import CONFIG, Project, app_config, config_arou
 from dida.protocols.wire.app import APP, APP_FILE
 from dida.protocols.wire.deployments import (
     DEPLOY_TIMEOUT,
-    INSTALL_POLL,
+    INSTALL_POLL_SECONDS,
     MAX_INSTALL_TIMEOUT,
     Deploy,
     Install,
@@ -28,7 +28,7 @@ from dida.protocols.wire.deployments import (
 )
 from dida.protocols.wire.durable import ChangeQueue
 
-MAX_CHECKS = 30
+MAX_DEPLOY_ATTEMPTS = 30
 """The maximum number of deploy requests while the workers are still importing the code. They time out sooner."""
 
 
@@ -91,7 +91,7 @@ def _install(
     has lasted at least MAX_INSTALL_TIMEOUT.
     """
     shown: dict[str, str] = {}
-    for _ in range(int(MAX_INSTALL_TIMEOUT / INSTALL_POLL)):
+    for _ in range(int(MAX_INSTALL_TIMEOUT / INSTALL_POLL_SECONDS)):
         try:
             reply = yield from talk.ask_leader(Install(version, deadline=DEPLOY_TIMEOUT), slow=True)
         except UnknownVerb:  # release 0.2 would take an application for a plain folder
@@ -103,7 +103,7 @@ def _install(
                 progress(worker, text)
         if not (shown := installing):
             return float(reply.object.get("import_timeout", 0))
-        yield Pause(INSTALL_POLL)
+        yield Pause(INSTALL_POLL_SECONDS)
     raise Unavailable(f"the requirements are still being installed on {', '.join(shown)}: see the workers' logs")
 
 
@@ -143,7 +143,7 @@ def _switch(talk: Conversation, request: Deploy, import_timeout: float) -> Call[
     slow = request.action == "set"
     if slow:
         request = replace(request, deadline=deploy_timeout(import_timeout))
-    for _ in range(MAX_CHECKS):
+    for _ in range(MAX_DEPLOY_ATTEMPTS):
         try:
             return DeploymentInfo((yield from talk.ask_leader(request, slow)).object)
         except Unavailable as problem:

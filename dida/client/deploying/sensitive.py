@@ -7,7 +7,7 @@ import os
 import re
 from pathlib import Path
 
-from dida.base.permissions import OF_PEOPLE
+from dida.base.permissions import USER_ROLES
 
 DATABASE = "a SQLite database"
 KEY_SUFFIXES = (".key", ".p8", ".pk8", ".p12", ".pfx", ".jks", ".jceks", ".keystore", ".ppk")
@@ -15,7 +15,7 @@ _HEADER = rb"-----BEGIN [A-Z0-9 ]{0,20}PRIVATE KEY(?: BLOCK)?-----"
 _WHOLE_KEY = re.compile(_HEADER + rb"""(?:\\[nr]|[\s"'+,b]){0,100}(?:Proc-Type:|Version:|[A-Za-z0-9+/]{60})""")
 """Matches a private key's PEM header followed by the start of its body, also inside a string literal."""
 _KEY_HEADER = re.compile(rb"^[ \t]*" + _HEADER + rb"|" + _HEADER + rb"(?:\\r)?\\n[A-Za-z0-9+/]", re.MULTILINE)
-_TOKEN_HASHES = re.compile(rf"\s*(?:#.*\n\s*)*[0-9a-f]{{64}} +(?:{'|'.join(OF_PEOPLE)}|worker) ".encode())
+_TOKEN_HASHES = re.compile(rf"\s*(?:#.*\n\s*)*[0-9a-f]{{64}} +(?:{'|'.join(USER_ROLES)}|worker) ".encode())
 _TOKEN = re.compile(rb"(?:dida2\.[\w-]{43}\.)?[\w-]{43}\s*")
 _SECRET = re.compile(rb"dida(?:-secret|2\.[\w-]{43})\.[\w-]{43}")
 """Matches a server secret, or an access token that pins its certificate authority."""

@@ -26,16 +26,16 @@ from dida.client.deploying.sensitive import (
 from dida.errors import BadRequest
 from dida.machine.project.config import CONFIG, Project, load
 from dida.protocols.wire.app import APP, APP_FILE, App
-from dida.protocols.wire.bundles import MAX_FILES, MAX_UNPACKED, check_sizes
+from dida.protocols.wire.bundles import MAX_FILES, MAX_UNPACKED_BYTES, check_sizes
 from dida.protocols.wire.requirements import Line, Requirements, is_outside
 
 MAX_NAMED = 5
 """The maximum number of withheld files that a warning lists."""
 MAX_NAMED_PER_RULE = 3
 """The maximum number of ignored files that a warning lists for one line of a `.gitignore`."""
-SNIFFED = 2**20
+SECRET_SCAN_BYTES = 2**20
 """How many bytes at the start of a git-ignored file are searched for secrets."""
-NOT_MISSED = (".pyc", ".pyo", ".egg-info", ".dist-info", ".env", "~")
+UNREPORTED_SUFFIXES = (".pyc", ".pyo", ".egg-info", ".dist-info", ".env", "~")
 """The name suffixes of caches, backups and files of secrets, which need no warning when git ignores them."""
 MAX_SEARCHED = 200
 """The maximum number of files that are checked for SQLite databases in one git-ignored directory."""
@@ -173,7 +173,7 @@ class AppFiles:
             place = self._ignoring_line(name)
             if place:
                 names = found.setdefault(place, [])
-                files = self._walk(name, lambda directory: not directory.endswith(NOT_MISSED))
+                files = self._walk(name, lambda directory: not directory.endswith(UNREPORTED_SUFFIXES))
                 names += islice(filter(self._is_missed, files), MAX_NAMED_PER_RULE + 1 - len(names))
         return {place: names for place, names in found.items() if names}
 
@@ -192,11 +192,13 @@ class AppFiles:
 
         Caches, secrets and files that an `include` pattern covers need no warning.
         """
-        if name.endswith(NOT_MISSED) or self._include.verdict(name, is_directory=False) is not None:
+        if name.endswith(UNREPORTED_SUFFIXES) or self._include.verdict(name, is_directory=False) is not None:
             return False
         path = self._project / name
         with suppress(OSError), path.open("rb") as file:
-            return not (self._reason_to_withhold(name, ignorable=False) or sensitive_file(path, file.read(SNIFFED)))
+            return not (
+                self._reason_to_withhold(name, ignorable=False) or sensitive_file(path, file.read(SECRET_SCAN_BYTES))
+            )
         return False
 
     def _walk(self, name: str, enters: Callable[[str], bool], above: tuple[Path, ...] = ()) -> Iterator[str]:
@@ -231,7 +233,7 @@ class AppFiles:
 
         Unless it is `ignorable`, it is added even if git ignores it.
         """
-        if all(self._admits(each, ignorable) for each in _way_to(name)):
+        if all(self._admits(each, ignorable) for each in _parents_and_self(name)):
             self._add(name, ())
         if why := self._why_missing(name) if name not in self.files else "":
             raise BadRequest(f"{place}: {name} cannot be shipped: {why}")
@@ -250,13 +252,13 @@ class AppFiles:
                         self._add(each, (*above, real))
         elif path.is_file() and name not in self.files:
             with path.open("rb") as file:
-                content = file.read(min(path.stat().st_size, MAX_UNPACKED) + 1)
+                content = file.read(min(path.stat().st_size, MAX_UNPACKED_BYTES) + 1)
             if what := sensitive_file(path, content) or (path.is_symlink() and sensitive_file(path.resolve(), content)):
                 self.withheld[name] = what
                 return
             self.files[name] = content
             self._size += len(content)
-            if self._size > MAX_UNPACKED or len(self.files) > MAX_FILES:
+            if self._size > MAX_UNPACKED_BYTES or len(self.files) > MAX_FILES:
                 check_sizes({each: len(content) for each, content in self.files.items()})
 
     def _admits(self, name: str, ignorable: bool) -> bool:
@@ -301,13 +303,13 @@ class AppFiles:
             return self._named.get(real) or ("a data directory" if path.is_dir() and is_data_directory(path) else "")
         if is_outside(target := _relative(path.resolve(), self._project)):
             return "a link that leaves the project"
-        for each in _way_to(target):
+        for each in _parents_and_self(target):
             if what := self._reason_to_skip(each, ignorable) or self._reason_to_withhold(each, ignorable):
                 return f"a link to {target}, which is {what}"
         return ""
 
     def _why_missing(self, name: str) -> str:
-        reasons = ((each, self._skipped.get(each) or self.withheld.get(each)) for each in _way_to(name))
+        reasons = ((each, self._skipped.get(each) or self.withheld.get(each)) for each in _parents_and_self(name))
         return next((f"{each if each != name else 'it'} is {what}" for each, what in reasons if what), "")
 
     def _check_modules(self, app: App) -> None:
@@ -322,7 +324,9 @@ class AppFiles:
             *(("modules", it) for it in app.modules),
         ]
         for setting, module in named:
-            bases = (PurePosixPath(root, each) for root in app.path for each in _way_to(module.replace(".", "/")))
+            bases = (
+                PurePosixPath(root, each) for root in app.path for each in _parents_and_self(module.replace(".", "/"))
+            )
             for name in (
                 each for base in bases for each in (f"{base}.py", f"{base}/__init__.py", *self._code_in(base))
             ):
@@ -361,7 +365,7 @@ def _relative(path: str | Path, start: str | Path) -> str:
         return ".."
 
 
-def _way_to(name: str) -> list[str]:
+def _parents_and_self(name: str) -> list[str]:
     """Return the parents of a relative path from the top down, and the path itself."""
     parts = PurePosixPath(name).parts
     return ["/".join(parts[: end + 1]) for end in range(len(parts))]

@@ -11,7 +11,7 @@ from dida.base.addresses import Address
 
 Node = Mapping[str, Any]
 
-ELECTION = 10.0
+MAX_LEADERLESS_SECONDS = 10.0
 """The seconds without a leader after which an election counts as failed."""
 MAX_CLOCK_OFFSET = 5.0
 """The seconds by which a machine's clock may differ from the others'."""
@@ -70,7 +70,7 @@ def failed_election(nodes: Sequence[Node]) -> Iterator[str]:
     silence = min((node["leader_silent"] for node in nodes if "leader_silent" in node), default=0.0)
     if len(leaders) > 1:
         yield f"{len(leaders)} schedulers lead ({located(leaders)}): stop all but one side"
-    elif not leaders and silence > ELECTION:
+    elif not leaders and silence > MAX_LEADERLESS_SECONDS:
         yield f"no scheduler has led for {silence:.0f} s: check the storage, and the schedulers' logs"
 
 

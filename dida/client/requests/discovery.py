@@ -17,7 +17,7 @@ from dida.base.text import escape_controls
 from dida.base.timestamps import Timestamp
 from dida.client.effects import Ask, Call, Pause
 from dida.client.requests.scheduler_choice import SchedulerChoice
-from dida.client.requests.servers import REFRESH, REFRESH_TIMEOUT, KnownServers
+from dida.client.requests.servers import REFRESH_INTERVAL_SECONDS, REFRESH_TIMEOUT, KnownServers
 from dida.client.results import NodeInfo
 from dida.client.storage.replicas import ReplicaDirectory
 from dida.client.storage.sessions import CausalContext, RequestIds
@@ -190,7 +190,7 @@ class Discovery:
             asked.add(address)
             try:
                 ahead = [each for each in dict.fromkeys(todo) if each not in asked] if everywhere else []
-                reply = yield _together(System(), min(timeout, self.deadline), address, ahead)
+                reply = yield _ask_in_parallel(System(), min(timeout, self.deadline), address, ahead)
                 nodes = structure(expect_ok(reply).object, KnownNodes)
             except DidaError as caught:
                 problem = problem if problem.code in (FORBIDDEN, TLS_REQUIRED) else caught  # a refusal says most
@@ -253,7 +253,7 @@ class Discovery:
         servers = self.nodes.servers
         if nodes.servers is not None and source in (*self.nodes.urls, *servers.pcs):
             servers.learn(nodes.servers, source.port)
-            servers.refresh_at = self._now() + REFRESH
+            servers.refresh_at = self._now() + REFRESH_INTERVAL_SECONDS
 
     def _refresh_servers(self) -> Call[None]:
         """Ask one server for the cluster's current list of servers.
@@ -261,7 +261,7 @@ class Discovery:
         This is done periodically, since nobody could be asked once all known servers have gone.
         """
         servers = self.nodes.servers
-        servers.refresh_at = self._now() + REFRESH
+        servers.refresh_at = self._now() + REFRESH_INTERVAL_SECONDS
         source = servers.pcs[0]
         try:
             reply = yield Ask(source, System(), min(REFRESH_TIMEOUT, self.deadline / 4))
@@ -333,7 +333,7 @@ class Discovery:
             return {**node, "state": "see /healthz"}
         asked = self._now() if asked is None else asked
         try:
-            found = expect_ok((yield _together(Status(deadline=seconds), seconds, address, ahead))).object
+            found = expect_ok((yield _ask_in_parallel(Status(deadline=seconds), seconds, address, ahead))).object
         except DidaError as problem:
             return {**node, "state": "silent", "problem": " ".join(problem.words)}
         if "time" in found and self._now() < asked + 1:  # on this client's clock, the nodes' times can be compared
@@ -345,7 +345,7 @@ class Discovery:
         return expect_ok((yield Ask(Address.parse(url), request, request.deadline + GRACE)))
 
 
-def _together(request: Request, timeout: float, address: Address, ahead: Sequence[Address]) -> Ask:
+def _ask_in_parallel(request: Request, timeout: float, address: Address, ahead: Sequence[Address]) -> Ask:
     """Return an `Ask` for one node that also sends the request to the nodes `ahead`.
 
     Several silent nodes then cost only one timeout.

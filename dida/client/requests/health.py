@@ -26,7 +26,7 @@ from dida.protocols.wire import older_texts
 from dida.protocols.wire.defaults import OLD_WORKERS
 from dida.protocols.wire.loading import LOADING, describe
 
-KEEPS_DYING = 3
+CRASH_LOOP_FAILURES = 3
 """The number of consecutive failures after which a node is reported as "keeps dying"."""
 MAX_REASONS = 20
 _ROLES = ("storage", "worker", "scheduler", "pcs", "http")
@@ -35,7 +35,7 @@ _ESSENTIAL = {
     "scheduler": "no scheduler is ready",
     "worker": "no worker is ready",
 }
-_UNTIMELY = ("not yet valid", "not valid yet", "has expired", "certificate expired")
+_CERTIFICATE_TIME_ERRORS = ("not yet valid", "not valid yet", "has expired", "certificate expired")
 """Phrases in TLS errors which mean that a certificate is expired or not yet valid by one side's clock."""
 _FAULTS = {"runs": "cannot save runs", "history": "cannot write its history", "blobs": "cannot sweep the blob store"}
 
@@ -103,7 +103,7 @@ def with_the_dead(nodes: Sequence[Node]) -> list[Node]:
 def _cause(entry: Node) -> str:
     """Describe why a node is not ready, given the entry that its process-creation service (PCS) reports for it."""
     last = entry.get("last_failure", "")
-    if entry.get("failures", 0) >= KEEPS_DYING:
+    if entry.get("failures", 0) >= CRASH_LOOP_FAILURES:
         return f"it keeps dying, last with {last}"
     if entry["state"] != "ended":
         return f"it was restarted after {last}" if last else ""
@@ -211,7 +211,7 @@ def _problems(nodes: Sequence[Node]) -> Iterator[str]:
     off = hosts - {host_of(node) for node in nodes if "pid" in node and node["role"] != "http"}
     yield from (f"the machine {name} does not answer" for name in sorted(off))
     for node in nodes:
-        if any(text in node.get("problem", "") for text in _UNTIMELY):
+        if any(text in node.get("problem", "") for text in _CERTIFICATE_TIME_ERRORS):
             yield f"the certificate of {host_of(node)} is not valid at this time: check its clock, and this machine's"
 
     observers = [node for node in nodes if node["role"] in ("storage", "scheduler")]

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dida.base.addresses import Address
 from dida.protocols.wire.servers import ServerList
 
-REFRESH = 2.0
+REFRESH_INTERVAL_SECONDS = 2.0
 """Seconds after which an active client asks for the list of servers again."""
 REFRESH_TIMEOUT = 0.5
 

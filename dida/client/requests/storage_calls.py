@@ -15,7 +15,7 @@ from dida.base.timestamps import Timestamp
 from dida.client.effects import Ask, Call, Pause
 from dida.client.requests.blob_calls import BlobCalls
 from dida.client.requests.discovery import FIND
-from dida.client.storage.replicas import SUSPICION, ReplicaDirectory
+from dida.client.storage.replicas import SUSPICION_SECONDS, ReplicaDirectory
 from dida.errors import (
     BadRequest,
     DidaError,
@@ -154,7 +154,7 @@ class StorageCalls(BlobCalls):
                     sent = not isinstance(problem, Unreachable)
                     operation.on_no_reply(step.member, problem, self._now(), sent)
                     if not sent:
-                        self.nodes.replicas.suspect(step.member, self._now() + SUSPICION)
+                        self.nodes.replicas.suspect(step.member, self._now() + SUSPICION_SECONDS)
                     continue
                 done = operation.on_reply(step.member, reply)
                 if done is not None:

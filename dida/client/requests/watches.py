@@ -21,13 +21,13 @@ from dida.protocols.wire.texts import plain
 if TYPE_CHECKING:
     from dida.client.requests.conversation import Conversation
 
-MAX_REMEMBERED = 100_000
+MAX_REMEMBERED_KEYS = 100_000
 """The most keys whose last change a watch remembers for each group. Beyond that, the oldest are forgotten."""
 POLL_SECONDS = 10.0
 """The maximum duration of one poll. After half of this time, another storage node is tried."""
-TURN_WAIT, TURN_SECONDS = 0.1, 1.0
+GROUP_WAIT_SECONDS, GROUP_TIMEOUT_SECONDS = 0.1, 1.0
 """In seconds, how long a poll waits for a change, and its timeout, when several storage groups take turns."""
-REST_FACTOR, MAX_REST_SECONDS = 4, 8.0
+SKIP_FACTOR, MAX_SKIP_SECONDS = 4, 8.0
 """A storage group that did not answer is skipped for this multiple of the time lost on it, up to the maximum."""
 
 SKIPPED = "some versions were skipped"
@@ -117,7 +117,7 @@ class _Feed:
         for change in changes:
             self._reported.pop(change.key, None)
             self._reported[change.key] = _summary(change)
-        for key in list(islice(self._reported, max(0, len(self._reported) - MAX_REMEMBERED))):
+        for key in list(islice(self._reported, max(0, len(self._reported) - MAX_REMEMBERED_KEYS))):
             del self._reported[key]
 
 
@@ -147,19 +147,21 @@ class Watch:
         now, longest = self._talk.now, min(self._talk.deadline, POLL_SECONDS)
         feed = next((each for each in self._feeds if each.rests_until <= now()), None)
         if feed is None:
-            yield Pause(TURN_WAIT)
+            yield Pause(GROUP_WAIT_SECONDS)
             return Batch([])
         self._feeds.remove(feed)
         self._feeds.append(feed)
 
         began, takes_turns = now(), len(self._feeds) > 1
         try:
-            batch = yield from (feed.poll(TURN_SECONDS, TURN_WAIT) if takes_turns else feed.poll(longest))
+            batch = yield from (
+                feed.poll(GROUP_TIMEOUT_SECONDS, GROUP_WAIT_SECONDS) if takes_turns else feed.poll(longest)
+            )
         except Unavailable as problem:
             if isinstance(problem, Untrusted):
                 raise
             if takes_turns:
-                feed.rests_until = now() + min(TURN_WAIT + REST_FACTOR * (now() - began), MAX_REST_SECONDS)
+                feed.rests_until = now() + min(GROUP_WAIT_SECONDS + SKIP_FACTOR * (now() - began), MAX_SKIP_SECONDS)
             if feed.failing_since is None:
                 feed.failing_since = began
             if not takes_turns or now() >= feed.failing_since + longest:

@@ -159,11 +159,11 @@ class Bulk:
             self._stored += count
             self._pending_size -= sum(self._pending.popleft().size for _ in range(count))
             if problem is not None:
-                self._problem = _with_account(problem, self._stored, self._sender.in_doubt)
+                self._problem = _with_send_counts(problem, self._stored, self._sender.in_doubt)
             self._changed.notify_all()
 
 
-def _with_account(problem: Exception, stored: int, in_doubt: int) -> Exception:
+def _with_send_counts(problem: Exception, stored: int, in_doubt: int) -> Exception:
     """Return a send's error, with a note on how many sends of the block are stored and how many in doubt."""
     doubt = f"the next {in_doubt:,} may be" if in_doubt else "none is in doubt"
     text = f"send {stored + 1:,} of the bulk has failed: the first {stored:,} are stored, {doubt}, and the rest are not"

@@ -15,7 +15,7 @@ from functools import partial, reduce
 from typing import TYPE_CHECKING, Any, TypeVar
 from weakref import WeakKeyDictionary
 
-from dida.blobs.references import ESCAPED, MAX_ON_LINE, PREFIX
+from dida.blobs.references import MAX_ESCAPED_CHARACTER_BYTES, MAX_ON_LINE, PREFIX
 from dida.client import calls
 from dida.client.outcomes import Started
 from dida.client.requests.conversation import Call, Conversation, check_outside_sql_step
@@ -30,7 +30,7 @@ from dida.functions.origin import OpenBulk, bulk_for_send, on_direct_call
 from dida.functions.warnings import advise
 from dida.protocols.clock import monotonic
 from dida.protocols.wire.options import merged_options
-from dida.protocols.wire.run_ids import LENGTH, computed, is_run_id, is_whole_id
+from dida.protocols.wire.run_ids import HASH_CHARACTERS, computed, is_run_id, is_whole_id
 from dida.protocols.wire.runs import Input
 from dida.protocols.wire.runs import Run as RunRequest
 
@@ -96,7 +96,11 @@ def connected_for(function: Function) -> AbstractContextManager[Client]:
 
 def stored_input(talk: Conversation, driver: Driver, input: Input) -> Input:
     """Return an input in the form in which it is sent, after moving a large one to the blob store."""
-    if type(input.text) is str and len(input.text) <= MAX_ON_LINE // ESCAPED and not input.text.startswith(PREFIX):
+    if (
+        type(input.text) is str
+        and len(input.text) <= MAX_ON_LINE // MAX_ESCAPED_CHARACTER_BYTES
+        and not input.text.startswith(PREFIX)
+    ):
         return input
     stored: Input = driver(talk.stored_input(input))
     return stored
@@ -170,7 +174,7 @@ def _find(function: Function, options: _Options, run: str | None, key: str | Non
 
 def _check_found(talk: Conversation, id: str, task: str) -> Call[None]:
     """Raise NoSuchRun for an abbreviated run id, and warn if the run belongs to another task."""
-    is_long = isinstance(id, str) and is_run_id(id) and len(id.partition("-")[2]) >= LENGTH
+    is_long = isinstance(id, str) and is_run_id(id) and len(id.partition("-")[2]) >= HASH_CHARACTERS
     try:
         status = yield from talk.progress(id, 0.0, fetch=False)
     except NoSuchRun:

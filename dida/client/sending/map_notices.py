@@ -17,7 +17,7 @@ from dida.functions.warnings import log_warning
 from dida.machine.project.locate import project_near
 from dida.protocols.wire.runs import MAP_TAG
 
-MAX_SHOWN = 200
+MAX_SHOWN_ARGUMENT_CHARACTERS = 200
 """The maximum number of characters of an item's arguments that its error message shows."""
 
 
@@ -41,7 +41,7 @@ def _arguments(members: Mapping[str, Any]) -> str:
         return ""
     if looks_secret(form.partition(":")[2]):  # the only parameter, whose name the call does not show
         return f"({MASK})"
-    return shortened(masked(arguments_in(input, form)), MAX_SHOWN)
+    return shortened(masked(arguments_in(input, form)), MAX_SHOWN_ARGUMENT_CHARACTERS)
 
 
 def log_open_runs(map_name: str, count: int, tag: str | None) -> None:

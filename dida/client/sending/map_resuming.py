@@ -19,7 +19,7 @@ from dida.protocols.wire.durable import Retry
 from dida.protocols.wire.runs import KEY_ORDER
 
 MAX_KEY = 190
-MAX_PREFIX = 160
+MAX_KEY_PREFIX_LENGTH = 160
 """How many characters of a map's key are copied into the key of an item that `item_key` names.
 
 The hash that follows them covers the whole key.
@@ -91,7 +91,7 @@ class Resumption:
             raise InvalidValue("item_key has returned None: return the item's name")
         text = f"{len(self.key)}:{self.key}{encode(name, 'the name that item_key has returned')}"
         digest = blake2b(text.encode(errors="surrogatepass"), digest_size=16).hexdigest()
-        return f"{self.key[:MAX_PREFIX]}/{digest}"  # a positional key ends with a colon and digits
+        return f"{self.key[:MAX_KEY_PREFIX_LENGTH]}/{digest}"  # a positional key ends with a colon and digits
 
     def should_retry(self, run: Started) -> bool:
         """Return True if an item's run failed or was cancelled in an earlier start, and `retry_failed` is set.

@@ -49,7 +49,7 @@ from dida.protocols.wire.runs import MAP_TAG, CallInfo, Input, Run
 if TYPE_CHECKING:
     from dida.client.sync import Client
 
-MAX_AHEAD = 10_000
+MAX_ITEMS_AHEAD = 10_000
 """The most items that a map holds while its oldest item is unfinished, or twice the concurrency if that is more."""
 MAX_UNSENT_SIZE = 8 * 2**20
 SPOOL_THRESHOLD = 4 * 2**20
@@ -59,7 +59,7 @@ MAX_UNREAD_SIZE = 128 * 2**20
 
 Beyond it, unread items count towards the concurrency.
 """
-READING_TIME = 0.05
+MAX_READING_SECONDS = 0.05
 """How many seconds a map reads a slow input before it sends the items so far and checks for results."""
 ITEM_ERRORS = (RunFailed, InvalidValue, IdInUse, LineTooLong, NoSuchRun)
 """The errors that affect only one item, so that `return_exceptions` can yield them."""
@@ -125,7 +125,9 @@ class MapWindow:
         self._has_input = True
         self._read_at = self._reads_until = -inf
         self._is_input_slow = False
-        """True if reading the last input alone took `READING_TIME` or more. Ready results are then yielded first."""
+        """True if reading the last input alone took `MAX_READING_SECONDS` or more. Ready results are then yielded
+        first.
+        """
         self._is_held_up = False
         """True while the system accepts no runs. Sending resumes after the next wait for unfinished runs."""
         self._sender = BatchSender()
@@ -152,7 +154,7 @@ class MapWindow:
         if self.has_result or self._unread_size >= MAX_UNREAD_SIZE:
             return self._concurrency - len(self._items)
         unfinished = len(self._open) + len(self._unsent) + len(self._to_retry)
-        return min(self._concurrency - unfinished, max(MAX_AHEAD, 2 * self._concurrency) - len(self._items))
+        return min(self._concurrency - unfinished, max(MAX_ITEMS_AHEAD, 2 * self._concurrency) - len(self._items))
 
     def begin_reading(self) -> bool:
         """Start a round of reading inputs and return True, unless none should be read now.
@@ -164,13 +166,13 @@ class MapWindow:
         if self._room < (max(1, self._concurrency // 4) if self.has_result else 1):
             return False
         self._read_at = monotonic()
-        self._reads_until = self._read_at + READING_TIME
+        self._reads_until = self._read_at + MAX_READING_SECONDS
         return True
 
     def continue_reading(self) -> bool:
         """Record that an input was read, and return True if there is room and time for another."""
         before, self._read_at = self._read_at, monotonic()
-        self._is_input_slow = self._read_at - before >= READING_TIME
+        self._is_input_slow = self._read_at - before >= MAX_READING_SECONDS
         return self._room > 0 and self._read_at < self._reads_until
 
     def add(self, args: Sequence[Any]) -> None:
@@ -350,7 +352,7 @@ class MapWindow:
         for item in items:
             item.has_ended, item.output = True, ended[item.run]
             if item.output is not None:
-                self._keep(item, item.output)
+                self._buffer_result(item, item.output)
         self._is_held_up = False
 
         with suppress(*OUTAGES):  # `take` waits for the system
@@ -367,12 +369,14 @@ class MapWindow:
                 raise
             return  # `take` asks again, in the item's turn
         if outcome.reason:
-            self._keep(item, outcome.reason, outcome.members.get("input", ""), outcome.members.get("traceback", ""))
+            self._buffer_result(
+                item, outcome.reason, outcome.members.get("input", ""), outcome.members.get("traceback", "")
+            )
         else:
             item.run.outcome = replace(outcome, members={})  # they have the input, and the output once more
-            self._keep(item, outcome.output)
+            self._buffer_result(item, outcome.output)
 
-    def _keep(self, item: _Item, *texts: str) -> None:
+    def _buffer_result(self, item: _Item, *texts: str) -> None:
         """Hold an item's result in memory or in a file until it is consumed. `texts` are its large parts."""
         if self._unread_size < SPOOL_THRESHOLD or not self._move_to_spool(item):
             item.size = sum(map(getsizeof, texts))

@@ -27,7 +27,7 @@ from dida.client.requests.streams import check_map_options
 from dida.client.sending import enqueuing
 from dida.client.sending.enqueuing import Function
 from dida.client.sending.map_resuming import Resumption
-from dida.client.sending.map_window import READING_TIME, MapWindow
+from dida.client.sending.map_window import MAX_READING_SECONDS, MapWindow
 from dida.client.sending.shared import test_client
 from dida.errors import BadRequest, Unavailable
 from dida.functions.warnings import advise
@@ -63,7 +63,7 @@ class _Map(ABC):
         self._window = MapWindow(self._name, function, members, resumption, concurrency, return_exceptions)
         self._iterables = iterables
         is_in_memory = all(type(each) in (list, tuple, range, set, dict) for each in iterables)
-        self._meanwhile = _Meanwhile(self._window, may_block=not is_in_memory and test_client() is None)
+        self._background_sender = _Meanwhile(self._window, may_block=not is_in_memory and test_client() is None)
         self._is_interrupted = False
         self._prepare()
         self._warning = finalize(self, advise, NEVER_ITERATED.format(self._name, _place_of_caller()))
@@ -79,7 +79,7 @@ class _Map(ABC):
             raise RuntimeError(f"{self._name} was interrupted, and cannot go on: begin anew, or resume it by its key")
 
     def _on_end(self, reason: BaseException) -> None:
-        self._meanwhile.stop()
+        self._background_sender.stop()
         self._is_interrupted = not isinstance(reason, Exception)
         self._on_left()
 
@@ -100,7 +100,7 @@ class Results(_Map, Generic[R]):
     _method = "map"
 
     def _prepare(self) -> None:
-        self._values = _values(self._window, zip(*self._iterables, strict=False), self._meanwhile)
+        self._values = _values(self._window, zip(*self._iterables, strict=False), self._background_sender)
 
     def __iter__(self) -> Self:
         return self
@@ -128,7 +128,7 @@ class AsyncResults(_Map, Generic[R]):
 
     def _prepare(self) -> None:
         inputs = [aiter(each if isinstance(each, AsyncIterable) else _as_async(iter(each))) for each in self._iterables]
-        self._values = _awaited_values(self._window, inputs, self._meanwhile)
+        self._values = _awaited_values(self._window, inputs, self._background_sender)
 
     def __aiter__(self) -> Self:
         return self
@@ -227,7 +227,7 @@ class _Meanwhile:
         """Return True if inputs should be read now."""
         is_reading = self._window.begin_reading()
         if is_reading and self._may_block:
-            self._timer = Timer(2 * READING_TIME, copy_context().run, [self._send])
+            self._timer = Timer(2 * MAX_READING_SECONDS, copy_context().run, [self._send])
             self._timer.daemon = True
             self._timer.start()
         return is_reading

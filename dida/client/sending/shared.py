@@ -114,7 +114,7 @@ _accepted_at: dict[tuple[str, ...], float] = {}
 """When each system last accepted a run from this process, by `Destination.url`."""
 
 
-def _counted_time() -> float:
+def _time_without_extensions() -> float:
     """Return the monotonic time, minus the seconds by which the current call's deadline was extended.
 
     This is the clock of the shared conversations, so all their deadlines are extended with it.
@@ -374,7 +374,7 @@ def _connect(destination: Destination) -> tuple[Conversation, _TimedDriver]:
     elif found.source == "profile" and destination in _were_local:
         raise Unavailable("the system of dida up --local has stopped")
     urls = found.urls or [DEFAULT_URL]
-    talk = Conversation(urls, os.urandom(8).hex(), _counted_time, destination.timeout)
+    talk = Conversation(urls, os.urandom(8).hex(), _time_without_extensions, destination.timeout)
     access = Access.given(found.tls, destination.token)
     if access.files is not None:
         from dida.client.connections.membership import renewing  # slow to import, and only a certificate can be renewed

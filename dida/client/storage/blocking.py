@@ -34,7 +34,7 @@ from dida.interfaces import IStorage
 from dida.protocols.wire.messages import DEFAULT_DEADLINE, Request
 from dida.protocols.wire.settings import Duration, as_seconds
 
-MARGIN = 2.0
+DEADLINE_MARGIN_SECONDS = 2.0
 """Extra seconds that a blocking call waits past its deadline, so that the reactor's own error can arrive."""
 
 _starting = PerProcess(Lock)
@@ -69,7 +69,7 @@ class BlockingStorage(Storage):
         return self._wait(self._storage.call, request)
 
     def _wait(self, call: Callable[..., Any], *arguments: Any) -> Any:
-        return blocking(self._reactor, self.deadline + MARGIN, call, *arguments)
+        return blocking(self._reactor, self.deadline + DEADLINE_MARGIN_SECONDS, call, *arguments)
 
 
 class Client(BlockingStorage, ListableStorage):

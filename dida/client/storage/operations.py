@@ -23,7 +23,7 @@ from dida.base.addresses import Address, StorageAddress
 from dida.base.records import Committed, Page, Record
 from dida.base.versions import Version
 from dida.client.effects import Pause as Pause
-from dida.client.storage.replicas import SUSPICION, ReplicaDirectory
+from dida.client.storage.replicas import SUSPICION_SECONDS, ReplicaDirectory
 from dida.client.storage.sessions import CausalContext, RequestIds, RunUpdate
 from dida.client.storage.verbs import arguments_of
 from dida.compat import stored_as
@@ -59,13 +59,13 @@ _T = TypeVar("_T")
 Swap = UpdateIf | Replace | Create | Delete
 """The conditional updates, whose outcome depends on the record's newest version."""
 
-PERMANENT = (errors.BAD_REQUEST, errors.FORBIDDEN, errors.LINE_TOO_LONG, errors.TLS_REQUIRED)
+PERMANENT_ERROR_CODES = (errors.BAD_REQUEST, errors.FORBIDDEN, errors.LINE_TOO_LONG, errors.TLS_REQUIRED)
 """The codes of connection errors that a retry cannot fix."""
 PAUSES = (0.01, 0.02, 0.05, 0.1, 0.2)
 """Pauses between rounds through all replicas, in seconds; the last one repeats."""
-WATCH_PATIENCE = 5.0
+WATCH_TIMEOUT_SECONDS = 5.0
 """The timeout of one watch request in seconds. The watch then asks again, and leaves a node that was silent."""
-WATCH_SUSPICION = 60.0
+WATCH_SUSPICION_SECONDS = 60.0
 """For how many seconds a node that did not answer a watch is asked last, since each try would cost a timeout."""
 
 
@@ -186,7 +186,7 @@ class ClientOperation(ABC, Generic[_T]):
 
         Raises the problem if no retry can succeed.
         """
-        if problem.code in PERMANENT and not self._uncertain:
+        if problem.code in PERMANENT_ERROR_CODES and not self._uncertain:
             raise problem
         self._problem = f"{member.id}: {' '.join(problem.words)}"
         if isinstance(problem, errors.Untrusted):
@@ -195,7 +195,7 @@ class ClientOperation(ABC, Generic[_T]):
             self._arrived = True
             self._uncertain = self._uncertain or self.changes
         if problem.code == errors.TIMED_OUT:
-            self.replicas.suspect(member, now + SUSPICION)
+            self.replicas.suspect(member, now + SUSPICION_SECONDS)
 
     def close(self) -> None:
         """Release the operation's resources, once nobody waits for its result."""
@@ -454,7 +454,7 @@ class WatchOperation(ClientOperation[dict[str, Any]]):
     request: WatchKey
 
     def _patience(self, left: float) -> float:
-        return WATCH_PATIENCE if self.request.after is not None else super()._patience(left)
+        return WATCH_TIMEOUT_SECONDS if self.request.after is not None else super()._patience(left)
 
     def _request(self, deadline: float) -> Request:
         return replace(self.request, deadline=deadline if self.request.after is not None else 0.0)
@@ -464,7 +464,7 @@ class WatchOperation(ClientOperation[dict[str, Any]]):
 
     def on_no_reply(self, member: StorageAddress, problem: DidaError, now: float, sent: bool = True) -> None:
         super().on_no_reply(member, problem, now, sent)
-        self.replicas.suspect(member, now + WATCH_SUSPICION)
+        self.replicas.suspect(member, now + WATCH_SUSPICION_SECONDS)
 
     def on_reply(self, member: StorageAddress, reply: Reply) -> Done[dict[str, Any]] | None:
         if isinstance(reply, Error) and reply.code == errors.UNKNOWN_OUTCOME:  # its disk is slow

@@ -12,9 +12,9 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from dida.base.addresses import StorageAddress
 from dida.base.placement import Ring, Shards
 
-MAX_DEAD = 1000
+MAX_DEAD_NODES = 1000
 """The most dead nodes that are remembered."""
-SUSPICION = 5.0
+SUSPICION_SECONDS = 5.0
 """For how many seconds a replica that did not reply in time is asked last."""
 
 
@@ -37,12 +37,12 @@ class ReplicaDirectory:
         self._suspected: dict[int, float] = {}
         self.hearsay: tuple[StorageAddress, ...] = ()
         """The living nodes according to the latest meta record of a run, which is only a hint."""
-        self._unsure: set[StorageAddress] = set()
+        self._hinted_members: set[StorageAddress] = set()
         """The nodes that are known only from a run's meta record. Empty once a storage node has sent a view."""
         self._ring = Ring(())
         for member in members:
             self._put(member)
-        self._place()
+        self._rebuild_ring()
 
     @property
     def living(self) -> tuple[StorageAddress, ...]:
@@ -64,12 +64,12 @@ class ReplicaDirectory:
         """Add a storage node, or change its address."""
         if member not in self:
             self._put(member)
-            self._place()
+            self._rebuild_ring()
 
     def forget(self, hosts: Collection[str]) -> None:
         """Drop the nodes on machines that are no longer servers."""
         self._members = {number: each for number, each in self._members.items() if each.address.host not in hosts}
-        self._place()
+        self._rebuild_ring()
 
     @property
     def number(self) -> int:
@@ -94,10 +94,10 @@ class ReplicaDirectory:
         group = self.groups.of_replica(members[0].replica) if members else 0
         here = {member.id for member in members}
         if view and not any(self.views.values()):
-            for member in self._unsure.difference(members):
+            for member in self._hinted_members.difference(members):
                 if member in self:
                     del self._members[member.replica]
-            self._unsure.clear()
+            self._hinted_members.clear()
             self.dead.clear()
             self._hearsay_number = 0
         self.views[group] = view
@@ -106,13 +106,13 @@ class ReplicaDirectory:
             self._coordinated.add(group)
         for id in dead:
             if id not in here:
-                self._bury(id)
+                self._mark_dead(id)
         for member in members:
             self._put(member)
         for member in elsewhere:
             if member.replica not in self._members and member.id not in self.dead:
                 self._put(member)
-        self._place()
+        self._rebuild_ring()
 
     def on_groups(self, groups: Sequence[Sequence[int]], nodes: Iterable[StorageAddress]) -> None:
         """Record the groups that a storage node has reported, and their nodes. No node is marked as dead."""
@@ -121,7 +121,7 @@ class ReplicaDirectory:
             for member in nodes:
                 if member.id not in self.dead and not any(each.id == member.id for each in self._members.values()):
                     self._put(member)
-            self._place()
+            self._rebuild_ring()
 
     def on_hearsay(self, number: int, members: Sequence[StorageAddress], now: float) -> None:
         """Apply a hint from a run's meta record: `members` were the living nodes in view `number`.
@@ -132,7 +132,7 @@ class ReplicaDirectory:
         if any(self.views.values()):
             for member in self.living if number > self.number else ():
                 if member not in members:
-                    self.suspect(member, now + SUSPICION)
+                    self.suspect(member, now + SUSPICION_SECONDS)
             return
         if number < self.number:
             return
@@ -141,13 +141,13 @@ class ReplicaDirectory:
             here = {member.id for member in members}
             for old in self.living:
                 if old.id not in here:
-                    self._bury(old.id)
+                    self._mark_dead(old.id)
             self.dead = {id: None for id in self.dead if id not in here}
         for member in members:
             if member.id not in self.dead and member not in self:
                 self._put(member)
-                self._unsure.add(member)
-        self._place()
+                self._hinted_members.add(member)
+        self._rebuild_ring()
 
     def suspect(self, member: StorageAddress, until: float) -> None:
         """Ask this node last until the time `until`, or until it replies."""
@@ -208,16 +208,16 @@ class ReplicaDirectory:
         self._members[member.replica] = member
         self._suspected.pop(member.replica, None)
 
-    def _bury(self, id: str) -> None:
+    def _mark_dead(self, id: str) -> None:
         self.dead[id] = None
-        if len(self.dead) > MAX_DEAD:
+        if len(self.dead) > MAX_DEAD_NODES:
             del self.dead[next(iter(self.dead))]
         for old in list(self._members.values()):
             if old.id == id:
                 del self._members[old.replica]
                 self._suspected.pop(old.replica, None)
 
-    def _place(self) -> None:
+    def _rebuild_ring(self) -> None:
         names = tuple(sorted(map(str, self._members)))
         if names != self._ring.names:
             self._ring = Ring(names)

@@ -19,7 +19,7 @@ from dida.base.versions import Version
 from dida.errors import DidaError
 from dida.protocols.wire.messages import Journal
 
-MAX_GONE = 1000
+MAX_LOST_STREAMS = 1000
 """How many lost update streams a client remembers. A stream is the updates of one storage node incarnation."""
 MAX_RECORDS = 2000
 """The most accesses to records that one step reports."""
@@ -46,7 +46,7 @@ class RequestIds:
     def __init__(self, session: str) -> None:
         self._session = self._name = session
         self._pid = os.getpid()
-        self._lives = 1
+        self._generation = 1
         self._last = 0
         self._open: dict[int, None] = {}
 
@@ -76,8 +76,8 @@ class RequestIds:
 
     def renew(self) -> None:
         """Begin a session with a new name, as when the replicas have forgotten an idle one."""
-        self._lives += 1
-        self._session = f"{self._name}-{self._lives}"
+        self._generation += 1
+        self._session = f"{self._name}-{self._generation}"
         self._open.clear()
 
 
@@ -224,7 +224,7 @@ class CausalContext(Struct):
             return False
         before = bool(lost) and all(stream in self._gone for stream in lost) and not dropped
         self._gone.update(dict.fromkeys(dropped))
-        while len(self._gone) > MAX_GONE:
+        while len(self._gone) > MAX_LOST_STREAMS:
             del self._gone[next(iter(self._gone))]
         if dropped:
             self.on_gone(dropped)

@@ -44,7 +44,7 @@ from dida.client.storage.operations import (
     joined,
     operation_of,
 )
-from dida.client.storage.replicas import SUSPICION, ReplicaDirectory
+from dida.client.storage.replicas import SUSPICION_SECONDS, ReplicaDirectory
 from dida.client.storage.sessions import CausalContext, RequestIds, RunUpdate
 from dida.errors import BadRequest, DidaError, Unreachable, UserError
 from dida.functions.state import AnyDeleted
@@ -150,7 +150,9 @@ class StorageClient(AsyncListableStorage):
         return Deferred.fromCoroutine(self._records(start, limit, at, prefix))
 
     async def _records(self, start: str, limit: int, at: StorageAddress | None, prefix: str) -> Page:
-        groups = [ReplicaDirectory([at])] if at is not None else await self._apart(self._ends(self.deadline))
+        groups = (
+            [ReplicaDirectory([at])] if at is not None else await self._group_directories(self._ends(self.deadline))
+        )
         page = Page({}, start)
         while not page.records and page.next is not None:  # a node's page may hold nothing but deleted records
             ends, request = self._ends(self.deadline), ListRecords(limit, page.next, prefix)
@@ -170,7 +172,7 @@ class StorageClient(AsyncListableStorage):
         if not self.replicas.knows_groups:  # else a view has come meanwhile
             self._changed(lambda: self.replicas.on_groups(*named))
 
-    async def _apart(self, ends: float) -> list[ReplicaDirectory]:
+    async def _group_directories(self, ends: float) -> list[ReplicaDirectory]:
         """Return a node directory for each replica group, for operations that must cover all groups."""
         await self.find_groups(ends - self.reactor.seconds())
         return self.replicas.apart()
@@ -181,7 +183,7 @@ class StorageClient(AsyncListableStorage):
 
     async def confirm(self, after: Timestamp, seconds: float) -> None:
         """Return once every group has the updates of a timestamp. Raises lost-update and unavailable."""
-        for each in await self._apart(self._ends(seconds)):
+        for each in await self._group_directories(self._ends(seconds)):
             seen = CausalContext(after)
             await self._carry_out(ListOperation(each, seen, self._ends(seconds), ListRecords(1, after=seen.after)))
 
@@ -191,7 +193,7 @@ class StorageClient(AsyncListableStorage):
         """Wait for changes in one group. Return their keys, the next `after`, and whether some may be missing."""
         watch = WatchKey(f"{prefix}*", after=after)
         ends = self._ends(seconds)
-        operation = WatchOperation((await self._apart(ends))[group], CausalContext(), ends, watch)
+        operation = WatchOperation((await self._group_directories(ends))[group], CausalContext(), ends, watch)
         reply = await self._carry_out(operation)
         return {key for key, _, _ in reply["changes"]}, reply["after"], reply.get("gap", False)
 
@@ -209,7 +211,7 @@ class StorageClient(AsyncListableStorage):
         return Deferred.fromCoroutine(self._drop_lost(self._ends(seconds)))
 
     async def _drop_lost(self, ends: float) -> None:
-        for each in await self._apart(ends):
+        for each in await self._group_directories(ends):
             try:
                 await self._carry_out(ListOperation(each, self.seen, ends, ListRecords(1, after=self.seen.after)))
             except DidaError as problem:
@@ -268,7 +270,7 @@ class StorageClient(AsyncListableStorage):
         Raises superseded if the run is fenced to a higher epoch, or session-expired if its updates are forgotten.
         """
         ends = self._ends(seconds)
-        return [await self._fence(each, run, epoch, ends) for each in await self._apart(ends)]
+        return [await self._fence(each, run, epoch, ends) for each in await self._group_directories(ends)]
 
     async def _fence(self, replicas: ReplicaDirectory, run: str, epoch: Epoch, ends: float) -> Fenced:
         seen = CausalContext()
@@ -385,8 +387,8 @@ class StorageClient(AsyncListableStorage):
 
         if member in self.replicas and member not in self._silent and not self._stopped:
             self._silent.add(member)
-            self.replicas.suspect(member, self.reactor.seconds() + SUSPICION)
-            self.link(member).send(Ping(), SUSPICION / 2, take)
+            self.replicas.suspect(member, self.reactor.seconds() + SUSPICION_SECONDS)
+            self.link(member).send(Ping(), SUSPICION_SECONDS / 2, take)
 
     def _replace_silent_connection(self, member: StorageAddress) -> None:
         """Reconnect to a node that was silent for a whole ping, since a NAT may have forgotten the connection.
@@ -396,7 +398,7 @@ class StorageClient(AsyncListableStorage):
         link = self._links.get(member)
         if link is None or link.client is None:
             return
-        if -inf < link.client.heard_at <= link.clock.seconds() - SUSPICION / 2:
+        if -inf < link.client.heard_at <= link.clock.seconds() - SUSPICION_SECONDS / 2:
             link.retire_connection()
 
     def is_silent(self, member: StorageAddress) -> bool:

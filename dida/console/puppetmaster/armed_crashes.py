@@ -24,7 +24,7 @@ from dida.protocols.links import LinkListener, ReconnectingClient
 from dida.protocols.replication.failpoints import CrashAt
 from dida.protocols.wire.messages import Error, Ok, Ping, Reply
 
-LAST_CHANCE = 1.0
+FINAL_WAIT_SECONDS = 1.0
 """How many seconds a finished script still waits for its armed crashes to happen."""
 
 _log = Logger("dida.puppetmaster.armed_crashes")
@@ -103,7 +103,7 @@ class ArmedCrashes:
         """Fail the lines whose crashes have not happened by the end of the script, and disarm those."""
         ends = DeferredList([crash.settled.wait() for crash in self._crashes])
         with suppress(defer.TimeoutError):
-            await copied(ends).addTimeout(LAST_CHANCE, self._cluster.reactor)
+            await copied(ends).addTimeout(FINAL_WAIT_SECONDS, self._cluster.reactor)
 
         for crash in list(self._crashes):
             if crash.outcome is None:

@@ -22,9 +22,9 @@ from dida.machine.pcs.messages import ROLES, Elsewhere, NodeEntry, Nodes
 from dida.protocols.wire import grammar
 from dida.protocols.wire.messages import Ok, Request, Status, View, Watch
 
-ASK_TIME = 3.0
+REQUEST_TIMEOUT_SECONDS = 3.0
 """The default timeout, in seconds, for a request to one node during discovery."""
-LOOK_TIME = 1.0
+PROBE_TIMEOUT_SECONDS = 1.0
 """The timeout, in seconds, for checking which node listens at an address."""
 MAX_NODES = 1000
 """Maximum number of nodes that are asked."""
@@ -66,7 +66,11 @@ class RunningSystem:
     """
 
     def __init__(
-        self, reactor: Any, named: Iterable[Address], pcs: Iterable[Address] = (), ask_time: float = ASK_TIME
+        self,
+        reactor: Any,
+        named: Iterable[Address],
+        pcs: Iterable[Address] = (),
+        ask_time: float = REQUEST_TIMEOUT_SECONDS,
     ) -> None:
         self.reactor = reactor
         self.ask_time = ask_time
@@ -97,8 +101,8 @@ class RunningSystem:
                 discovered.update(found)
             while len(self._tables) < MAX_NODES and (candidates := self._candidates - self._tables.keys()):
                 await all_of(map(self._status, candidates))
-            wave = [address for address in dict.fromkeys(known + self._beside()) if address not in asked]
-        self._match()
+            wave = [address for address in dict.fromkeys(known + self._further_addresses()) if address not in asked]
+        self._drop_unrelated()
         await all_of(self._ask_for_view(node) for node in self.nodes.values() if node.replica and node.answers)
 
     async def _ask_for_view(self, node: FoundNode) -> None:
@@ -155,7 +159,7 @@ class RunningSystem:
             node_id(str(status.get("id", "")))
         except DidaError as problem:
             if address in self._named:
-                raise _nobody(address, problem) from None
+                raise _connection_error(address, problem) from None
             status = {}
         if status.get("role") == "pcs":
             self.pcs[address] = status
@@ -204,7 +208,7 @@ class RunningSystem:
                 return [address]
         return []
 
-    def _beside(self) -> list[Address]:
+    def _further_addresses(self) -> list[Address]:
         """Return the addresses of further nodes that belong to the system, from the tables of its PCSs.
 
         A node belongs to it if its PCS serves one puppetmaster alone, or if a node of the system considers it alive.
@@ -226,7 +230,7 @@ class RunningSystem:
                 if entry.state != "ended" and node is not None and node.pid == entry.pid:
                     node.pcs, node.owner = address, entry.owner
 
-    def _match(self) -> None:
+    def _drop_unrelated(self) -> None:
         """Drop PCSs that were not named and have started no node, and nodes that neither reply nor belong to a PCS."""
         self._match_processes()
         used = {node.pcs for node in self.nodes.values()}
@@ -243,7 +247,7 @@ class RunningSystem:
 async def who_listens(reactor: Any, address: Address) -> str:
     """Return the role and id of the node at an address as text, or "" if none replies within a second."""
     try:
-        status = await _ask(reactor, address, Status(deadline=LOOK_TIME))
+        status = await _ask(reactor, address, Status(deadline=PROBE_TIMEOUT_SECONDS))
     except DidaError:
         return ""
     return f"the {status.get('role', 'node')} {status.get('id', '')}".strip()
@@ -269,7 +273,7 @@ def _addresses(urls: Iterable[str]) -> list[Address]:
     return found
 
 
-def _nobody(address: Address, problem: DidaError) -> UserError:
+def _connection_error(address: Address, problem: DidaError) -> UserError:
     if isinstance(problem, Unreachable) and not isinstance(problem, SpeaksHttp):
         return UserError(f"cannot connect to {address}: name a running node, or a PCS")
     if problem.code == TLS_REQUIRED:

@@ -18,7 +18,7 @@ from dida.protocols.lines import GRACE
 from dida.protocols.wire.messages import expect_ok
 from dida.protocols.wire.runs import Result
 
-RESULT_TIME = 30.0
+RESULT_POLL_SECONDS = 30.0
 """Time that one request for a run's result stays open, in seconds."""
 RETRY_INTERVAL = 0.2
 """Pause before the next request to a scheduler that did not answer, in seconds."""
@@ -95,7 +95,7 @@ class ClientRuns:
         DidaError if none takes over by the deadline.
         """
         scheduler = began = began or self._cluster.nodes.scheduler
-        request, ends = Result(run, timeout=RESULT_TIME), 0.0
+        request, ends = Result(run, timeout=RESULT_POLL_SECONDS), 0.0
         while True:
             try:
                 reply = expect_ok(

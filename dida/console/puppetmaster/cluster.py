@@ -24,22 +24,22 @@ from dida.client.scheduler_client import SchedulerClient
 from dida.console.puppetmaster.attaching import RunningSystem
 from dida.console.puppetmaster.groups import OtherGroups, StorageGroups
 from dida.console.puppetmaster.local_pcs import LocalPcs
-from dida.console.puppetmaster.node_calls import CLOSE_TIME, NodeCalls
+from dida.console.puppetmaster.node_calls import FINAL_REQUEST_TIMEOUT_SECONDS, NodeCalls
 from dida.console.puppetmaster.node_spec import NodeSpec
 from dida.console.puppetmaster.nodes import ENDED, FAILED, PLANNED, READY, STARTING, Node, Nodes
 from dida.console.puppetmaster.pcs_directory import PcsDirectory
-from dida.console.puppetmaster.refusals import CRASHED, DELAYED, STOPPED, no_delay
+from dida.console.puppetmaster.refusals import CRASHED, ROLES_WITH_GOSSIP_DELAY, STOPPED, no_delay
 from dida.errors import DidaError, UserError, plain
 from dida.machine.pcs.client import Pcs, joint_activity
 from dida.machine.pcs.messages import HURRIED, ROLES, STOP_ORDER, CrashNode, Elsewhere, Pause, Resume, Start, Stop
 from dida.protocols.clock import time_of_day
-from dida.protocols.progress import STRETCH, Activity, ProgressDeadline
+from dida.protocols.progress import MAX_EXTENSION_FACTOR, Activity, ProgressDeadline
 from dida.protocols.slowdown import stretched
 from dida.protocols.wire.chains import AddStorage, AddWorker, WorkerDebug
 from dida.protocols.wire.messages import Ok, Request, Slow, Status
 from dida.protocols.wire.whole import whole
 
-PROGRESS_TIME = 10.0
+PROGRESS_TIMEOUT_SECONDS = 10.0
 """Seconds in which a node that has missed its deadline must show progress."""
 
 _log = Logger("dida.puppetmaster.cluster")
@@ -323,8 +323,8 @@ class Cluster:
         await deferLater(self.reactor, self.deadline)
         seen = Activity()
         cpu_seconds: dict[str, float] = {}
-        limit = (STRETCH - 1) * self.deadline
-        deadline = ProgressDeadline(lambda: seen, PROGRESS_TIME, self.reactor.seconds(), limit)
+        limit = (MAX_EXTENSION_FACTOR - 1) * self.deadline
+        deadline = ProgressDeadline(lambda: seen, PROGRESS_TIMEOUT_SECONDS, self.reactor.seconds(), limit)
         while node.id in (status := await self._pcs_status(node)).get("activity", ()):
             starting = [other.id for other in self.nodes if other.pcs is node.pcs and other.state == STARTING]
             seen = joint_activity(status, starting, cpu_seconds)
@@ -337,7 +337,7 @@ class Cluster:
         """Return the status of the PCS that has started a node, which is empty if it does not answer."""
         if node.pcs is not None and node.pid and node.pcs.answers:
             with suppress(DidaError):
-                return (await node.pcs.ask(Status(deadline=PROGRESS_TIME))).object
+                return (await node.pcs.ask(Status(deadline=PROGRESS_TIMEOUT_SECONDS))).object
         return {}
 
     def _too_late(self, node: Node) -> None:
@@ -451,7 +451,7 @@ class Cluster:
         """
         if node.pcs is not None:
             with suppress(DeferredTimeout):
-                await node.ended.wait().addTimeout(PROGRESS_TIME, self.reactor)
+                await node.ended.wait().addTimeout(PROGRESS_TIMEOUT_SECONDS, self.reactor)
         if node.state == READY:
             self._lose(node, CRASHED, expected=True)
 
@@ -482,7 +482,7 @@ class Cluster:
     async def slow(self, id: str, milliseconds: int) -> None:
         """Set a node's gossip delay."""
         node = self.nodes.running(id)
-        if node.role not in DELAYED:
+        if node.role not in ROLES_WITH_GOSSIP_DELAY:
             raise no_delay(id, node.role)
         await self.calls.tell(node, Slow(milliseconds))
 
@@ -564,7 +564,7 @@ class Cluster:
     async def debug_off(self) -> None:
         """Turn off the debug reports of adopted workers, which keep running after the puppetmaster exits."""
         workers = [node for node in self.left_running() if node.role == "worker" and node.reports_to]
-        off = WorkerDebug("off", deadline=CLOSE_TIME)
+        off = WorkerDebug("off", deadline=FINAL_REQUEST_TIMEOUT_SECONDS)
         await DeferredList([Deferred.fromCoroutine(self.calls.tell(node, off)) for node in workers], consumeErrors=True)
 
     def end_watch(self) -> None:

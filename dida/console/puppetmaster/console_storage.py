@@ -30,7 +30,7 @@ from dida.console.tables import printable
 from dida.errors import LOST_UPDATE, DidaError, UserError, plain, shown
 from dida.protocols.wire.messages import ListRecords
 
-LOST_TIME = 2.0
+LOST_CHECK_TIMEOUT_SECONDS = 2.0
 """The seconds that the storage gets to report which updates are lost."""
 _log = Logger("dida.puppetmaster.console_storage")
 _T = TypeVar("_T")
@@ -52,7 +52,7 @@ async def going_on(call: Callable[[], Awaitable[_T]]) -> _T:
 class ConsoleStorage:
     """The storage client that all commands share, so that each sees what earlier commands have written."""
 
-    def __init__(self, cluster: Cluster, output: Output, lost_time: float = LOST_TIME) -> None:
+    def __init__(self, cluster: Cluster, output: Output, lost_time: float = LOST_CHECK_TIMEOUT_SECONDS) -> None:
         self.probing: Callable[[str], AbstractAsyncContextManager[object]] = nullcontext
         """Returns a context manager that keeps one of the console's own requests out of the sequence diagram."""
         self._cluster = cluster
@@ -61,7 +61,7 @@ class ConsoleStorage:
         self._client: StorageClient | None = None
         self._connections = Connections(cluster.reactor)
         self._watches: dict[str, Deferred[None]] = {}
-        self._asked_of: Any = None
+        self._last_checked_nodes: Any = None
         """The storage nodes, their pids and their views at the last successful check for lost updates."""
 
     def client(self) -> StorageClient:
@@ -142,12 +142,12 @@ class ConsoleStorage:
             return
         nodes = [(node, node.pid) for node in self._cluster.nodes.named() if node.replica]
         asked_of = nodes, dict(client.replicas.views)
-        if asked_of == self._asked_of:
+        if asked_of == self._last_checked_nodes:
             return
         try:
             async with self.probing("list"):
                 await client.drop_lost(self._lost_time)
-            self._asked_of = asked_of
+            self._last_checked_nodes = asked_of
         except DidaError as problem:  # the result of a run reports it, too
             _log.info("the storage does not say what is lost: {problem}", problem=plain(problem))
 

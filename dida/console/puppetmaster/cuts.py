@@ -27,11 +27,11 @@ from dida.errors import UNKNOWN_VERB, DidaError, Unavailable, UserError, plain
 from dida.protocols.links import LinkListener, ReconnectingClient
 from dida.protocols.slowdown import stretched
 from dida.protocols.wire import grammar
-from dida.protocols.wire.cuts import LIFETIME, Cut, Links
+from dida.protocols.wire.cuts import CUT_LIFETIME_SECONDS, Cut, Links
 from dida.protocols.wire.messages import Ping, Reply
 
 RENEWAL_INTERVAL = 2.0
-REPLY_TIME = 5.0
+REPLY_TIMEOUT_SECONDS = 5.0
 
 _log = Logger("dida.puppetmaster.cuts")
 
@@ -53,7 +53,7 @@ class _End(LinkListener):
     async def confirm(self) -> Links:
         """Ask the node to cut itself off from `others`, and return its reply. Raises UserError."""
         try:
-            reply = await self._link.ask_ok(self._request(), stretched(REPLY_TIME))
+            reply = await self._link.ask_ok(self._request(), stretched(REPLY_TIMEOUT_SECONDS))
         except DidaError as problem:
             if problem.code == UNKNOWN_VERB:
                 raise UserError(f"{self.node.id} runs an older release: upgrade it") from None
@@ -63,7 +63,7 @@ class _End(LinkListener):
     def renew(self) -> None:
         """Send the cut again, without waiting for the reply."""
         if self._link.client is not None and not self._was_lost:
-            self._link.send(self._request(), REPLY_TIME, lambda outcome: None)
+            self._link.send(self._request(), REPLY_TIMEOUT_SECONDS, lambda outcome: None)
 
     async def close(self) -> None:
         """Lift the node's cut, and close the connection.
@@ -84,7 +84,7 @@ class _End(LinkListener):
 
     def on_up(self, link: ReconnectingClient) -> None:
         if self._was_lost and self.others:
-            link.send(Ping(), REPLY_TIME, self._on_ping_ended)
+            link.send(Ping(), REPLY_TIMEOUT_SECONDS, self._on_ping_ended)
 
     def _on_ping_ended(self, outcome: Reply | DidaError) -> None:
         is_dying = isinstance(outcome, Unavailable)  # its kernel accepts connections until the process has ended
@@ -183,7 +183,10 @@ class NetworkCuts:
             end.renew()
 
     def _on_forgotten(self, end: _End) -> None:
-        cause = f"it was restarted, lost its connection to this console, or heard nothing from it for {LIFETIME} s"
+        cause = (
+            "it was restarted, lost its connection to this console, "
+            f"or heard nothing from it for {CUT_LIFETIME_SECONDS} s"
+        )
         self._work.fail(self._lines[end.node], f"all cuts are healed, since {end.node.id} has ended its own: {cause}")
         self._cluster.reactor.callLater(0, self._heal_unasked)
 

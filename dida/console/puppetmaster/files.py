@@ -11,10 +11,10 @@ from dida.console.application import Application
 from dida.console.data_files import MAX_SIZE, RAW, parse_data, parse_inputs
 from dida.errors import UserError, shown
 
-MAX_FILES = 500
+MAX_COMPLETION_FILES = 500
 """The most files in one folder that tab completion reads."""
-MAX_BYTES = 65_536
-_FORMS: dict[str, Callable[[bytes, str], object]] = {
+MAX_COMPLETION_FILE_BYTES = 65_536
+_PARSERS: dict[str, Callable[[bytes, str], object]] = {
     "APP_FILE": Application.parse,
     "DATA_FILE": partial(parse_data, form=RAW),
     "FILE_OF_INPUTS": parse_inputs,
@@ -79,7 +79,7 @@ def usable_files(place: str, last: str, folders: Sequence[str]) -> list[str]:
 
     `place` is the argument's placeholder, such as `APP_FILE`. If no file fits, return the matching subfolders.
     """
-    if place not in _FORMS:
+    if place not in _PARSERS:
         return []
     here, slash, _ = last.rpartition("/")
     folder = here + slash
@@ -88,23 +88,23 @@ def usable_files(place: str, last: str, folders: Sequence[str]) -> list[str]:
     for top in folders:
         for path, subfolders, files in os.walk(top):
             subfolders[:] = sorted(sub for sub in subfolders if not sub.startswith((".", "__")))
-            fits = sorted(file for file in files if file.startswith(last))[:MAX_FILES]
+            fits = sorted(file for file in files if file.startswith(last))[:MAX_COMPLETION_FILES]
             found += [file for file in fits if _is_usable(os.path.join(path, file), place)]
     return found or [name + "/" for name in names if os.path.isdir(name)]
 
 
 def _names(folder: str) -> list[str]:
     try:
-        return sorted(name for name in os.listdir(folder) if not name.startswith("."))[:MAX_FILES]
+        return sorted(name for name in os.listdir(folder) if not name.startswith("."))[:MAX_COMPLETION_FILES]
     except OSError:
         return []
 
 
 def _is_usable(path: str, place: str) -> bool:
     try:
-        if not os.path.isfile(path) or os.path.getsize(path) > MAX_BYTES:
+        if not os.path.isfile(path) or os.path.getsize(path) > MAX_COMPLETION_FILE_BYTES:
             return False
         with open(path, "rb") as file:
-            return bool(_FORMS[place](file.read(), path))
+            return bool(_PARSERS[place](file.read(), path))
     except (OSError, UserError):
         return False

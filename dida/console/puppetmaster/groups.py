@@ -66,21 +66,21 @@ class StorageGroups:
             factor = groups.factor
         if node.replica in self._first:
             self._first[node.replica] = node
-        if len(groups) == 1 and _gives(groups, running, factor):
+        if len(groups) == 1 and _yields_groups(groups, running, factor):
             return list(running)  # a node would wait for the dead ones until its start deadline
         members = {**self._first, node.replica: node}
-        if not _gives(groups, members.values(), factor):
+        if not _yields_groups(groups, members.values(), factor):
             advice = "add it while the storage is empty and all its groups answer, or start a new system"
             raise OtherGroups(
                 f"{node.id} would divide the records differently, because of replication-factor: {advice}"
             )
         for joiner in running:  # it may be the only one left with the records of its group
-            if _gives(groups, [*members.values(), joiner], factor):
+            if _yields_groups(groups, [*members.values(), joiner], factor):
                 members.setdefault(joiner.replica, joiner)
         return [members[replica] for replica in sorted(members)]
 
 
-def _gives(groups: Shards, members: Iterable[StorageAddress], factor: int | None) -> bool:
+def _yields_groups(groups: Shards, members: Iterable[StorageAddress], factor: int | None) -> bool:
     """Return True if a node started with `members` would compute `groups`.
 
     That takes the same number of groups, with each initial member in the same group.

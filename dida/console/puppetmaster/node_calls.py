@@ -18,7 +18,7 @@ from dida.protocols.links import ReconnectingClient
 from dida.protocols.wire import grammar
 from dida.protocols.wire.messages import Crash, ListRecords, Ok, Ping, Request
 
-CLOSE_TIME = 1.0
+FINAL_REQUEST_TIMEOUT_SECONDS = 1.0
 """The timeout in seconds for a final request to a node: to crash itself, or to leave debug mode at shutdown."""
 
 
@@ -76,7 +76,7 @@ class NodeCalls:
     async def crash_itself(self, node: Node) -> None:
         """Ask a node without a known PCS to kill itself."""
         try:
-            await self._link(node).ask(Crash(), CLOSE_TIME)
+            await self._link(node).ask(Crash(), FINAL_REQUEST_TIMEOUT_SECONDS)
         except Unreachable:
             raise
         except DidaError:

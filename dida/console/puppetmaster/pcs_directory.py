@@ -53,7 +53,7 @@ class PcsDirectory:
         self._addresses = {HERE: Address(HERE, 10_000)}
         self._addresses.update((address.machine, address) for address in pcs)
         self._pcs: dict[str, Pcs] = {}
-        self._more: list[Pcs] = []
+        self._additional_pcs: list[Pcs] = []
         """Additional PCSs on machines that already have one. New nodes are started by a machine's first PCS."""
         self._asking: dict[str, list[Deferred[Pcs]]] = {}
         """For each machine whose PCS is being looked up, the waiting callers in order of arrival."""
@@ -79,11 +79,11 @@ class PcsDirectory:
 
     def take(self, address: Address, status: Mapping[str, Any]) -> Pcs:
         """Register a PCS that was found in a running system, unless it is known already, and return its client."""
-        pcs = next((pcs for pcs in (*self._pcs.values(), *self._more) if pcs.address == address), None)
+        pcs = next((pcs for pcs in (*self._pcs.values(), *self._additional_pcs) if pcs.address == address), None)
         if pcs is None:
             pcs = self._watched(address, status)
             if address.machine in self._pcs:
-                self._more.append(pcs)
+                self._additional_pcs.append(pcs)
             else:
                 self._pcs[address.machine] = pcs
             self._found(address, status)
@@ -93,7 +93,7 @@ class PcsDirectory:
         """Find the PCS, and answer all callers that have asked for it meanwhile."""
         found: Pcs | Failure
         try:
-            address = await self._meet(address, key)
+            address = await self._find_or_start(address, key)
             status = await self._status_of(address)
         except DidaError:
             found = Failure()
@@ -118,7 +118,7 @@ class PcsDirectory:
         finally:
             await pcs.close()
 
-    async def _meet(self, address: Address, key: str) -> Address:
+    async def _find_or_start(self, address: Address, key: str) -> Address:
         """Return the address of a usable PCS: the one at `address`, or else a new one on this machine.
 
         Raises UserError if there is neither.
@@ -164,12 +164,12 @@ class PcsDirectory:
         """Stop watching the PCSs, and cancel the lookups that are in progress."""
         for seeking in list(self._seeking.values()):
             seeking.cancel()
-        for pcs in (*self._pcs.values(), *self._more):
+        for pcs in (*self._pcs.values(), *self._additional_pcs):
             pcs.end_watch()
 
     async def close(self) -> None:
         """Close all connections."""
         if self._telling is not None:
             self._telling.cancel()
-        for pcs in (*self._pcs.values(), *self._more):
+        for pcs in (*self._pcs.values(), *self._additional_pcs):
             await pcs.close()

@@ -13,13 +13,13 @@ from dida.console.puppetmaster.line_work import all_of
 from dida.console.tables import numbered, printable
 from dida.errors import TIMED_OUT, UNAVAILABLE, UNKNOWN_OUTCOME, DidaError, UserError, plain
 
-AT_ONCE = 256
+MAX_CONCURRENT_WRITES = 256
 """The most records that are written concurrently."""
-TOLD = 20
+MAX_ERRORS_SHOWN = 20
 """The most failed lines of the file whose error is shown. For the rest, only the line numbers are listed."""
-NAMED = 500
+MAX_LINE_LIST_CHARACTERS = 500
 """The most characters in the error message's list of further line numbers that were not written."""
-OUT_OF_REACH = (UNAVAILABLE, UNKNOWN_OUTCOME, TIMED_OUT)
+GIVE_UP_CODES = (UNAVAILABLE, UNKNOWN_OUTCOME, TIMED_OUT)
 """The error codes after which loading is abandoned: the write has timed out, and further ones would too."""
 
 
@@ -45,12 +45,12 @@ async def populate(storage_client: StorageClient, path: str, rows: Sequence[Row]
                 written.add(row.line)
             except DidaError as problem:
                 problems[row.line] = plain(problem)
-                given_up = given_up or problem.code in OUT_OF_REACH
+                given_up = given_up or problem.code in GIVE_UP_CODES
 
-    await all_of(lane() for _ in range(min(AT_ONCE, len(rows))))
+    await all_of(lane() for _ in range(min(MAX_CONCURRENT_WRITES, len(rows))))
     missing = [row for row in rows if row.line not in written]
     if missing:
-        raise UserError(_told(path, rows, missing, problems))
+        raise UserError(_failure_message(path, rows, missing, problems))
 
 
 def _by_key(rows: Sequence[Row]) -> Iterator[list[Row]]:
@@ -60,13 +60,15 @@ def _by_key(rows: Sequence[Row]) -> Iterator[list[Row]]:
     return iter(found.values())
 
 
-def _told(path: str, rows: Sequence[Row], missing: Sequence[Row], problems: dict[int, str]) -> str:
+def _failure_message(path: str, rows: Sequence[Row], missing: Sequence[Row], problems: dict[int, str]) -> str:
     """Return an error message that lists the lines that were not written, and why."""
     text = [f"{len(missing)} of {len(rows)} records were not confirmed by every live replica of their group"]
-    told = [row for row in missing if row.line in problems][:TOLD]
+    told = [row for row in missing if row.line in problems][:MAX_ERRORS_SHOWN]
     text += [f"{path} line {row.line}: key {printable(row.key)}: {problems[row.line]}" for row in told]
     others = [row.line for row in missing if row not in told]
     if others:
         named = numbered("line", others)
-        text.append(f"{path}: nor {named if len(named) <= NAMED else named[:NAMED] + '…'}")
+        text.append(
+            f"{path}: nor {named if len(named) <= MAX_LINE_LIST_CHARACTERS else named[:MAX_LINE_LIST_CHARACTERS] + '…'}"
+        )
     return "\n".join(text)

@@ -14,7 +14,7 @@ from dida.protocols.barrier import place_of
 
 CRASHED = "crashed by command"
 STOPPED = "stopped by command"
-DELAYED = ("storage", "worker")
+ROLES_WITH_GOSSIP_DELAY = ("storage", "worker")
 """The roles of the nodes that have a gossip delay, which the `slow` command sets."""
 CUTTABLE = ("storage", "worker", "scheduler")
 

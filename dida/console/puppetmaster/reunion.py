@@ -15,7 +15,7 @@ from dida.errors import DidaError
 from dida.protocols.wire import grammar
 from dida.protocols.wire.messages import Status
 
-MEETING_TIME = 5.0
+RECONNECT_WAIT_SECONDS = 5.0
 POLL_INTERVAL = 0.1
 
 
@@ -33,7 +33,7 @@ class _Report:
 async def await_reunion(cluster: Cluster) -> list[str]:
     """Wait briefly until the running storage nodes of each group see each other alive. Return notes for the user."""
     nodes = [node for node in cluster.nodes.named("storage") if node.state == READY]
-    until = cluster.reactor.seconds() + MEETING_TIME
+    until = cluster.reactor.seconds() + RECONNECT_WAIT_SECONDS
     while True:
         reports = [each for each in await all_of(_report_of(cluster, node) for node in nodes) if each is not None]
         notes = [f"{each.id}: {text}" for each in reports if each.discarded for text in each.problems]
@@ -46,7 +46,7 @@ async def await_reunion(cluster: Cluster) -> list[str]:
 
 async def _report_of(cluster: Cluster, node: Node) -> _Report | None:
     try:
-        reply = await cluster.calls.tell(node, Status(deadline=MEETING_TIME))
+        reply = await cluster.calls.tell(node, Status(deadline=RECONNECT_WAIT_SECONDS))
         return grammar.structure(reply.object, _Report)
     except DidaError:
         return None

@@ -28,7 +28,7 @@ OUTPUT_DEADLINE = 2.0
 """The seconds to wait for a slow reader to consume the remaining output after a signal."""
 PAGER_DEADLINE = 600.0
 """The seconds to wait for the remaining output to be read at a normal exit, when a person may be using a pager."""
-MAX_UNREAD = 2**20
+MAX_UNREAD_BYTES = 2**20
 """The bytes of unread output above which the messages that `monitor` shows are skipped."""
 PROGRESS_INTERVAL = 0.2
 """Time between two updates of the progress line, in seconds."""
@@ -127,8 +127,8 @@ class SessionConsole:
             self.protocol.say(self.page.paint.escaped(text))
 
     def is_behind(self) -> bool:
-        """Return True while more than MAX_UNREAD bytes of output wait for their reader."""
-        return self._writer is not None and self._writer.unread > MAX_UNREAD
+        """Return True while more than MAX_UNREAD_BYTES bytes of output wait for their reader."""
+        return self._writer is not None and self._writer.unread > MAX_UNREAD_BYTES
 
     def say_aside(self, text: str) -> None:
         """Print a line of minor importance."""

@@ -11,7 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from dida.base.file_modes import is_regular_file, private
-from dida.console.editing import MAX_HISTORY, MAX_TYPED
+from dida.console.editing import MAX_HISTORY, MAX_TYPED_CHARACTERS
 from dida.console.style import PLAIN, Page, Style
 from dida.protocols.security.files import replace_file
 
@@ -108,7 +108,7 @@ class HistoryFile:
 
     def _lines(self) -> list[str]:
         with open(self.path, encoding="utf-8", errors="replace") as file:
-            found = [line.rstrip("\n")[:MAX_TYPED] for line in file]
+            found = [line.rstrip("\n")[:MAX_TYPED_CHARACTERS] for line in file]
         lines = [line for line in found if line.isprintable() and line.strip()][-MAX_HISTORY:]
         if len(found) > 2 * MAX_HISTORY and is_regular_file(self.path):
             replace_file(Path(self.path), "".join(f"{line}\n" for line in lines).encode(), 0o600)

@@ -25,12 +25,19 @@ from dida.functions.definition import Definition, call_info, encode_call, name_o
 from dida.functions.encoding import codec, encode
 from dida.functions.flows.errors import Restart, StepFailed, is_foreign
 from dida.functions.flows.outputs import Request
-from dida.functions.flows.replay import MAX_OPEN, Replay
+from dida.functions.flows.replay import MAX_OPEN_WAITS, Replay
 from dida.functions.flows.tasks import Task
 from dida.functions.live import check_name, to_json_text
 from dida.functions.signature import Input
 from dida.functions.warnings import advise
-from dida.protocols.wire.flows import ENTRY_BYTES, MAX_BYTES, SHOWN, CallOptions, Command, Event
+from dida.protocols.wire.flows import (
+    ENTRY_BYTES,
+    MAX_HISTORY_BYTES,
+    SHOWN_INPUT_CHARACTERS,
+    CallOptions,
+    Command,
+    Event,
+)
 from dida.protocols.wire.options import DURATIONS, MAX_DELAY, SingleRunOptions, documented, options_of, to_members
 from dida.protocols.wire.settings import Duration, as_seconds, seconds_until
 
@@ -240,10 +247,10 @@ class Flow:
             if len(items) > 1:
                 advise(SET_ORDER)
         if not self._replay.legacy:
-            items = _within(items, MAX_BYTES - self._replay.history_bytes)
+            items = _items_within_history(items, MAX_HISTORY_BYTES - self._replay.history_bytes)
         since = self._replay.events
         calls = (self._call_one(function, (item,), {}, since) for item in items)
-        return await self._all(calls, min(concurrency, MAX_OPEN // 2), return_exceptions)
+        return await self._all(calls, min(concurrency, MAX_OPEN_WAITS // 2), return_exceptions)
 
     @_awaited
     async def gather(self, *calls: Awaitable[Any], return_exceptions: bool = False) -> list[Any]:
@@ -365,16 +372,18 @@ class Flow:
         return self._replay.random
 
 
-def _within(items: Iterable[Any], room: int) -> list[Any]:
+def _items_within_history(items: Iterable[Any], room: int) -> list[Any]:
     """Return the items of a `flow.map` as a list. Raises InvalidValue if its calls exceed `room` bytes of history."""
     found = list(islice(items, max(0, room) // (2 * ENTRY_BYTES) + 1))
     inputs = (
-        min(len(str(item)), SHOWN) for item in found if type(item) is str or type(item) is int and abs(item) < 10**99
+        min(len(str(item)), SHOWN_INPUT_CHARACTERS)
+        for item in found
+        if type(item) is str or type(item) is int and abs(item) < 10**99
     )
     if 2 * ENTRY_BYTES * len(found) + sum(inputs) > room:
         count = f"{len(items):,}" if isinstance(items, Sized) else f"at least {len(found):,}"
         raise InvalidValue(
-            f"flow.map has {count} items, too many for the flow's history ({MAX_BYTES >> 20} MiB):"
+            f"flow.map has {count} items, too many for the flow's history ({MAX_HISTORY_BYTES >> 20} MiB):"
             " give each call a batch of items, or divide them among child flows"
         )
     return found

@@ -27,7 +27,7 @@ def needs_fetching(replay: Replay, turn: Turn) -> bool:
 
 
 @contextmanager
-def _delaying() -> Iterator[None]:
+def _errors_as_unavailable() -> Iterator[None]:
     try:
         yield
     except DidaError as problem:
@@ -41,7 +41,7 @@ def fetch(replay: Replay, turn: Turn) -> Turn:
 
     Raises Unavailable.
     """
-    with _delaying():
+    with _errors_as_unavailable():
         replay.input = loaded(turn.blobs, replay.input, replay.references)
         events = (replace(it, value=loaded(turn.blobs, it.value)) if _is_large(it) else it for it in turn.events)
         return replace(turn, events=tuple(events))
@@ -59,6 +59,6 @@ def save(replay: Replay, turn: Turn, turned: Turned) -> Turned:
         return Turned(fatal=f"has a value of {size:,} bytes, but {NO_STORE}")
     if turn.blobs_paused:
         raise Unavailable("a large value waits for the older workers: upgrade them")
-    with _delaying():
+    with _errors_as_unavailable():
         store_at(turn.blobs).save(contents)
     return turned

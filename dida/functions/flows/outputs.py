@@ -13,7 +13,7 @@ from typing import Generic, TypeVar
 from dida.errors import InvalidValue
 from dida.functions.live import to_json_text
 from dida.protocols.wire.flows import PAGE_BYTES, Output, Progress
-from dida.protocols.wire.live import ITEM_BYTES, MAX_UNSTORED
+from dida.protocols.wire.live import ITEM_BYTES, MAX_UNSTORED_BYTES
 from dida.protocols.wire.options import MAX_TAGS
 
 T = TypeVar("T")
@@ -33,12 +33,12 @@ class Outputs:
         self._names: set[str] = set()
         self._tags: set[str] = set()
         self._event = -1
-        self._count = 0
+        self._emitted_for_event = 0
         """The number of items that the flow has emitted in reaction to the current event."""
         self._items: deque[tuple[int, str]] = deque()
         """The unsent stream items, as (event number, value)."""
         self._bytes = 0
-        self._missing = 0
+        self._dropped_items = 0
         self._others: dict[tuple[str, str], Output] = {}
         self._closed = False
 
@@ -51,7 +51,7 @@ class Outputs:
 
     def on_event(self, number: int) -> None:
         """Record the number of the event that the flow is about to handle."""
-        self._event, self._count = number, 0
+        self._event, self._emitted_for_event = number, 0
 
     @property
     def is_replaying(self) -> bool:
@@ -69,12 +69,19 @@ class Outputs:
 
     def emit(self, value: str) -> None:
         """Add an item to the stream."""
-        self._count += 1
-        if self._is_new("flow.emit") and self._progress and (self._event, self._count) > self._progress.reached:
+        self._emitted_for_event += 1
+        if (
+            self._is_new("flow.emit")
+            and self._progress
+            and (self._event, self._emitted_for_event) > self._progress.reached
+        ):
             self._items.append((self._event, value))
             self._bytes += ITEM_BYTES + len(value)
-            while self._bytes > MAX_UNSTORED:
-                self._bytes, self._missing = self._bytes - ITEM_BYTES - len(self._items.popleft()[1]), self._missing + 1
+            while self._bytes > MAX_UNSTORED_BYTES:
+                self._bytes, self._dropped_items = (
+                    self._bytes - ITEM_BYTES - len(self._items.popleft()[1]),
+                    self._dropped_items + 1,
+                )
 
     def publish(self, name: str, value: str) -> None:
         """Set a published value. Raises InvalidValue."""
@@ -116,21 +123,21 @@ class Outputs:
         middle.
         """
         if failed and self._progress is not None and not self._closed:
-            self._others["failed", ""] = Output("failed", number=self._event, count=self._count)
+            self._others["failed", ""] = Output("failed", number=self._event, count=self._emitted_for_event)
         self._closed = True
 
     def take(self) -> tuple[list[Output], int]:
         """Remove and return one page of outputs, and its estimated size in bytes."""
         page, used = [], 0
-        if self._missing:
-            page.append(Output("gap", count=self._missing))
+        if self._dropped_items:
+            page.append(Output("gap", count=self._dropped_items))
         while self._items and used < PAGE_BYTES // 2:
             event, value = self._items.popleft()
             if not page or (page[-1].kind, page[-1].number) != ("emit", event):
                 page.append(Output("emit", number=event))
             page[-1].values.append(value)
             used += ITEM_BYTES + len(value)
-        self._bytes, self._missing = self._bytes - used, 0
+        self._bytes, self._dropped_items = self._bytes - used, 0
         while self._others and used < PAGE_BYTES // 2:
             page.append(self._others.pop(next(iter(self._others))))
             used += 500 + sum(map(len, page[-1].values))

@@ -34,15 +34,15 @@ from dida.functions.flows.tasks import MAX_RANGES, Task, lineage, ranges
 from dida.functions.large import Members, no_members
 from dida.functions.link import separate_decimal_context
 from dida.functions.signature import Input
-from dida.protocols.wire.flows import ENTRY_BYTES, SHOWN, Command, Event, Turn, Turned, page
+from dida.protocols.wire.flows import ENTRY_BYTES, SHOWN_INPUT_CHARACTERS, Command, Event, Turn, Turned, page
 from dida.protocols.wire.live import NEEDS_UPGRADE
 from dida.protocols.wire.runs import CallInfo
 
 E = TypeVar("E", bound=BaseException)
 
-MAX_OPEN = 10_000
+MAX_OPEN_WAITS = 10_000
 """The limit on the calls, timers and signal waits that one flow may await at once."""
-MAX_UNSENT = 400_000
+MAX_UNSENT_COMMANDS = 400_000
 _SUSPENDED = object()
 
 
@@ -100,7 +100,7 @@ class Replay:
         self._ready: deque[Task] = deque()
         self._commands = 0
         self._unsent: list[Command] = []
-        self._before = (0, 0)
+        self._counts_before_event = (0, 0)
         """The numbers of events and commands before the current event."""
         self._open: dict[int, Task] = {}
         self._outcomes: dict[int, tuple[int, Event]] = {}
@@ -112,7 +112,7 @@ class Replay:
         Each entry has the call's command number, its task's `Task.known`, and the event count when its `map` began.
         Outside a map, that count is infinite.
         """
-        self._unanswered: tuple[int, int] | None = None
+        self._failed_call_rewind: tuple[int, int] | None = None
         """The event and command counts just before the first failed call, to which a retry may rewind.
 
         It is reset to None once rewinding there could repeat other work.
@@ -177,7 +177,7 @@ class Replay:
                         (task.context or self._context).run(task.code.throw, _Discarded())
 
     def _deliver(self, event: Event) -> None:
-        self._before, self.time = (self.events, self._commands), max(self.time, event.time)
+        self._counts_before_event, self.time = (self.events, self._commands), max(self.time, event.time)
         number, self.events = self.events, self.events + 1
         self.outputs.on_event(number)
         self.history_bytes += ENTRY_BYTES + len(event.value)
@@ -193,7 +193,7 @@ class Replay:
             self._step(self._root, self.caused(Cancelled(), self._root))
         elif event.target in self._open:
             self._outcomes[event.target] = number, event
-            self._unanswered = None if event.kind == "timeout" else self._unanswered
+            self._failed_call_rewind = None if event.kind == "timeout" else self._failed_call_rewind
             self._step(self._open[event.target])
         self._settle()
         if self._root is not None and self._root.code is None:
@@ -219,7 +219,7 @@ class Replay:
         if root.error is None:
             return Command("return", value=root.value)
         found = (vars(each).get("_dida_rewind") for each in causes(root.error))
-        if (rewind := next(filter(None, found), self._unanswered)) is None:
+        if (rewind := next(filter(None, found), self._failed_call_rewind)) is None:
             return failure(root.error, self.file)
         later = [each for each in self._callers if each[0] >= rewind[1]]
         cleanup = ranges((number, known >= rewind[0]) for number, known, _ in later)
@@ -277,9 +277,9 @@ class Replay:
 
         Also record that `task` (by default the current one) and its ancestors may have seen the exception.
         """
-        vars(error)["_dida_rewind"] = self._before
+        vars(error)["_dida_rewind"] = self._counts_before_event
         for each in lineage(task or self._current):
-            each.known = self._before[0]
+            each.known = self._counts_before_event[0]
         return error
 
     def call_failed(self, error: E) -> E:
@@ -287,7 +287,7 @@ class Replay:
 
         A retry may rewind to that call even if the flow catches the exception.
         """
-        self._unanswered = self._unanswered or self._before
+        self._failed_call_rewind = self._failed_call_rewind or self._counts_before_event
         return self.caused(error)
 
     def keep_defaults(self, number: int, event: Event, defaults: str) -> None:
@@ -328,19 +328,21 @@ class Replay:
 
     def emit(self, command: Command) -> int:
         """Issue a command, and return its number."""
-        if len(self._unsent) >= MAX_UNSENT:
-            raise InvalidValue(f"the flow has issued {MAX_UNSENT} commands without waiting: is it in an endless loop?")
+        if len(self._unsent) >= MAX_UNSENT_COMMANDS:
+            raise InvalidValue(
+                f"the flow has issued {MAX_UNSENT_COMMANDS} commands without waiting: is it in an endless loop?"
+            )
         if not self.closed:
             self._unsent.append(command)
         self._commands += 1
-        self.history_bytes += ENTRY_BYTES + min(len(command.value), SHOWN)
+        self.history_bytes += ENTRY_BYTES + min(len(command.value), SHOWN_INPUT_CHARACTERS)
         return self._commands - 1
 
     def _begin(self, command: Command) -> int:
         if self._current is None:
             raise InvalidValue("a flow's calls can only be awaited by the flow itself")
-        if len(self._open) >= MAX_OPEN:
-            raise InvalidValue(f"a flow can wait for at most {MAX_OPEN} calls at once: use flow.map")
+        if len(self._open) >= MAX_OPEN_WAITS:
+            raise InvalidValue(f"a flow can wait for at most {MAX_OPEN_WAITS} calls at once: use flow.map")
         self._open[number := self.emit(command)] = self._current
         return number
 
@@ -374,8 +376,10 @@ class Replay:
                 break
             task.calls.append(number)
         self._callers.append((number, known := inf if cancelled else caller.known, since))
-        if self._unanswered and (max(known, self.varied - 1) >= self._unanswered[0] or "random" in vars(self)):
-            self._unanswered = None
+        if self._failed_call_rewind and (
+            max(known, self.varied - 1) >= self._failed_call_rewind[0] or "random" in vars(self)
+        ):
+            self._failed_call_rewind = None
 
     async def signal(self, wait: Command, codec: Codec, kind: str) -> tuple[Any, str]:
         """Wait for the next signal that the codec accepts, and return its value and id. Raises TimeoutError.

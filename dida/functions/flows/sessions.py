@@ -16,11 +16,11 @@ from dida.blobs.references import value_reference
 from dida.functions.flows.replay import Replay
 from dida.protocols.wire.flows import Turn, Turned
 
-MAX_FLOWS = 2000
+MAX_RECENT_FLOWS = 2000
 """How many of the most recently used flows are cached, whatever they wait for."""
-MAX_BYTES = 2**27
+MAX_CACHED_BYTES = 2**27
 """The limit on the total size of the events that the cached flows have received."""
-EXTRA_SECONDS = 600.0
+EXTRA_FLOW_TTL_SECONDS = 600.0
 """How long a flow stays cached once it is no longer recent. It may have moved to another worker."""
 TRIMMED_PER_TURN = 4
 """The most flows that `trim` evicts after one turn. Closing thousands at once would delay other turns."""
@@ -35,7 +35,7 @@ class Sessions:
 
     def __init__(
         self,
-        max_flows: int = MAX_FLOWS,
+        max_flows: int = MAX_RECENT_FLOWS,
         has_room: Callable[[], bool] = lambda: False,
         now: Callable[[], float] = lambda: 0.0,
         may_grow: Callable[[], bool] = lambda: True,
@@ -84,7 +84,7 @@ class Sessions:
             self._demote(next(iter(self._recent)))
         if self._extra and replay.open_calls:  # otherwise this is no turn of a batch
             self._evict_surplus()
-        while self._bytes > MAX_BYTES:
+        while self._bytes > MAX_CACHED_BYTES:
             self._evict_oldest()
         if self._extra:
             self.trim(TRIMMED_PER_TURN)
@@ -107,7 +107,7 @@ class Sessions:
         _, replay = self._kept[run]
         if replay.open_calls and self._has_room():
             del self._recent[run]
-            self._extra[run] = self._now() + EXTRA_SECONDS
+            self._extra[run] = self._now() + EXTRA_FLOW_TTL_SECONDS
         else:
             self._evict_run(run)
 
@@ -117,7 +117,7 @@ class Sessions:
         The newest go first, since in a batch the oldest are needed soonest.
         """
         if self._may_grow():
-            self._fitting_bytes = min(MAX_BYTES, max(self._fitting_bytes, self._bytes))
+            self._fitting_bytes = min(MAX_CACHED_BYTES, max(self._fitting_bytes, self._bytes))
         while self._extra and self._bytes > self._fitting_bytes:
             self._evict_run(next(reversed(self._extra)))
 
@@ -141,4 +141,4 @@ def _size(text: str) -> int:
 
     A blob counts only in part, so that a flow with just one is not replayed for every turn.
     """
-    return len(text) + (min(large.size, MAX_BYTES) // 16 if (large := value_reference(text)) else 0)
+    return len(text) + (min(large.size, MAX_CACHED_BYTES) // 16 if (large := value_reference(text)) else 0)

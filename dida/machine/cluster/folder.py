@@ -27,7 +27,7 @@ REVOKED = "revoked"
 """The name of the file that lists the hashes of revoked keys, one on each line."""
 TOKENS = "tokens"
 """The name of the file of access tokens. Changes that `dida token` makes on a server go into the roster."""
-MAX_SETBACK = 60.0
+MAX_CLOCK_SETBACK_SECONDS = 60.0
 """Certificates are renewed if the clock is more than this many seconds behind their issue time."""
 
 
@@ -57,7 +57,7 @@ class Machine(Struct, frozen=True):
     def is_premature(self, now: float) -> bool:
         """Return True if its certificates were issued in the future."""
         issued = 2 * self.renew_at - self.expires
-        return now < max(issued - MAX_SETBACK, self.valid_from)
+        return now < max(issued - MAX_CLOCK_SETBACK_SECONDS, self.valid_from)
 
     @property
     def own_id(self) -> str:

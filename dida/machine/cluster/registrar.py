@@ -222,7 +222,7 @@ def _certificates(
     if role in WITH_NODES:
         kinds = {id: kind for kind, id, _ in settings.nodes_of(name, role, workers)}
         kinds |= {f"{name}-admin": "admin"} if role == "server" else {f"{name}-pcs": "machine"}
-    lifetime, hosts = timedelta(seconds=settings.lifetime), (name, *authority.LOCAL * (role == "server"))
+    lifetime, hosts = timedelta(seconds=settings.lifetime), (name, *authority.LOOPBACK_HOSTS * (role == "server"))
     return {
         id: authority.certify(folder, Identity(CLUSTER, kind, id), key, now, lifetime, hosts).decode()
         for id, kind in kinds.items()

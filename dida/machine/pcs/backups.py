@@ -33,7 +33,7 @@ from dida.protocols.wire.cluster import MAX_MEMBERS, Roster
 from dida.protocols.wire.messages import Ok
 
 SCHEDULE_STATE = StateFolder(Path()).backup_state.name  # earlier releases export this name
-VISIBLE_FOR = 600.0
+REJOIN_WARNING_SECONDS = 600.0
 """How long the status warns that a machine must rejoin the cluster, in seconds from its last contact."""
 ROSTER_DELAY = 5.0
 """The time allowed for this server to learn of a machine that has joined through another one, in seconds."""
@@ -233,5 +233,5 @@ class BackupPort:
         delay = ROSTER_DELAY if len(machine.settings.servers) > 1 else 0.0
         latest = {name: (key, first, last) for key, (name, first, last) in self._visitors.items()}
         for name, (key, first, last) in sorted(latest.items()):
-            if key not in roster.members and first + delay <= now < last + VISIBLE_FOR:
+            if key not in roster.members and first + delay <= now < last + REJOIN_WARNING_SECONDS:
                 yield f"{name} joined after the backup and must rejoin: run dida invite, and its dida join line there"

@@ -30,11 +30,11 @@ from dida.protocols.wire.servers import ChangeServers, ServerList
 
 MAX_FAILURES = 10
 """Failed attempts to join or renew that one address may make in a row."""
-FORGIVEN_AFTER = 3.0
+FAILURE_EXPIRY_SECONDS = 3.0
 """Seconds after which one failed attempt to join or renew no longer counts against an address."""
 MAX_ADDRESSES = 10_000
 PROBE_TIMEOUT = 2.0
-PRESENT_FOR = 30.0
+PRESENCE_SECONDS = 30.0
 """Seconds for which a worker machine counts as present after it has asked for the roster."""
 
 _log = Logger("dida.pcs.cluster")
@@ -94,7 +94,9 @@ class ClusterPort:
     def other_nodes(self) -> list[tuple[str, str, Address]]:
         """Return the role, id and address of the other servers' nodes, and of the present worker machines' PCSs."""
         machine, active, now = self._machine, self._folder.roster().active(), self._reactor.seconds()
-        self._present = {key: time for key, time in self._present.items() if key in active and now < time + PRESENT_FOR}
+        self._present = {
+            key: time for key, time in self._present.items() if key in active and now < time + PRESENCE_SECONDS
+        }
         members = (
             it
             for key, it in active.items()
@@ -119,15 +121,15 @@ class ClusterPort:
         """Answer `join` or `renew` with certificates. Failed attempts are rate-limited by the client's `host`."""
         server, now = self._server, self._reactor.seconds()
         debt = max(0.0, self._failures.get(host, now) - now)
-        if debt > (MAX_FAILURES - 1) * FORGIVEN_AFTER:
-            raise Unavailable(f"too many failed attempts from {host}: wait {FORGIVEN_AFTER:g} s")
+        if debt > (MAX_FAILURES - 1) * FAILURE_EXPIRY_SECONDS:
+            raise Unavailable(f"too many failed attempts from {host}: wait {FAILURE_EXPIRY_SECONDS:g} s")
         try:
             enrolment = server.renew(request, utc()) if isinstance(request, Renew) else await self._join(request)
         except DidaError as problem:
             if "waiting_for" in problem.object:  # the invitation is valid, and the machine is meant to try again
                 raise
             self._failures.pop(host, None)
-            self._failures[host] = now + debt + FORGIVEN_AFTER
+            self._failures[host] = now + debt + FAILURE_EXPIRY_SECONDS
             if len(self._failures) > MAX_ADDRESSES:
                 self._failures.popitem(last=False)
             _log.warn("refused {host}: {why}", host=host, why=" ".join(problem.words))

@@ -14,7 +14,7 @@ from dida.machine.pcs.messages import NodeEntry
 from dida.protocols.wire.defaults import LATEST
 from dida.protocols.wire.stops import HURRIED, Awaited, StepKind, StopSettings, seconds_for
 
-LOOK_INTERVAL = 0.5
+STATUS_POLL_INTERVAL = 0.5
 """Seconds between two status polls of a worker that is stopping."""
 REPORT_TIME = 5.0
 """Seconds for the outcomes of the last durable steps to reach the scheduler."""

@@ -18,7 +18,7 @@ from dida.protocols.links import OneRequest, ReconnectingClient
 from dida.protocols.tls import endpoint
 from dida.protocols.wire.messages import Ok, Reply, Request, Status, verb_of
 
-MOST = 2**16
+MAX_RESPONSE_BYTES = 2**16
 """The longest response, in bytes."""
 
 
@@ -40,7 +40,7 @@ class GatewayLink:
         if not isinstance(request, Status):
             raise DidaError(UNKNOWN_VERB, verb_of(type(request)), "a gateway speaks HTTP")
         there = endpoint(self._reactor, self._address.host, self._address.port)
-        health = OneRequest(b"GET /healthz HTTP/1.0\r\n\r\n", MOST)
+        health = OneRequest(b"GET /healthz HTTP/1.0\r\n\r\n", MAX_RESPONSE_BYTES)
         try:
             await connectProtocol(there, health)
             _, _, body = (await health.response).partition(b"\r\n\r\n")

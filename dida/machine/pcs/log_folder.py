@@ -16,7 +16,7 @@ from dida.machine.project.files import StateFolder
 KEPT_LOGS = 3
 """How many rotated log files are retained for each node. `NAME.1` is the newest."""
 LOCK = StateFolder(Path()).pcs_lock.name
-MOST = 1000
+MAX_LOG_FOLDERS = 1000
 """The most PCSs that can log under one folder at the same time."""
 
 
@@ -32,7 +32,7 @@ class LogFolder:
 
     def take(self) -> None:
         """Lock the first log folder that no other PCS is using. Raises OSError if it is not writable."""
-        for number in range(1, MOST + 1):
+        for number in range(1, MAX_LOG_FOLDERS + 1):
             path = self._top if number == 1 else os.path.join(self._top, f"pcs-{number}")
             make_directory(path, PRIVATE_DIRECTORY, parents=True)
             lock = open(os.path.join(path, LOCK), "ab", opener=private)  # noqa: SIM115 - held until `release`
@@ -45,7 +45,7 @@ class LogFolder:
             else:
                 self.path, self._lock = path, lock
                 return
-        raise OSError(errno.EBUSY, f"{MOST} PCSs log there")
+        raise OSError(errno.EBUSY, f"{MAX_LOG_FOLDERS} PCSs log there")
 
     def restore(self) -> None:
         """Create the folder and its lock again if they were deleted, unless the parent is gone too."""

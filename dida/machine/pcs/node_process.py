@@ -31,20 +31,20 @@ SLOW_START = 5.0
 """Seconds after which a start or a stop counts as slow."""
 SLOW_PROBE_INTERVAL = 0.25
 """Seconds between two probes of a slow node. It is long, so that answering them does not look like progress."""
-SILENCE = 1.0
+FIRST_OUTPUT_TIMEOUT = 1.0
 """Time after which a starting node is probed though it has printed nothing, in seconds."""
 PROBE_TIMEOUT = 2.0
 """Time-out for one probe, in seconds."""
 REFRESH_INTERVAL = 2.0
 """Seconds between two polls of a gateway's status, which has its problems."""
-STEADY = 60.0
+STABLE_UPTIME_SECONDS = 60.0
 """The uptime after which a node's count of consecutive failures starts again, in seconds."""
-LAST_LOOKS = 4
+IDLE_POLLS_BEFORE_FORCING = 4
 """How many polls in a row must show no unrepeatable steps before a stopping worker is forced to exit.
 
 That gives it time to report the last such step.
 """
-IN_ORDER = ("exit status 0", "signal SIGTERM", "signal SIGINT")
+GRACEFUL_EXITS = ("exit status 0", "signal SIGTERM", "signal SIGINT")
 """The exit statuses and signals that count as a graceful shutdown, and not as a failure."""
 SHUT_DOWN = "Server Shut Down"
 """The last message that twistd logs in a graceful shutdown."""
@@ -101,7 +101,7 @@ class NodeProcess:
         self._process: Child | AdoptedProcess | None = None
         self._ended: list[Deferred[None]] = []
         self._probe: Deferred[None] | None = None
-        self._talks: Deferred[None] = Deferred()
+        self._first_output: Deferred[None] = Deferred()
         self._asked_at: float | None = None
 
     @property
@@ -150,14 +150,14 @@ class NodeProcess:
             self._on_end("while there was no PCS")
             return
         self._process = process
-        self._talks.callback(None)
+        self._first_output.callback(None)
         self._follow()
 
     # --- output and readiness -------------------------------------------------------------------
 
     def _line(self, line: bytes) -> None:
-        if not self._talks.called:
-            self._talks.callback(None)
+        if not self._first_output.called:
+            self._first_output.callback(None)
         self._listener.show(self.entry.id, line)
 
     def _follow(self) -> None:
@@ -190,13 +190,14 @@ class NodeProcess:
                 self.status = (await self.link.ask(Status(), PROBE_TIMEOUT)).object
 
     async def _until_listening(self) -> None:
-        """Wait until the node's port accepts connections. Probing begins at its first output, or after `SILENCE`.
+        """Wait until the node's port accepts connections. Probing begins at its first output, or after
+        `FIRST_OUTPUT_TIMEOUT`.
 
         These steady probes are cheaper than the link's own attempts to connect.
         """
-        if not self._talks.called:
-            self._talks.addTimeout(SILENCE, self.reactor, lambda result, seconds: None)
-        await self._talks
+        if not self._first_output.called:
+            self._first_output.addTimeout(FIRST_OUTPUT_TIMEOUT, self.reactor, lambda result, seconds: None)
+        await self._first_output
         while not await listens(self.reactor, self.address, PROBE_TIMEOUT):
             await self._between_probes()
 
@@ -277,10 +278,10 @@ class NodeProcess:
         """Wait while a worker has steps that cannot run again. Return True if it had any."""
         if not await self._must_finish():
             return False
-        looks_left = LAST_LOOKS
+        looks_left = IDLE_POLLS_BEFORE_FORCING
         while looks_left:
             await deferLater(self.reactor, 1.0)
-            looks_left = LAST_LOOKS if await self._must_finish() else looks_left - 1
+            looks_left = IDLE_POLLS_BEFORE_FORCING if await self._must_finish() else looks_left - 1
         return True
 
     async def _must_finish(self) -> bool:
@@ -329,11 +330,11 @@ class NodeProcess:
         printed = [line for line in self.output.lines if line.strip()]
         self.entry = evolve(self.entry, state="ended", ended=how, line=printed[-1] if printed else "", paused=False)
         is_known = bool(re.fullmatch(r"exit status \d+|signal \w+", how))  # only its parent learns how it ended
-        if not self.entry.asked and not (how in IN_ORDER if is_known else SHUT_DOWN in self.entry.line):
+        if not self.entry.asked and not (how in GRACEFUL_EXITS if is_known else SHUT_DOWN in self.entry.line):
             error = (
                 f": {self.entry.line[-MAX_ERROR:]}" if is_known and how.startswith("exit") and self.entry.line else ""
             )
-            before = self.entry.failures if self.reactor.seconds() - self.since <= STEADY else 0
+            before = self.entry.failures if self.reactor.seconds() - self.since <= STABLE_UPTIME_SECONDS else 0
             self.entry = evolve(self.entry, last_failure=how + error, failures=before + 1)
         else:
             self.entry = evolve(self.entry, last_failure="", failures=0)

@@ -14,7 +14,7 @@ from dida.protocols.clock import until_multiple
 
 BUSY_INTERVAL = 0.05
 """The seconds between two reads while more output is expected."""
-BUSY_FOR = 1.0
+BUSY_PERIOD_SECONDS = 1.0
 """The seconds after the last output for which more is expected."""
 IDLE_INTERVAL = 1.0
 CONSOLE_INTERVAL = 0.25
@@ -46,7 +46,7 @@ class OutputPolling:
     def expect_output(self) -> None:
         """Read often for a while."""
         now = self._reactor.seconds()
-        self._busy_until = now + BUSY_FOR
+        self._busy_until = now + BUSY_PERIOD_SECONDS
         if self._timer is not None and self._timer.getTime() > now + BUSY_INTERVAL:
             self._timer.reset(BUSY_INTERVAL)
 

@@ -9,7 +9,7 @@ from attrs import define
 
 from dida.machine.pcs.messages import NodeEntry
 
-MAX_GAP = 10.0
+MAX_RESTART_GAP_SECONDS = 10.0
 """How many seconds a node other than a worker still counts as restarting while no new process has been started.
 
 They count from the old process's exit. The limit is short because senders wait for such a node, and the command that
@@ -53,5 +53,5 @@ class PlannedRestarts:
         if restart is None or self._now() >= restart.stopped + restart.seconds:
             return False
         if entry.pid == restart.old_pid:
-            return entry.role == "worker" or self._now() < restart.stopped + MAX_GAP
+            return entry.role == "worker" or self._now() < restart.stopped + MAX_RESTART_GAP_SECONDS
         return entry.state == "starting" and not entry.failures

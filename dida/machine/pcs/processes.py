@@ -38,9 +38,9 @@ MAX_OUTPUT_LINE = 4096
 """The longest line of a node's output, in bytes. Longer lines are split or truncated."""
 READ_SIZE = 2**18
 """Size of one read of a node's output, in bytes."""
-READS = 4
+MAX_READS_PER_POLL = 4
 """The most reads of one node's output in a single poll, so that other nodes are read too."""
-MAX_UNSHOWN = 2**24
+MAX_CONSOLE_BACKLOG_BYTES = 2**24
 """The most bytes of output that may wait for a slow console. Further lines are dropped."""
 
 _log = Logger("dida.pcs.processes")
@@ -247,7 +247,7 @@ class OutputFile:
         try:
             data = self._file.read(READ_SIZE)
             if not data:
-                return self._follow(self._file)
+                return self._follow_rotation(self._file)
         except OSError as problem:
             _log.error("cannot read {path}: {problem}", path=self.path, problem=problem.strerror)
             self.close()
@@ -257,18 +257,18 @@ class OutputFile:
 
     def poll(self) -> bool:
         """Read a bounded part of the new output, and return True if there was any."""
-        for reads in range(READS):
+        for reads in range(MAX_READS_PER_POLL):
             if not self.read():
                 return reads > 0
         return True
 
-    def _follow(self, file: BinaryIO) -> bool:
+    def _follow_rotation(self, file: BinaryIO) -> bool:
         """At the end of `file`, switch to its successor, or rewind if it was truncated. Return False if neither
         applies."""
         if os.fstat(file.fileno()).st_size < file.tell():
             file.seek(0)
             return True
-        newer = self._newer(file)
+        newer = self._open_next_file(file)
         if newer is None:
             return False
         rest = file.read(READ_SIZE)
@@ -280,7 +280,7 @@ class OutputFile:
             self._file = newer
         return True
 
-    def _newer(self, file: BinaryIO) -> BinaryIO | None:
+    def _open_next_file(self, file: BinaryIO) -> BinaryIO | None:
         """Open the log file that follows `file` in the rotation, or the newest if `file` was deleted; else return
         None."""
         current = os.fstat(file.fileno())
@@ -328,7 +328,7 @@ class LineWriter:
     The thread takes all waiting lines at once, so it keeps up unless the stream itself blocks.
     """
 
-    def __init__(self, to: BinaryIO, most: int = MAX_UNSHOWN) -> None:
+    def __init__(self, to: BinaryIO, most: int = MAX_CONSOLE_BACKLOG_BYTES) -> None:
         """Start the thread. `most` limits the total size of the waiting lines, in bytes."""
         self._to = to
         self._most = most

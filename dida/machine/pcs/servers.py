@@ -21,7 +21,7 @@ from dida.protocols.wire.servers import CHANGE_TIMEOUT, ChangeServers, ServerLis
 ASK_TIMEOUT = 1.0
 """The initial timeout for a storage node's reply, in seconds. While none answers, it doubles to `MAX_ASK_TIMEOUT`."""
 MAX_ASK_TIMEOUT = 4.0
-ASK_AGAIN = 0.1
+RETRY_PAUSE_SECONDS = 0.1
 NO_MAJORITY = (
     "the servers cannot change while no majority of them is serving: start the others and repeat this command,"
     " or run dida recover if they are lost for good"
@@ -47,7 +47,7 @@ async def change_servers(reactor: Any, folder: MachineFolder, request: ChangeSer
                 request = replace(request, deadline=min(2 * request.deadline, MAX_ASK_TIMEOUT))
             if reactor.seconds() >= ends:
                 break
-            await deferLater(reactor, ASK_AGAIN)
+            await deferLater(reactor, RETRY_PAUSE_SECONDS)
     finally:
         pool.stop()
     if servers is None:

@@ -15,7 +15,7 @@ from twisted.python.failure import Failure
 
 from dida.errors import DidaError
 from dida.machine.pcs.client import stop_error
-from dida.machine.pcs.draining import LOOK_INTERVAL, REPORT_TIME, DrainWatch
+from dida.machine.pcs.draining import REPORT_TIME, STATUS_POLL_INTERVAL, DrainWatch
 from dida.machine.pcs.messages import STOP_DEADLINE, STOP_ORDER, NodeEntry, StopProgress
 from dida.machine.pcs.node_process import PROBE_TIMEOUT
 from dida.machine.pcs.table import Processes
@@ -26,7 +26,7 @@ from dida.protocols.wire.stops import HURRIED, Awaited
 
 MAX_LINES = 2000
 """The most progress messages of a stop that are buffered for the supervisor. The log has all of them."""
-MAX_NAMED = 20
+MAX_LISTED_STEPS = 20
 """The most unfinished steps that the PCS's status lists during a stop."""
 ERROR_LINES = 20
 """How many of a node's last output lines are searched for an error message."""
@@ -78,8 +78,8 @@ class OrderlyStop:
         """Return the `stopping` field of the PCS's status: the steps that the stop waits for. It is empty before a
         stop."""
         steps = [step for watch in self._watches.values() for step in watch.waiting_for]
-        if len(steps) > MAX_NAMED:
-            steps[MAX_NAMED:] = ["and more"]
+        if len(steps) > MAX_LISTED_STEPS:
+            steps[MAX_LISTED_STEPS:] = ["and more"]
         return {"waiting_for": steps} if self._has_begun else {}
 
     def progress(self, seen: int = 0) -> StopProgress:
@@ -125,7 +125,7 @@ class OrderlyStop:
         deadline = self._new_deadline(entry)
         was_hurried = False
         while not deadline.passed(self._now()):
-            await deferLater(self._table.reactor, LOOK_INTERVAL)
+            await deferLater(self._table.reactor, STATUS_POLL_INTERVAL)
             if entry.id not in self._watches:
                 continue
 

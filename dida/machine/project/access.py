@@ -17,14 +17,14 @@ CANNOT_ENFORCE = (
     " AF_NETLINK to the service's RestrictAddressFamilies, exempt loopback from masquerade rules, or set tls = true"
 )
 PENDING_ACCESS = "the rules for local accounts have changed: run dida down and dida up to apply [access] to every port"
-_BY_DEFAULT = AccessTable()
+_IMPLICIT_ACCESS_TABLE = AccessTable()
 """The empty `[access]` table that applies if a project has none, but its `defaults` refuse other accounts."""
 
 
 def access_table(project: Project) -> AccessTable | None:
     """Return the project's effective `[access]` table, or None if the project is open to all accounts."""
     if project.access is None and defaults_of(project.app).other_accounts_are_refused:
-        return _BY_DEFAULT
+        return _IMPLICIT_ACCESS_TABLE
     return project.access
 
 
@@ -34,7 +34,7 @@ def must_identify_accounts(project: Project) -> bool:
     That applies only on Linux, and only if `dida.toml` has an explicit `[access]` table.
     """
     table = project.access
-    if table is None or table is _BY_DEFAULT or EVERYBODY in table.admin:
+    if table is None or table is _IMPLICIT_ACCESS_TABLE or EVERYBODY in table.admin:
         return False
     return sys.platform == "linux" and not overriding_setting(project)
 

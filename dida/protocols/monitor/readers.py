@@ -19,7 +19,7 @@ from dida.protocols.wire.monitor import Event, Monitor
 
 MAX_UNREAD = 10_000
 """The most events that wait for one reader. Beyond that, it misses the oldest."""
-PATIENCE = 60.0
+STALLED_READER_TIMEOUT = 60.0
 """The seconds after which a reader that accepts no events is disconnected."""
 LINES_PER_WRITE = 500
 
@@ -71,7 +71,7 @@ class Reader(ABC):
             self._refuse(refusal)
         elif self.is_ready:
             self._ready_at = now
-        elif now - self._ready_at > PATIENCE:
+        elif now - self._ready_at > STALLED_READER_TIMEOUT:
             self.disconnect()
 
 

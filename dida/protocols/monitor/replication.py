@@ -27,7 +27,7 @@ from dida.protocols.wire import grammar
 from dida.protocols.wire.messages import No, Ok
 from dida.protocols.wire.monitor import COMMIT, GOSSIP, PINGS, VIEWS
 
-MAX_REMEMBERED = 5000
+MAX_REMEMBERED_TRANSACTIONS = 5000
 """The most transactions that are remembered, so that their later messages can be described."""
 
 
@@ -80,7 +80,7 @@ def decisions(committed: Iterable[Record], dropped: Iterable[Record]) -> str:
     return text
 
 
-def _member(reply: Ok | No, name: str) -> Any:
+def _list_field(reply: Ok | No, name: str) -> Any:
     """Return a reply's list field `name` as plain JSON data. On the sending node it still contains structs."""
     return msgspec.to_builtins(reply.object.get(name, []), enc_hook=str)
 
@@ -148,7 +148,7 @@ class Replication:
         return Meaning(PINGS, ["gossip without news"])
 
     def _fetched(self, reply: Ok | No) -> str:
-        ranges = grammar.structure(_member(reply, "ranges"), list[Range])
+        ranges = grammar.structure(_list_field(reply, "ranges"), list[Range])
         return f"ok, {self._updates(ranges) or 'no news'}"
 
     # --- two-phase commit -----------------------------------------------------------------------
@@ -179,13 +179,13 @@ class Replication:
     def _first_phase(self, home: str, wanted: Wanted) -> str:
         update = _update(wanted.record) if wanted.record is not None else ""
         self._shown[home, wanted.txn] = update
-        if len(self._shown) > MAX_REMEMBERED:
+        if len(self._shown) > MAX_REMEMBERED_TRANSACTIONS:
             self._shown.popitem(last=False)
         return f"prepare #{wanted.txn}: {update}" if update else f"lock #{wanted.txn}: {_keys(wanted.keys)}"
 
     def _votes(self, message: Prepare, reply: Ok | No) -> str:
         votes: dict[str, list[int]] = {}
-        for wanted, grant in zip(message.keys, _member(reply, "grants"), strict=False):
+        for wanted, grant in zip(message.keys, _list_field(reply, "grants"), strict=False):
             if (message.sender, wanted.txn) in self._shown:
                 votes.setdefault(_vote(wanted, grant), []).append(wanted.txn)
         return "; ".join(vote.format(_numbers(txns)) for vote, txns in votes.items()) or outcome(reply)
@@ -207,7 +207,7 @@ class Replication:
         return Meaning(VIEWS, [line], self._prepared)
 
     def _prepared(self, reply: Ok | No) -> str:
-        prepared = [f"{self._names.of_incarnation(home)}'s #{txn}" for home, txn, _ in _member(reply, "prepared")]
+        prepared = [f"{self._names.of_incarnation(home)}'s #{txn}" for home, txn, _ in _list_field(reply, "prepared")]
         return f"I have prepared {listed(prepared) or 'nothing'}"
 
     def _level(self, message: Level) -> Meaning:

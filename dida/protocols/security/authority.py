@@ -41,18 +41,18 @@ from dida.protocols.security.identity import Identity, cluster_in
 CA = "ca"
 """The base name of the CA's own certificate and key files."""
 AUTHORITY_DAYS = 3650
-LONG_AGO = datetime(2015, 1, 1, tzinfo=UTC)
+CA_VALID_FROM = datetime(2015, 1, 1, tzinfo=UTC)
 """The start of every new CA's validity. A CA is never renewed, so it must survive a wrong clock at its creation."""
-DAYS = 365
+CERTIFICATE_DAYS = 365
 """The default lifetime of a certificate, in days."""
-CLOCKS_DIFFER = timedelta(hours=1)
+CLOCK_SKEW_ALLOWANCE = timedelta(hours=1)
 """How far a new certificate's validity is backdated, to allow for clock skew."""
-LOCAL = ("localhost", "127.0.0.1", "::1")
+LOOPBACK_HOSTS = ("localhost", "127.0.0.1", "::1")
 """The default hosts in a node's certificate, by which only this machine can reach the node."""
 _TOKEN_URI = "dida-token:"  # noqa: S105 - a URI scheme
 _EDWARDS = (ed25519.Ed25519PrivateKey, ed448.Ed448PrivateKey)
 """The types of keys that sign without a separate hash algorithm."""
-RULES = x509.KeyUsage(
+CERTIFICATE_KEY_USAGE = x509.KeyUsage(
     digital_signature=True,
     content_commitment=False,
     key_encipherment=False,
@@ -94,8 +94,8 @@ def create(folder: Path, cluster: str, now: datetime, key: ec.EllipticCurvePriva
     sync_parents(folder)
     key = key or ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"DIDA cluster {cluster}"[:64])])
-    lifetime = max(now, LONG_AGO + timedelta(AUTHORITY_DAYS)) - LONG_AGO + timedelta(AUTHORITY_DAYS)
-    builder = _builder(name, name, key.public_key(), LONG_AGO, lifetime).add_extension(
+    lifetime = max(now, CA_VALID_FROM + timedelta(AUTHORITY_DAYS)) - CA_VALID_FROM + timedelta(AUTHORITY_DAYS)
+    builder = _builder(name, name, key.public_key(), CA_VALID_FROM, lifetime).add_extension(
         x509.BasicConstraints(True, 0), critical=True
     )
     usage = x509.KeyUsage(False, False, False, False, False, True, True, False, False)
@@ -106,7 +106,9 @@ def create(folder: Path, cluster: str, now: datetime, key: ec.EllipticCurvePriva
     return folder / f"{CA}.pem"
 
 
-def issue(folder: Path, identity: Identity, now: datetime, hosts: Iterable[str] = (), days: int = DAYS) -> Path:
+def issue(
+    folder: Path, identity: Identity, now: datetime, hosts: Iterable[str] = (), days: int = CERTIFICATE_DAYS
+) -> Path:
     """Issue a certificate with a new key, replacing any older one, and return its path.
 
     `hosts` are the names and addresses at which others reach a node, by default only those of localhost. Raises
@@ -142,12 +144,12 @@ def certify(
     if token_tag:
         names.append(x509.UniformResourceIdentifier(_TOKEN_URI + token_tag))
     if identity.is_node:
-        names += [_host(host) for host in dict.fromkeys(hosts or LOCAL)]
+        names += [_host(host) for host in dict.fromkeys(hosts or LOOPBACK_HOSTS)]
     uses = [ExtendedKeyUsageOID.CLIENT_AUTH, *([ExtendedKeyUsageOID.SERVER_AUTH] if identity.is_node else [])]
     certificate = (
         _builder(name, authority.subject, key, now, lifetime)
         .add_extension(x509.BasicConstraints(False, None), critical=True)
-        .add_extension(RULES, critical=True)
+        .add_extension(CERTIFICATE_KEY_USAGE, critical=True)
         .add_extension(x509.ExtendedKeyUsage(uses), critical=False)
         .add_extension(x509.SubjectAlternativeName(names), critical=False)
         .add_extension(_key_identifier(authority), critical=False)
@@ -172,7 +174,7 @@ def key_hash(key: Any) -> str:
     return sha256(key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)).hexdigest()[:32]
 
 
-def renew(folder: Path, id: str, now: datetime, days: int = DAYS) -> Path:
+def renew(folder: Path, id: str, now: datetime, days: int = CERTIFICATE_DAYS) -> Path:
     """Issue the certificate of `id` again, with a new key, for the same identity and hosts."""
     path = folder / f"{id}.pem"
     known = look(path)
@@ -305,7 +307,7 @@ def _builder(
         .issuer_name(issuer)
         .public_key(key)
         .serial_number(x509.random_serial_number())
-        .not_valid_before(now - CLOCKS_DIFFER)
+        .not_valid_before(now - CLOCK_SKEW_ALLOWANCE)
         .not_valid_after(now + lifetime)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key), critical=False)
     )

@@ -53,7 +53,7 @@ class Access(Struct):
         """Fetch the CA certificate that the token pins from a node, unless it is known. Raises OSError and
         Forbidden."""
         if pin := self.pin:
-            context = _insistent()
+            context = _verifying_context()
             context.load_verify_locations(cadata=fetch_authority(address, pin, timeout, handshake))
             self.cluster = _cluster_of(context)
             self.context = context
@@ -63,7 +63,7 @@ class Access(Struct):
     def pinned(cls, token: str) -> Access:
         """Return the settings for connecting with only a token. A token that pins no CA is dropped, and TLS is off."""
         pin = pin_in(token)
-        return cls(_insistent(), token, pin=pin) if pin else cls()
+        return cls(_verifying_context(), token, pin=pin) if pin else cls()
 
     def current(self) -> ssl.SSLContext | None:
         """Return the context for a new connection, reloaded if its files have changed."""
@@ -93,7 +93,7 @@ class Access(Struct):
         empty."""
         if not authority:
             return cls()
-        context = _insistent()
+        context = _verifying_context()
         context.load_verify_locations(cadata=authority)
         return cls(context, cluster=cluster or None)
 
@@ -102,7 +102,7 @@ class Access(Struct):
         """Return settings for TLS without verification, to ask a server that is not trusted yet for public data."""
         import ssl
 
-        context = _insistent()
+        context = _verifying_context()
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
         return cls(context)
 
@@ -155,7 +155,7 @@ def _stamp(where: Path) -> tuple[object, ...]:
     return tuple(found)
 
 
-def _insistent() -> ssl.SSLContext:
+def _verifying_context() -> ssl.SSLContext:
     import ssl  # which takes some milliseconds, and few need
 
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -176,7 +176,7 @@ def _context(where: Path) -> ssl.SSLContext:
         raise encrypted(where.with_suffix(".key"))
 
     folder = where if where.is_dir() else where.parent
-    context = _insistent()
+    context = _verifying_context()
     try:
         context.load_verify_locations(folder / "ca.pem")
         if where not in (folder, folder / "ca.pem"):

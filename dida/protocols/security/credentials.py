@@ -48,7 +48,7 @@ class Credentials:
         """An optional certificate for a public host name, presented to clients that ask for that name by SNI."""
         self._server: SSL.Context | None = None
         self._trusted = Watched(folder / f"{CA}.pem", self._take_authorities)
-        self._chain = self._trusted if name is None else Watched(folder / f"{name}.pem", self._take)
+        self._chain = self._trusted if name is None else Watched(folder / f"{name}.pem", self._load_chain)
         listed = folder / "revoked"  # only the machines of a cluster have it
         self._revoked = Watched(listed, lambda text: frozenset(text.decode().split())) if listed.exists() else None
 
@@ -57,7 +57,7 @@ class Credentials:
         self._server = None
         return authorities
 
-    def _take(self, text: bytes) -> list[x509.Certificate]:
+    def _load_chain(self, text: bytes) -> list[x509.Certificate]:
         """Load and validate this process's certificate chain and key. The next connection then builds a new SSL
         context."""
         stem = f"{self.folder / str(self.name)}"

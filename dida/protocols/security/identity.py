@@ -6,7 +6,7 @@ from urllib.parse import quote, unquote, urlsplit
 
 from msgspec import Struct
 
-from dida.base.permissions import EVERYTHING, OF_PEOPLE, Permission, granted
+from dida.base.permissions import EVERYTHING, USER_ROLES, Permission, granted
 from dida.errors import UserError
 
 NODES = {
@@ -19,7 +19,7 @@ NODES = {
     "puppetmaster": EVERYTHING,
 }
 """What each kind of node may do."""
-PEOPLE = {str(each): granted(each) for each in OF_PEOPLE}
+PEOPLE = {str(each): granted(each) for each in USER_ROLES}
 """The permissions of each role that the certificate of a person or a program can have."""
 KINDS = NODES | PEOPLE
 

@@ -13,7 +13,7 @@ from dida.errors import UserError, shown
 from dida.protocols.security.authority import load_all, load_key
 from dida.protocols.security.files import Watched
 
-NOTICE = 14 * 86_400.0
+EXPIRY_WARNING_SECONDS = 14 * 86_400.0
 """How many seconds before a certificate expires a warning is shown, but at most a fifth of its lifetime."""
 
 
@@ -40,7 +40,7 @@ class PublicCertificate:
         found = [f"the new {what} is not used: {self.files.problem}"] if self.files.problem else []
         if now < begins.timestamp():
             found.append(f"the {what} is not valid until {begins:%Y-%m-%d %H:%M} UTC: check the clock")
-        elif left < min(NOTICE, (ends - begins).total_seconds() / 5):
+        elif left < min(EXPIRY_WARNING_SECONDS, (ends - begins).total_seconds() / 5):
             found.append(f"the {what} {'expires' if left > 0 else 'expired'} on {ends:%Y-%m-%d}: renew it")
         return found
 

@@ -17,7 +17,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from dida.errors import UserError
 from dida.protocols.security.pinning import SECRET_PREFIX, pin_of_key, pinned_token, to_text
 from dida.protocols.security.proofs import digest_of
-from dida.protocols.security.tokens import BYTES, Token
+from dida.protocols.security.tokens import TOKEN_RANDOM_BYTES, Token
 
 VARIABLE = "DIDA_SERVER_SECRET"
 FIRST_ROLES = ("worker", "runner", "admin")
@@ -37,7 +37,7 @@ class ServerSecret:
     @classmethod
     def generate(cls) -> ServerSecret:
         """Return a new random secret."""
-        return cls(SECRET_PREFIX + to_text(os.urandom(BYTES)))
+        return cls(SECRET_PREFIX + to_text(os.urandom(TOKEN_RANDOM_BYTES)))
 
     def derive(self, purpose: str) -> bytes:
         """Derive a 32-byte key for `purpose`. It reveals neither the secret nor the key for any other purpose."""

@@ -16,14 +16,14 @@ from secrets import token_bytes
 from attrs import frozen
 
 from dida.base.addresses import is_transient
-from dida.base.permissions import OF_PEOPLE, Permission, granted
+from dida.base.permissions import USER_ROLES, Permission, granted
 from dida.base.text import without_bom
 from dida.errors import UserError
 from dida.protocols.security.files import Watched, alone_in, write
 from dida.protocols.security.pinning import pinned_token, to_text
 from dida.protocols.security.proofs import digest_of, proof_for, tag_of
 
-BYTES = 32
+TOKEN_RANDOM_BYTES = 32
 """The number of random bytes in a token."""
 MAX_TOKEN = 200
 """The maximum length of a token, in characters. Longer ones are rejected without a lookup."""
@@ -31,7 +31,7 @@ NEVER = "never"
 """The expiry date of a token that does not expire."""
 WORKER = "worker"
 """The role that has the permission `runner`, and can also be exchanged for a worker's certificate."""
-ROLES = (*map(str, OF_PEOPLE), WORKER)
+ROLES = (*map(str, USER_ROLES), WORKER)
 _DAY = re.compile(r"\d{4}-\d\d-\d\d")
 
 
@@ -166,7 +166,7 @@ def new(path: Path, permission: str, name: str, until: str = NEVER, pin: str = "
     """
     if not re.fullmatch(r"[\w.@-]{1,100}", name):
         raise UserError(f"invalid name {name!r}: letters, digits and . @ _ - only")
-    random = token_bytes(BYTES)
+    random = token_bytes(TOKEN_RANDOM_BYTES)
     secret = pinned_token(pin, random) if pin else to_text(random)
     with alone_in(path.absolute().parent):
         known = entries(path)

@@ -6,7 +6,7 @@ import os
 
 from dida.errors import UserError
 
-MAX_BYTES = 4096
+MAX_SECRET_FILE_BYTES = 4096
 SECRETS_FILE = "dida.env"
 """The usual name of the file that holds the output of `dida secrets`."""
 SECRETS = ("DIDA_BACKUP_PASSPHRASE", "DIDA_JOIN_TOKEN", "DIDA_SERVER_SECRET", "DIDA_TOKEN")
@@ -20,7 +20,7 @@ def secret_from(name: str) -> str:
         return value
     try:
         with open(path, "rb") as file:
-            content = file.read(MAX_BYTES + 1)
+            content = file.read(MAX_SECRET_FILE_BYTES + 1)
     except OSError as problem:
         if value:  # an entrypoint may have read the file, and then dropped its privileges
             return value
@@ -32,7 +32,7 @@ def secret_from(name: str) -> str:
         return value
     if value:
         raise UserError(f"both {name} and {name}_FILE are set, to different secrets: unset one of them")
-    if not in_file or "\n" in in_file or len(content) > MAX_BYTES:
+    if not in_file or "\n" in in_file or len(content) > MAX_SECRET_FILE_BYTES:
         raise UserError(f"{path}, which {name}_FILE names, must contain only the secret, on one line")
     return in_file
 

@@ -15,9 +15,9 @@ import msgspec
 from dida.base import decoding
 from dida.errors import BadRequest
 from dida.protocols.wire.app import APP, APP_FILE, App
-from dida.protocols.wire.deployments import MAX_BUNDLE, PART
+from dida.protocols.wire.deployments import MAX_BUNDLE, PART_BYTES
 
-MAX_UNPACKED = 50 * 2**20
+MAX_UNPACKED_BYTES = 50 * 2**20
 MAX_FILES = 5000
 
 
@@ -28,7 +28,7 @@ def version_of(bundle: bytes) -> str:
 
 def parts_of(bundle: bytes) -> list[bytes]:
     """Cut a bundle into the parts in which it is sent and stored."""
-    return [bundle[start : start + PART] for start in range(0, len(bundle), PART)]
+    return [bundle[start : start + PART_BYTES] for start in range(0, len(bundle), PART_BYTES)]
 
 
 def check_sizes(sizes: Mapping[str, int], packed: int = 0) -> None:
@@ -38,8 +38,8 @@ def check_sizes(sizes: Mapping[str, int], packed: int = 0) -> None:
     if len(sizes) > MAX_FILES:
         crowded = Counter("/".join(name.split("/")[:-1][:2]) for name in sizes).most_common(1)[0][0]
         limit, culprit, advice = f"{MAX_FILES} files", f"those in {crowded or '.'}", "deploy only the operators' folder"
-    elif packed > MAX_BUNDLE or sum(sizes.values()) > MAX_UNPACKED:
-        limit = f"{MAX_BUNDLE >> 20} MiB compressed, {MAX_UNPACKED >> 20} MiB unpacked"
+    elif packed > MAX_BUNDLE or sum(sizes.values()) > MAX_UNPACKED_BYTES:
+        limit = f"{MAX_BUNDLE >> 20} MiB compressed, {MAX_UNPACKED_BYTES >> 20} MiB unpacked"
         culprit = max(sizes, key=sizes.__getitem__)
         advice = f"move big files such as {culprit} out of the folder"
     else:

@@ -63,7 +63,7 @@ RECOVERY_DELAY = 1.0
 """The seconds from the loss of a worker until other workers take over its steps."""
 HOP_TIMEOUT = 5.0
 """The seconds that a worker or scheduler waits for the reply to a short request, such as `execute`."""
-MAX_AGO = 86_400.0
+MAX_REPORT_AGE_SECONDS = 86_400.0
 """The cap on the age that a delayed report states (`ago`), in seconds."""
 TRANSIENT = (errors.UNAVAILABLE, errors.TIMED_OUT, errors.UNKNOWN_VERB)
 """The error codes after which a request may succeed on another worker, or later on the same one."""
@@ -549,10 +549,10 @@ class Adopt(Request, frozen=True, kw_only=True):
 def aged(report: Request, ago: float) -> Request:
     """Return a report with `ago` seconds added to its age. Reports carry ages, since machines' clocks differ."""
     if isinstance(report, Adopt):
-        report = replace(report, late=round(min(report.late + ago, MAX_AGO), 3))
+        report = replace(report, late=round(min(report.late + ago, MAX_REPORT_AGE_SECONDS), 3))
     elif not isinstance(report, (Completed, Ended, Failed)):
         return report
-    return replace(report, ago=round(min(report.ago + ago, MAX_AGO) * 1e3) / 1e3)
+    return replace(report, ago=round(min(report.ago + ago, MAX_REPORT_AGE_SECONDS) * 1e3) / 1e3)
 
 
 def adoption(report: Request, request: Execute, ago: float) -> Adopt:

@@ -13,14 +13,14 @@ from msgspec import Meta
 from dida.base.permissions import Permission
 from dida.protocols.wire.messages import Name, Request
 
-MAX_JSON = 250_000
+MAX_JSON_CHARACTERS = 250_000
 """The most characters of a command's arguments, and of one worker's reply."""
 MAX_WAIT = 1.0
 """The most seconds for which one request waits for replies. Its sender then asks again."""
 STACK_TIMEOUT = 2.0
 """The seconds for which a worker waits for a runner process to report a task's stack."""
 
-Json = Annotated[str, Meta(max_length=MAX_JSON)]
+Json = Annotated[str, Meta(max_length=MAX_JSON_CHARACTERS)]
 Wait = Annotated[float, Meta(ge=0, le=MAX_WAIT)]
 WorkerIds = Annotated[tuple[Name, ...], Meta(max_length=1000)]
 

@@ -9,7 +9,7 @@ from msgspec import Meta, Struct
 from dida.base.permissions import Permission
 from dida.protocols.wire.messages import Request
 
-LIFETIME = 30
+CUT_LIFETIME_SECONDS = 30
 """The seconds after which a simulated partition heals unless it is renewed."""
 
 
@@ -20,7 +20,9 @@ class Cut(Request, frozen=True):
     """
 
     usage: ClassVar[str] = "cut [NODE…]"
-    about: ClassVar[str] = f"hold this node's connections to each ID=URL for {LIFETIME} s, or until you disconnect"
+    about: ClassVar[str] = (
+        f"hold this node's connections to each ID=URL for {CUT_LIFETIME_SECONDS} s, or until you disconnect"
+    )
     permission: ClassVar[Permission] = Permission.ADMIN
     of_connection: ClassVar[bool] = True
     strict: ClassVar[bool] = True

@@ -20,9 +20,9 @@ from dida.protocols.wire.runs import ClientId
 from dida.protocols.wire.specs import Specs, SpecTables, merged, tables_of
 
 MAX_BUNDLE = 10 * 2**20
-PART = 64 * 1024
+PART_BYTES = 64 * 1024
 """The maximum size of one uploaded or downloaded part of a bundle, in bytes."""
-MAX_PARTS = MAX_BUNDLE // PART
+MAX_PARTS = MAX_BUNDLE // PART_BYTES
 MAX_WARNINGS = 10
 """The most warnings that `dida deploy` and `dida up` print about an application."""
 MAX_WARNING_LENGTH = 1000
@@ -30,7 +30,7 @@ DEPLOY_TIMEOUT = 90.0
 """Seconds for the workers to fetch and import a bundle."""
 MAX_INSTALL_TIMEOUT = 14_400.0
 """The most seconds that a worker may take to install requirements."""
-INSTALL_POLL = 0.5
+INSTALL_POLL_SECONDS = 0.5
 """Seconds between two polls for the progress of installing requirements."""
 LOOPBACK_ONLY = "without TLS, code can be deployed over loopback only: connect to localhost, or set up TLS (dida ca)"
 NOT_PRIVATE = "not_private"

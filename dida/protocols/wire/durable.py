@@ -35,7 +35,7 @@ NO_RUNS_ON_DEMAND = "the scheduler is too old to run a schedule on demand: upgra
 Stage = Literal["active", "reserved", "scheduled"]
 """Whether a task is executing (active), queued (reserved) or delayed (scheduled)."""
 MAX_REVOKED_AT_ONCE = 1000
-MAX_SIGNAL = 100_000
+MAX_SIGNAL_CHARACTERS = 100_000
 """The most characters of a signal's value."""
 UNMET = "unmet"
 """The word in the reply to a conditional change whose condition was not met."""
@@ -183,7 +183,7 @@ class Signal(Request, frozen=True):
     permission: ClassVar[Permission] = Permission.RUNNER
     run: Name
     name: Name
-    value: Annotated[str, Meta(max_length=MAX_SIGNAL)]
+    value: Annotated[str, Meta(max_length=MAX_SIGNAL_CHARACTERS)]
     id: ClientId = ""
     """A client-chosen id that makes the request safe to repeat."""
 

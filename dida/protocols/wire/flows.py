@@ -29,11 +29,11 @@ context, and signals are read in the order of their arrival.
 PAGE_ITEMS, PAGE_BYTES = 1000, 200_000
 PAGE_BLOB_BYTES = 2**26
 """The approximate limit on the bytes of blobs that a worker must fetch for one page of events."""
-MAX_BYTES = 2**26
+MAX_HISTORY_BYTES = 2**26
 """The maximum size of a flow's history, in bytes."""
 ENTRY_BYTES = 200
-"""The overhead in bytes that each event and command adds towards `MAX_BYTES`, besides its value."""
-SHOWN = 60
+"""The overhead in bytes that each event and command adds towards `MAX_HISTORY_BYTES`, besides its value."""
+SHOWN_INPUT_CHARACTERS = 60
 """How many characters of a call's input a flow's history stores. A longer input is truncated, and a hash is added."""
 INLINE = "inline"
 """The `name` with which release 0.3 marked the result event of a call that has no run of its own."""

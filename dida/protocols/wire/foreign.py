@@ -43,7 +43,7 @@ def is_request(line: bytes) -> bool:
 
 def is_header(line: bytes) -> bool:
     """Return True if the line begins with a word that ends in a colon, as headers do."""
-    return _first(line).endswith(b":")
+    return _first_word(line).endswith(b":")
 
 
 def is_foreign(line: bytes, verbs: Container[str]) -> bool:
@@ -51,10 +51,10 @@ def is_foreign(line: bytes, verbs: Container[str]) -> bool:
 
     The node must not reply to it, nor process anything after it.
     """
-    return (is_request(line) or is_header(line)) and _first(line).decode(errors="replace") not in verbs
+    return (is_request(line) or is_header(line)) and _first_word(line).decode(errors="replace") not in verbs
 
 
-def _first(line: bytes) -> bytes:
+def _first_word(line: bytes) -> bytes:
     """Return the first word of a line, skipping its `#tag`."""
     words = line.split(None, 2)
     if len(words) > 1 and words[0].startswith(b"#"):

@@ -43,10 +43,11 @@ MAX_WORDS = 2000
 """The most words in a line, including the verb. No request needs that many."""
 _MANY_WORDS = f"more than {MAX_WORDS} words: no verb takes as many"
 _QUOTE_JSON = "if the JSON is a value, quote it: put it in double quotes, with a backslash before each quote inside"
-MAX_UNCOUNTED = 2**16
+MAX_UNCHECKED_LINE_BYTES = 2**16
 """The line length in bytes up to which the JSON object is parsed without checking `MAX_PARTS`."""
 MAX_PARTS = 40_000
-"""The most strings, commas, colons and brackets in the object of a client's line that is longer than `MAX_UNCOUNTED`.
+"""The most strings, commas, colons and brackets in the object of a client's line that is longer than
+`MAX_UNCHECKED_LINE_BYTES`.
 
 This bounds memory, since even a small field takes a hundred bytes once it is parsed.
 """
@@ -57,7 +58,7 @@ _PART = re.compile(rb'"(?:[^"\\]++|\\.)*+"?|[:,\[{]', re.DOTALL)
 Like `_BEGIN`, it lets an unclosed string run to the end of the line, since searching again from each of its quotes
 would take too long.
 """
-MAX_TYPED = 4096
+MAX_TYPED_LINE_BYTES = 4096
 """The longest line, in bytes, in which terminal editing keys such as backspace are still applied."""
 MAX_IGNORED = 100
 """The most ignored fields that one reply names."""
@@ -71,11 +72,11 @@ _CONTROL = re.compile(r"[\x00-\x08\x0a-\x1f\x7f-\x9f]")
 _NOT_IN_STRINGS = re.compile(r"[\x00-\x1f]")
 """Characters that JSON requires to be escaped."""
 _BARE = re.compile(r'[^#\s"\{\[\x00-\x1f\x7f-\x9f][^\s"\{\[\x00-\x1f\x7f-\x9f]*')
-_SPELLED_CHARACTERS = "".join(map(chr, (*range(0x7F, 0xA0), 0x2028, 0x2029)))
+_ESCAPED_CHARACTERS = "".join(map(chr, (*range(0x7F, 0xA0), 0x2028, 0x2029)))
 """The characters that JSON allows unescaped, but that are escaped in a line."""
-_SPELLED = re.compile(f"[{_SPELLED_CHARACTERS}]")
+_NEEDS_ESCAPE = re.compile(f"[{_ESCAPED_CHARACTERS}]")
 _SHORT_WORD = 500
-"""The word length above which searching for each of `_SPELLED_CHARACTERS` is quicker than the regular expression."""
+"""The word length above which searching for each of `_ESCAPED_CHARACTERS` is quicker than the regular expression."""
 _NOT_SEPARATORS = bytes(set(range(256)) - set(b",:[{"))
 _TAGGED = re.compile(r"[ \t]*#([^\s\x00-\x1f\x7f-\x9f]{1,64})(?=[ \t]|\Z)")
 
@@ -144,7 +145,7 @@ class LineBuffer:
         return len(line) > self.limit
 
 
-def _say(value: Any) -> Any:
+def _encode_custom_type(value: Any) -> Any:
     """Encode a type that msgspec does not know (its `enc_hook`)."""
     if isinstance(value, Version):
         return str(value)
@@ -160,8 +161,8 @@ def _read(kind: type, value: Any) -> Any:
     raise ValueError(f"expected a {kind.__name__.lower()}")
 
 
-_json = msgspec.json.Encoder(enc_hook=_say).encode
-_json_lines = msgspec.json.Encoder(enc_hook=_say).encode_lines
+_json = msgspec.json.Encoder(enc_hook=_encode_custom_type).encode
+_json_lines = msgspec.json.Encoder(enc_hook=_encode_custom_type).encode_lines
 
 
 def quote(word: str) -> str:
@@ -169,9 +170,9 @@ def quote(word: str) -> str:
     if word.isalnum() or _BARE.fullmatch(word):
         return word
     quoted = _json(word).decode()
-    if len(word) > _SHORT_WORD and not any(each in word for each in _SPELLED_CHARACTERS):
+    if len(word) > _SHORT_WORD and not any(each in word for each in _ESCAPED_CHARACTERS):
         return quoted
-    return _SPELLED.sub(lambda m: f"\\u{ord(m[0]):04x}", quoted)
+    return _NEEDS_ESCAPE.sub(lambda m: f"\\u{ord(m[0]):04x}", quoted)
 
 
 def tag_of(line: bytes) -> str | None:
@@ -318,7 +319,7 @@ _ERASE = "\x08\x7f"
 
 def as_meant(line: bytes) -> bytes:
     """Return a typed line without the characters that were deleted, and without the control keys pressed before it."""
-    if len(line) > MAX_TYPED:
+    if len(line) > MAX_TYPED_LINE_BYTES:
         return line
     text = line.decode(errors="surrogateescape").lstrip(_STRAY_KEYS)
     if not any(erase in text for erase in _ERASE):
@@ -349,7 +350,7 @@ def decode(
                 return (match[1].decode() if match[1] is not None else None), decoder.decode(line[match.end() :])
             except (ValueError, RecursionError):
                 pass  # the error is described below
-    if len(line) > MAX_UNCOUNTED and _has_many_parts(line):
+    if len(line) > MAX_UNCHECKED_LINE_BYTES and _has_many_parts(line):
         raise BadRequest(f"the object has more than {MAX_PARTS} parts: send less")
     try:
         tag, words, members = _split(line)
@@ -390,7 +391,7 @@ def decode(
         members.update(zip(form.words, words[1:], strict=False))
         return tag, msgspec.convert(members, kind, strict=False, dec_hook=_read)  # noqa: TID251 - prepared by _decoder
     except ValueError as problem:
-        raise BadRequest(f"{_path(problem, form)}; expected: {form.usage}") from None
+        raise BadRequest(f"{_validation_error_text(problem, form)}; expected: {form.usage}") from None
 
 
 def decode_wordless(verb: str, members: msgspec.Raw, vocabulary: Mapping[str, type[Request]]) -> Request:
@@ -437,7 +438,7 @@ def _decoder_of(kind: type[Request]) -> msgspec.json.Decoder[Request] | None:
 _decoder = cast("Callable[[type[Request]], msgspec.json.Decoder[Request] | None]", cache(_decoder_of))
 
 
-def _path(problem: Exception, form: Form) -> str:
+def _validation_error_text(problem: Exception, form: Form) -> str:
     """Return msgspec's error text, with the field named as in the usage line."""
     text, _, where = str(problem).partition(" - at `")
     attribute = where.rpartition("$")[2].strip("`.")
@@ -585,4 +586,4 @@ def structure(
 
 def unstructure(value: Any) -> Any:
     """Return an attrs object (or Struct) as plain dicts, lists and words, ready for a reply's object."""
-    return msgspec.to_builtins(value, enc_hook=_say)
+    return msgspec.to_builtins(value, enc_hook=_encode_custom_type)

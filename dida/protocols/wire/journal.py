@@ -48,17 +48,17 @@ ONCE_HINT = (
 )
 MAX_CALLS = 1_000_000
 """The most storage calls of one step of a run."""
-LONG = 4096
+HASHED_VALUE_LENGTH = 4096
 """The length in characters from which the journal stores only a value's hash."""
-LONG_KEY = 64 * 1024
+HASHED_KEY_LENGTH = 64 * 1024
 """The length in characters from which the journal stores only a key's beginning and hash."""
-MAX_NOTED = 64 * 1024
+MAX_CARRIED_BYTES = 64 * 1024
 """The approximate limit on the bytes of entries that one update or `note` request carries."""
-MAX_VALUES = 4 * 2**20
+MAX_BYTES_WITH_VALUES = 4 * 2**20
 """The size of a run's journal, in bytes, above which new entries have hashes instead of values."""
-MAX_JOURNAL = 8 * 2**20
+MAX_JOURNAL_BYTES = 8 * 2**20
 """The size of a run's journal, in bytes, above which further reads, refusals and errors are not recorded."""
-TOO_MUCH = "it read more than its journal can hold"
+JOURNAL_OVERFLOW = "it read more than its journal can hold"
 CALLS = {
     "r": "read",
     "w": "write",
@@ -71,7 +71,7 @@ CALLS = {
 """The name of the storage call for each one-letter verb."""
 SWAPS = "cvad"
 """The verbs of the conditional updates, which the storage may refuse."""
-HOW = {"w": "written", "d": "deleted"}
+ACCESS_BY_VERB = {"w": "written", "d": "deleted"}
 """The `Access.how` of each update verb, where it is not `updated`."""
 
 Entry = Sequence[Any]
@@ -206,7 +206,7 @@ class History:
         entries = {**self._known, **self._memory}
         last = max((number for number, kept in entries.items() if kept.entry[0] == "u"), default=-1)
         if any(number <= last and kept.entry[0] == "!" for number, kept in entries.items()):
-            raise Hole(TOO_MUCH)
+            raise Hole(JOURNAL_OVERFLOW)
         self._known = {number: kept for number, kept in entries.items() if number <= last or _ends_a_step(kept.entry)}
         self._memory = {}
         self._made = 0
@@ -265,7 +265,7 @@ class History:
         was, key = _verb_of(entry), entry[2]
         if entry[0] == "n" and call.verb in SWAPS:
             was = call.verb
-        if (was, key) != (call.verb, _named(call.key)):
+        if (was, key) != (call.verb, _stored_key(call.key)):
             raise self._differs(f"call {self._made} was {_shown(was, key)}, now it is {_shown(call.verb, call.key)}")
         if entry[0] == "u" and entry[5] != call.digest:
             raise self._differs(f"call {self._made} was {_shown(was, key)}, now it has another value")
@@ -290,7 +290,9 @@ class History:
             encoded([*call.carries, Kept(("o", call.number, *call.outcome))] if call.outcome else call.carries),
         )
 
-    def note(self, shard: int, room: int = MAX_NOTED, most: int = MAX_NOTED) -> tuple[Journal, list[Kept]] | None:
+    def note(
+        self, shard: int, room: int = MAX_CARRIED_BYTES, most: int = MAX_CARRIED_BYTES
+    ) -> tuple[Journal, list[Kept]] | None:
         """Return a batch of entries to send to a shard ahead of its next update, or None if all fit in the update.
 
         `room` and `most` are the approximate bytes of entries that fit in the update and in the batch.
@@ -298,7 +300,7 @@ class History:
         if self.bytes <= room:
             return None
         todo = [kept for kept in self.kept if shard not in kept.carried]
-        if sum(_size(kept.entry) for kept in todo) <= min(room, MAX_NOTED):
+        if sum(_size(kept.entry) for kept in todo) <= min(room, MAX_CARRIED_BYTES):
             return None
         some: list[Kept] = []
         size = 0
@@ -313,7 +315,7 @@ class History:
     @property
     def long(self) -> bool:
         """True if the entries that some shard lacks are too large to travel with the request."""
-        return self.bytes > MAX_NOTED and sum(_size(kept.entry) for kept in self.kept) > MAX_NOTED
+        return self.bytes > MAX_CARRIED_BYTES and sum(_size(kept.entry) for kept in self.kept) > MAX_CARRIED_BYTES
 
     def touched(self) -> set[str]:
         """Return the record keys in the entries that some shard lacks."""
@@ -331,11 +333,11 @@ class History:
 
     def read(self, call: Call, value: str, version: Version) -> None:
         """Note the result of a read whose version the run had not seen before."""
-        self._add(["r", call.number, _named(call.key), str(version)], value)
+        self._add(["r", call.number, _stored_key(call.key), str(version)], value)
 
     def refused(self, call: Call, found: tuple[Version, str] | None, unpinned: Version | None = None) -> None:
         """Record a refused compare-and-swap, with the version and value that it found, or the version found deleted."""
-        entry: list[Any] = ["n", call.number, _named(call.key)]
+        entry: list[Any] = ["n", call.number, _stored_key(call.key)]
         if found is None:
             self._add([*entry, None, str(unpinned or "")], None)
         else:
@@ -348,14 +350,21 @@ class History:
     def failed(self, call: Call, problem: DidaError) -> None:
         """Note the error that a call has raised."""
         self._add(
-            ["x", call.number, _named(call.key), call.verb, problem.code, [_named(word) for word in problem.words]],
+            [
+                "x",
+                call.number,
+                _stored_key(call.key),
+                call.verb,
+                problem.code,
+                [_stored_key(word) for word in problem.words],
+            ],
             None,
         )
 
     def updated(self, call: Call, version: Version | str, shard: int, shards: int) -> None:
         """Record an acknowledged update, and that its shard now has the entries that it carried."""
         self.carried(call.carries, shard)
-        kept = Kept(("u", call.number, _named(call.key), call.verb, str(version), call.digest), {shard})
+        kept = Kept(("u", call.number, _stored_key(call.key), call.verb, str(version), call.digest), {shard})
         self._count(call)
         self._memory[call.number] = kept
         if shards > 1:
@@ -379,10 +388,10 @@ class History:
         self._last = call.digest
 
     def _add(self, entry: list[Any], value: str | None) -> None:
-        if self.bytes > MAX_JOURNAL:
+        if self.bytes > MAX_JOURNAL_BYTES:
             entry = ["!", entry[1]]
         elif value is not None:
-            long = len(value) >= LONG or self.bytes > MAX_VALUES
+            long = len(value) >= HASHED_VALUE_LENGTH or self.bytes > MAX_BYTES_WITH_VALUES
             entry += [None, fold(0, value)] if long else [value]
         self.bytes += _size(entry)
         self._keep(entry[1], Kept(tuple(entry)))
@@ -465,10 +474,10 @@ def resume(request: Execute, shards: Sequence[Fenced]) -> tuple[Execute, dict[in
     entries: dict[int, Entry] = {}
     by = 0
     for number, shard in enumerate(shards):
-        made = _joined(shard.updates)
+        made = _entries_by_call(shard.updates)
         if max(made, default=-1) > max(entries, default=-1):
             entries, by = made, number
-    entries = {number: _as_made(entry, own.get(number)) for number, entry in entries.items()}
+    entries = {number: _with_stored_version(entry, own.get(number)) for number, entry in entries.items()}
     after = request.meta.after
     highest = request.number
     for shard in shards:
@@ -484,7 +493,7 @@ def resume(request: Execute, shards: Sequence[Fenced]) -> tuple[Execute, dict[in
     return _rewound(request, entries, own, lost, by, len(shards))
 
 
-def _as_made(entry: Entry, update: KnownUpdate | None) -> Entry:
+def _with_stored_version(entry: Entry, update: KnownUpdate | None) -> Entry:
     """Return an update's entry with the version that the storage has, since a lost write may have been made again.
 
     For an atomic step's commit, the step's output and stop flag are appended.
@@ -501,7 +510,7 @@ def outcome_of(update: KnownUpdate) -> tuple[Any, ...]:
     return next((entry[2:] for entry in decoded(update.journal.entries) if entry[0] == "o"), ())
 
 
-def _joined(updates: Sequence[KnownUpdate]) -> dict[int, Entry]:
+def _entries_by_call(updates: Sequence[KnownUpdate]) -> dict[int, Entry]:
     """Rebuild the journal from the updates of one shard, as entries by call number."""
     found: dict[int, Entry] = {}
     for update in updates:
@@ -513,7 +522,7 @@ def _joined(updates: Sequence[KnownUpdate]) -> dict[int, Entry]:
             found[journal.call] = (
                 "u",
                 journal.call,
-                _named(update.key),
+                _stored_key(update.key),
                 journal.verb,
                 str(update.version),
                 journal.digest,
@@ -551,7 +560,7 @@ def _rewound(
         position += 1
     first = position * MAX_CALLS
     if any(entry[0] == "!" for number, entry in entries.items() if number > first):
-        raise Hole(TOO_MUCH)
+        raise Hole(JOURNAL_OVERFLOW)
     known = {
         number: Kept(entry, {shard}, lost=entry[0] == "u" and number not in own)
         for number, entry in entries.items()
@@ -587,7 +596,7 @@ def _kept_by(request: Execute) -> list[Kept]:
 
 
 def _end_of(step: Assignment) -> Entry:
-    output = step.output if len(step.output) < LONG else None
+    output = step.output if len(step.output) < HASHED_VALUE_LENGTH else None
     return ("e", (step.position + 1) * MAX_CALLS, output, step.mark.digest)
 
 
@@ -602,13 +611,13 @@ def _access(entry: Entry) -> list[Access]:
         how = "stale" if kind == "s" else "updated"
         return [Access(how, key, version) for key, version in versions_in(entry[4]).items() if version]
     if kind == "u":
-        return [Access(HOW.get(entry[3], "updated"), entry[2], Version.parse(entry[4]))]
+        return [Access(ACCESS_BY_VERB.get(entry[3], "updated"), entry[2], Version.parse(entry[4]))]
     return []
 
 
-def _named(key: str) -> str:
+def _stored_key(key: str) -> str:
     """Return a key as entries store it: a very long one is truncated and hashed."""
-    return key if len(key) < LONG_KEY else f"{key[:60]}… {fold(0, key):x}"
+    return key if len(key) < HASHED_KEY_LENGTH else f"{key[:60]}… {fold(0, key):x}"
 
 
 def _verb_of(entry: Entry) -> str:

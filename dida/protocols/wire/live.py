@@ -17,7 +17,7 @@ from dida.protocols.wire.options import ClientId
 
 MAX_VALUE = 64 * 1024
 """The most bytes of an emitted item, a published value or a reply."""
-MAX_ONCE = 256 * 1024
+MAX_ONCE_BYTES = 256 * 1024
 """The most bytes of a result that `once` records."""
 BEGUN = "\nbegun"
 """The name of the `once` record which says that an at-most-once step has begun. No user can choose this name."""
@@ -35,7 +35,7 @@ They need ledger format 5.
 """
 UNSETTLED = "cannot tell yet whether its SQL has committed"
 """The prefix of the error message of an SQL step that is waiting for its database."""
-MAX_UNSTORED = 4 * 2**20
+MAX_UNSTORED_BYTES = 4 * 2**20
 """The most bytes of emitted items that a step or flow buffers until they are stored. Older items then become a gap."""
 ITEM_BYTES = 32
 """The overhead in bytes that each stream item adds towards the size limits, besides its value."""

@@ -38,7 +38,7 @@ DEFAULT_DEADLINE = 10.0
 DRAIN = 30.0
 """Default time in which a node that shuts down finishes its open requests (`--drain`), in seconds."""
 
-MAX_SEVERAL = 100
+MAX_REQUESTS_PER_LINE = 100
 """The most requests that share a line."""
 
 Seconds = Annotated[float, Meta(ge=0, le=86_400)]
@@ -306,7 +306,7 @@ class Several(Request, frozen=True):
     usage: ClassVar[str] = "several"
     about: ClassVar[str] = "from a node: requests that share a line and its reply; {first, lines: [[VERB, OBJECT], …]}"
     first: Counter
-    lines: Annotated[tuple[tuple[Name, msgspec.Raw], ...], Meta(max_length=MAX_SEVERAL)]
+    lines: Annotated[tuple[tuple[Name, msgspec.Raw], ...], Meta(max_length=MAX_REQUESTS_PER_LINE)]
     permission: ClassVar[Permission] = Permission.NODE
 
 

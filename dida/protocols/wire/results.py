@@ -18,7 +18,7 @@ MAX_KEY = 500
 SMALL_VALUE = 256
 """The longest result that is still accepted, from a reserve, once unfinished groups have used up their budget."""
 ResultKey = Annotated[str, Meta(max_length=MAX_KEY)]
-MAX_WITH_OUTCOME = 8192
+MAX_CHARACTERS_WITH_OUTCOME = 8192
 """The most characters of a result that is sent along with its step's outcome."""
 Finality = Literal["interim", "finished", "sealed"]
 """How final a result is. Finished and sealed ones are evicted first, and a sealed one is never replaced."""

@@ -13,7 +13,7 @@ from typing import Annotated, ClassVar, Literal, NamedTuple, Self, get_args
 import msgspec
 from msgspec.structs import force_setattr, replace
 
-from dida.base.arguments import MAX_ARGUMENTS
+from dida.base.arguments import MAX_ARGUMENTS_LENGTH
 from dida.base.permissions import Permission
 from dida.base.records import MAX_OPERATORS, is_operator_name
 from dida.protocols.wire.call_ids import RepeatableChange
@@ -104,7 +104,7 @@ class CallInfo(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """
     ending: tuple[str, str] | None = None
     """How the task has ended, as a kind and a description. It is set for an epilogue, and for a step being settled."""
-    arguments: Annotated[str, msgspec.Meta(max_length=MAX_ARGUMENTS)] = ""
+    arguments: Annotated[str, msgspec.Meta(max_length=MAX_ARGUMENTS_LENGTH)] = ""
     """The task's arguments for display, written as in a call, without the values that the sender has hidden."""
     sent_by: ClientId = ""
     """The id of the run whose step has submitted this run."""

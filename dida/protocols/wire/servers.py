@@ -11,7 +11,7 @@ from dida.base.permissions import Permission
 from dida.protocols.wire.messages import Request
 
 MAX_SERVERS = 9
-MAX_NUMBER = 200
+MAX_SERVER_NUMBER = 200
 """The most distinct server names that a cluster can ever have. The list must fit in one message."""
 CHANGE_TIMEOUT = 15.0
 """Seconds for which a machine's PCS (process-creation service) tries to change the list of servers."""

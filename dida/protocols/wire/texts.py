@@ -7,7 +7,7 @@ from dida.base.versions import Version
 from dida.errors import BadRequest, DidaError
 from dida.protocols.wire import grammar
 
-ENVELOPE = 4096
+ENVELOPE_BYTES = 4096
 """Bytes of a line that are reserved for everything but key and value."""
 TOO_LONG = "put the content in a dida.Blob with keep=True, and store that"
 
@@ -18,7 +18,7 @@ def plain(*values: object, max_line: int = grammar.MAX_LINE) -> tuple[str, ...]:
     Raises bad-request for anything but valid text, and line-too-long if they do not fit in one message.
     """
     texts = []
-    size = ENVELOPE
+    size = ENVELOPE_BYTES
     for value in values:
         if not isinstance(value, str):
             raise BadRequest(f"keys and values are strings, not {type(value).__name__}")
@@ -28,7 +28,7 @@ def plain(*values: object, max_line: int = grammar.MAX_LINE) -> tuple[str, ...]:
         texts.append(text)
         size += 6 * len(text) + 2  # quoted, at most
     if size > max_line:
-        size = ENVELOPE + sum(len(grammar.quote(text).encode()) for text in texts)
+        size = ENVELOPE_BYTES + sum(len(grammar.quote(text).encode()) for text in texts)
     if size > max_line:
         raise DidaError(errors.LINE_TOO_LONG, f"{size} bytes exceed the line length limit ({max_line}): {TOO_LONG}")
     return tuple(texts)

@@ -16,7 +16,7 @@ from dida.protocols.wire.servers import ServerList
 
 MAX_SCHEDULERS = 10
 """The most schedulers that a node knows."""
-REMEMBERED = 30.0
+SCHEDULER_EXPIRY_SECONDS = 30.0
 """The seconds after which a node forgets a scheduler that has stopped sending its address."""
 
 
@@ -78,5 +78,5 @@ class Schedulers:
 
     def living(self, now: float) -> list[NodeAddress]:
         """Return the schedulers that have sent their addresses recently."""
-        self._seen_at = {each: when for each, when in self._seen_at.items() if now - when <= REMEMBERED}
+        self._seen_at = {each: when for each, when in self._seen_at.items() if now - when <= SCHEDULER_EXPIRY_SECONDS}
         return list(self._seen_at)

@@ -18,10 +18,10 @@ from dida.protocols.wire.history import ENDINGS
 from dida.scheduler.archive.old_errors import shown_summary
 from dida.scheduler.runs.archived import EXPECTED, MAX_CAUSES, Search, failure_group, term, with_cause
 from dida.scheduler.runs.causes import Cause, whole_cause
-from dida.scheduler.runs.failing_workers import NEWEST_RUNS, FailedStep
+from dida.scheduler.runs.failing_workers import MAX_EXAMINED_RUNS, FailedStep
 
 FAILED = ENDINGS.index("failed")
-AT_ONCE = 2000
+MAX_CLASSIFIED_PER_CALL = 2000
 """The most entries that one call of `classify` gives a cause."""
 
 _SCHEMA = f"""
@@ -56,7 +56,7 @@ def prepare(db: sqlite3.Connection) -> None:
 def classify(db: sqlite3.Connection) -> None:
     """Give causes to some of the entries that earlier releases have written. The caller commits."""
     query = "SELECT place, id FROM failures WHERE cause IS NULL LIMIT ?"
-    for place, id in db.execute(query, (AT_ONCE,)).fetchall():
+    for place, id in db.execute(query, (MAX_CLASSIFIED_PER_CALL,)).fetchall():
         texts = db.execute("SELECT summary, expand(detail) FROM runs WHERE id = ?", (id,)).fetchone()
         cause, summary, detail = with_cause(*texts)
         db.execute("UPDATE runs SET summary = ?, detail = ? WHERE id = ?", (summary, detail, id))
@@ -114,4 +114,4 @@ def failed_steps(db: sqlite3.Connection, search: Search, cause: str) -> list[Fai
         WHERE id IN (SELECT id {clauses} AND cause = ? ORDER BY place DESC LIMIT ?) LIMIT -1
     )
     """  # noqa: S608
-    return [FailedStep(*row) for row in db.execute(query, (*parameters, cause, NEWEST_RUNS))]
+    return [FailedStep(*row) for row in db.execute(query, (*parameters, cause, MAX_EXAMINED_RUNS))]

@@ -15,9 +15,9 @@ from dida.errors import UserError
 from dida.storage.disk.folder import DataFolder, is_still_there
 
 FILE = "runs.sqlite"
-MAX_NAMES = 100_000
+MAX_ID_ONLY_ROWS = 100_000
 """The most rows that retain only the id of an evicted or removed run."""
-WAIT = 1.0
+LOCK_TIMEOUT_SECONDS = 1.0
 """Seconds to wait for another process that writes to the file, as somebody may do by hand."""
 
 _SCHEMA = """
@@ -123,12 +123,12 @@ class RunTable:
                 surplus.append((number,))
         with connection:
             connection.executemany("UPDATE runs SET run = NULL WHERE number = ?", surplus)
-            connection.execute(_DROP_NAMES, (MAX_NAMES,))
+            connection.execute(_DROP_NAMES, (MAX_ID_ONLY_ROWS,))
 
     def _open(self) -> sqlite3.Connection:
         if self._connection is None:
             prepare_private(self.path)
-            self._connection = sqlite3.connect(self.path, timeout=WAIT, check_same_thread=False)
+            self._connection = sqlite3.connect(self.path, timeout=LOCK_TIMEOUT_SECONDS, check_same_thread=False)
             self._connection.execute("PRAGMA journal_mode = WAL")
             self._connection.execute("PRAGMA synchronous = FULL")
             self._connection.execute("PRAGMA fullfsync = ON")  # macOS; no effect elsewhere

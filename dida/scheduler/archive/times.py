@@ -16,7 +16,7 @@ from dida.protocols.wire.operator_times import TimesPage, samples
 Cursor = tuple[int, int]
 """A position in the archive: an entry's finish time and row number."""
 END: Cursor = (2**62, 0)
-BYTES = 200
+BYTES_PER_ENTRY = 200
 """The bytes that an entry with a `times` column counts towards the size of a page."""
 
 _AFTER = "FROM runs WHERE ending = :ending AND (ended, number) > (:ended, :number)"
@@ -62,7 +62,7 @@ def count(
     def between(first: Cursor, last: Cursor) -> dict[str, object]:
         return values | {"ended": first[0], "number": first[1], "last_ended": last[0], "last_number": last[1]}
 
-    last: Cursor = db.execute(_LAST, between(after, END) | {"offset": size // BYTES}).fetchone() or END
+    last: Cursor = db.execute(_LAST, between(after, END) | {"offset": size // BYTES_PER_ENTRY}).fetchone() or END
     read = after
     while rows := msgspec.json.decode(db.execute(_OLD, between(read, last)).fetchone()[0]):
         for _, _, detail in rows:

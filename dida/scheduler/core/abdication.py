@@ -15,7 +15,7 @@ from dida.scheduler.core.election import Election
 from dida.scheduler.core.tasks import Work
 from dida.scheduler.ledger.leading.succession import TAKEOVER
 
-ALONE_FOR = 6.0
+WORKERLESS_SECONDS = 6.0
 """The seconds without a worker after which the leader asks the standbys, and between two such inquiries."""
 CONFIRMATIONS = 3
 CONFIRMATION_PAUSE = 2.0
@@ -35,13 +35,13 @@ class Abdication:
         self._is_asking = False
 
     def tick(self, now: float) -> None:
-        """Ask the standbys whether they have workers, once this leader has had none for `ALONE_FOR` seconds."""
+        """Ask the standbys whether they have workers, once this leader has had none for `WORKERLESS_SECONDS`."""
         if self._is_asking or not self._is_alone():
             self._alone_since = inf
             return
 
         self._alone_since = min(self._alone_since, now)
-        if now >= self._alone_since + ALONE_FOR:
+        if now >= self._alone_since + WORKERLESS_SECONDS:
             self._is_asking = True
             self._context.tasks.start(self._look_for_successor())
 

@@ -19,7 +19,7 @@ from dida.scheduler.ledger.queue_load import is_waiting
 from dida.scheduler.ledger.store.rows import Job
 from dida.scheduler.runs.run_record import RunRecord
 
-INTERVAL = 1.0
+SEARCH_INTERVAL_SECONDS = 1.0
 REPORT_AFTER = 3.0
 """The seconds for which a deadlock must last before it is reported, since the workers' reports lag."""
 REPORT_BOUNDED_AFTER = 20.0
@@ -57,8 +57,8 @@ class Deadlocks:
         self._stuck_since: dict[RunRecord, float] = {}
 
     def tick(self, now: float) -> None:
-        """Search for deadlocks, unless the last search is less than `INTERVAL` seconds old."""
-        if now < self._searched_at + INTERVAL:
+        """Search for deadlocks, unless the last search is less than `SEARCH_INTERVAL_SECONDS` old."""
+        if now < self._searched_at + SEARCH_INTERVAL_SECONDS:
             return
         self._searched_at = now
         self._stuck_since = {run: self._stuck_since.get(run, now) for run in self._stuck_waiters()}

@@ -42,7 +42,7 @@ from dida.protocols.wire.sensitive import OLDER_NODES
 from dida.scheduler.core.context import Context
 from dida.scheduler.core.effects import AskLedger, AskScheduler, AskWorker, Log, Wait
 from dida.scheduler.core.tasks import Work
-from dida.scheduler.ledger.leading.leadership import TAKEOVER, TRANSIENT, Leadership, RoleChanged, Sleep
+from dida.scheduler.ledger.leading.leadership import TAKEOVER, TRANSIENT_ERRORS, Leadership, RoleChanged, Sleep
 from dida.scheduler.ledger.leading.problems import status_members
 from dida.scheduler.ledger.ledger import Ledger
 from dida.scheduler.ledger.store.effects import Acknowledge, LedgerEffect, LedgerEnvironment
@@ -109,7 +109,7 @@ class Election:
         self._unacknowledged: dict[Acknowledge, None] = {}
         self._heard = False
         """True once a storage node has said whether there is a ledger."""
-        self._exists: bool | None = None
+        self._ledger_exists: bool | None = None
         """Whether the storage holds a ledger, or None until the responsible storage group has said."""
         self._majority = True
         self._others: list[NodeAddress] = []
@@ -272,7 +272,7 @@ class Election:
         Unless a known run uses deployed code, this ends after `STORAGE_TIMEOUT`, since plain runs work without the
         storage.
         """
-        if self._exists is not None or self.state.leader is not None or self._context.storage.unknown:
+        if self._ledger_exists is not None or self.state.leader is not None or self._context.storage.unknown:
             return False
         return self.environment.now() < self._began + STORAGE_TIMEOUT or any(
             run.code for run in self._context.runs.newest_first()
@@ -281,7 +281,7 @@ class Election:
     @property
     def has_no_ledger(self) -> bool:
         """True if the storage has said that it holds no ledger, or there is no storage."""
-        return not self.active and (self._exists is False or self._context.storage.unknown)
+        return not self.active and (self._ledger_exists is False or self._context.storage.unknown)
 
     def check_code(self) -> None:
         """Raise NotLeading unless this scheduler is sure to know the current deployment.
@@ -290,7 +290,7 @@ class Election:
         """
         if self.unsure:
             raise NotLeading("the storage has not said yet whether code is deployed: check that it is running")
-        if (self._exists or self.state.leader) and (self.state.ledger is None or self._others):
+        if (self._ledger_exists or self.state.leader) and (self.state.ledger is None or self._others):
             self.ledger()
 
     def find_out(self) -> Work[None]:
@@ -303,9 +303,9 @@ class Election:
         Any row counts, because a recovery removes the leader's row.
         """
         reply = yield AskLedger(LedgerList(limit=1, deadline=PROBE_TIMEOUT))
-        if isinstance(reply, DidaError) and reply.code in TRANSIENT:
+        if isinstance(reply, DidaError) and reply.code in TRANSIENT_ERRORS:
             return reply
-        self._exists = bool(self._exists or reply.object.get("records") or reply.object.get("next"))
+        self._ledger_exists = bool(self._ledger_exists or reply.object.get("records") or reply.object.get("next"))
         return None
 
     def has_ledger(self) -> Work[bool]:
@@ -315,19 +315,19 @@ class Election:
         problem = yield from self._probe()
         if problem is not None and not self._heard:
             raise Unavailable(f"durable runs are in the storage, which does not reply yet ({problem})")
-        return self.active or bool(self._exists)
+        return self.active or bool(self._ledger_exists)
 
     def on_presence(self, reply: Reply) -> None:
         """Process a node's reply to this scheduler's announcement, and join the election if necessary."""
         if "membership" in reply.object:
             self._heard, self._majority = True, reply.object["membership"] == "majority"
             if self._context.storage.knows_groups and len(self._context.storage.groups) == 1:
-                self._exists = bool(self._exists)
+                self._ledger_exists = bool(self._ledger_exists)
             hosts = {member.address.host for member in self._context.storage.living}
             self.environment.splittable = not self._majority and (self.environment.splittable or len(hosts) > 1)
             self._check_storage(reply.object.get("shares_commits"))
         if "ledger" in reply.object:
-            self._exists = True
+            self._ledger_exists = True
             self._others = [each for each in map(NodeAddress.parse, reply.object["ledger"]) if each != self._me]
             self._check_others()
         if "ledger" in reply.object or self._eager or self.environment.catalog.declared.has_declarations:

@@ -19,7 +19,7 @@ from dida.protocols.wire.runs import DONE, FAILED, ListRuns
 from dida.scheduler.core.ended import Ended
 from dida.scheduler.runs.archived import MAX_CAUSES, failure_group
 from dida.scheduler.runs.causes import Cause, whole_cause
-from dida.scheduler.runs.failing_workers import NEWEST_RUNS, FailedStep
+from dida.scheduler.runs.failing_workers import MAX_EXAMINED_RUNS, FailedStep
 from dida.scheduler.runs.run_index import matches
 from dida.scheduler.runs.run_record import cut
 from dida.scheduler.runs.run_view import MAX_REASON, RunFailure
@@ -55,7 +55,7 @@ def failures(ended: Ended, request: ListRuns, steps: dict[str, list[FailedStep]]
         last, example, failure = max(runs, key=lambda run: run[:2])
         first = min(run[0] for run in runs)
         if steps is not None:
-            newest = nlargest(NEWEST_RUNS, runs, key=lambda run: run[:2])
+            newest = nlargest(MAX_EXAMINED_RUNS, runs, key=lambda run: run[:2])
             steps[cause.id] = [failed_steps[id] for _, id, _ in newest if id in failed_steps]
         reason, parts = cut(failure.reason, MAX_REASON), to_builtins(failure.reason_parts)
         groups.append(failure_group(cause, len(runs), expected[cause], first, last, example, reason, parts))

@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from dida.protocols.wire.chains import Holding
 from dida.scheduler.core.stopping_workers import StoppingWorkers
-from dida.scheduler.core.waits import MAX_NEEDED, OpenRun, Waits
+from dida.scheduler.core.waits import MAX_EXAMINED_RUNS, OpenRun, Waits
 from dida.scheduler.ledger.life.jobs import Jobs
 from dida.scheduler.ledger.store.rows import Job
 from dida.scheduler.runs import placement
@@ -88,7 +88,7 @@ class Loans:
         A workflow holds its key until its calls have finished, so those calls are included.
         """
         for job in queued:
-            yield from islice(self._waits.with_calls(self._key_holders(job)), MAX_NEEDED)
+            yield from islice(self._waits.with_calls(self._key_holders(job)), MAX_EXAMINED_RUNS)
             yield from slot_holders(job.queue)
 
     def _key_holders(self, job: Job) -> list[Job]:
@@ -128,7 +128,7 @@ class Loans:
         """Return the due runs that a waiter needs, followed by the due calls of workflows that hold their keys."""
         needed = [run for run in self._candidates(waiter) if isinstance(run, Job)]
         workflows = (holder for job in needed for holder in self._key_holders(job) if holder.flow)
-        calls = [run for run in islice(self._waits.with_calls(workflows), MAX_NEEDED) if isinstance(run, Job)]
+        calls = [run for run in islice(self._waits.with_calls(workflows), MAX_EXAMINED_RUNS) if isinstance(run, Job)]
         return [job for job in (*needed, *calls) if jobs.backlogs[job.queue].is_due(job)]
 
     def lender_of(self, id: str) -> RunRecord | None:

@@ -24,7 +24,7 @@ from dida.scheduler.runs.run_record import RunRecord
 
 MAX_ASKS = 24
 """The most times that a live but silent worker is asked whether it has a step. Each try waits for HOP_TIMEOUT."""
-LATE_OUTCOME = 30.0
+OUTCOME_GRACE_SECONDS = 30.0
 """The grace period, in seconds, in which a live worker can report a step that has ended or passed its deadline."""
 
 
@@ -100,7 +100,7 @@ class Patience:
             if not (has_timed_out(reply) and is_open() and worker in self._workers.there):
                 break
         has_ended = isinstance(reply, Ok) and "ended" in reply.object
-        for _ in range(round(LATE_OUTCOME / RECOVERY_DELAY) if has_ended else 0):
+        for _ in range(round(OUTCOME_GRACE_SECONDS / RECOVERY_DELAY) if has_ended else 0):
             if is_open():  # its outcome is on the way, unless the worker has passed the step on
                 yield Wait(seconds=RECOVERY_DELAY)
         self._asking.remove(run)
@@ -116,24 +116,24 @@ class Patience:
     def on_stall(self, seconds: float) -> None:
         """Extend the default deadlines of all open runs by the `seconds` for which this scheduler was stalled."""
         for run in self._runs.open:
-            _stand_still(run, seconds)
+            _extend_deadlines(run, seconds)
         self._ticked += seconds
 
     def hold_deadlines(self, now: float, is_leading: bool) -> None:
         """Extend the default deadline of each durable step that is waiting for DIDA, by the time since the last call.
 
-        A step on a live worker that reaches its default deadline also gets `LATE_OUTCOME` more seconds, once.
+        A step on a live worker that reaches its default deadline also gets `OUTCOME_GRACE_SECONDS` more seconds, once.
         """
         seconds, self._ticked = max(0.0, now - self._ticked), now
         is_absent = not (is_leading and self._workers.all_reported)
         for run in self._runs.children.values():
             if is_absent or (not run.sealed and self._is_verifying(run)) or (self._asking and run in self._asking):
-                _stand_still(run, seconds)
+                _extend_deadlines(run, seconds)
             if now >= run.ends and run.flexible and not run.is_overdue and run.active_worker in self._workers.there:
-                run.ends, run.is_overdue = run.ends + LATE_OUTCOME, True
+                run.ends, run.is_overdue = run.ends + OUTCOME_GRACE_SECONDS, True
 
 
-def _stand_still(run: RunRecord, seconds: float) -> None:
+def _extend_deadlines(run: RunRecord, seconds: float) -> None:
     if run.flexible:
         run.ends += seconds
     if run.unassigned and run.parent:  # it has that much longer for a worker with its operator to appear

@@ -30,7 +30,7 @@ from dida.scheduler.runs.run_record import RunRecord
 FENCE_TIMEOUT = 2.0
 """The most seconds for which a cancellation waits for the storage."""
 HAND_OVER_INTERVAL = 1.0
-UNSURE = "; the storage did not say whether that step has written"
+UNKNOWN_WRITE_SUFFIX = "; the storage did not say whether that step has written"
 
 IGNORED_QUEUE = (
     "a plain run of {name} ignores its queue {queue} and that queue's limits:"
@@ -173,7 +173,7 @@ class PlainRuns:
                     run.untouched = all(each.journal.call // MAX_CALLS < at for each in updates)
                     run.after = merged(run.after, *(each.after for each in shards))  # a retry starts from it
         except (DidaError, Hole):
-            endings.amend(runs, run, run.reason + UNSURE)
+            endings.amend(runs, run, run.reason + UNKNOWN_WRITE_SUFFIX)
         except Exception as bug:  # noqa: BLE001 - the run must end all the same
             self._perform(Log("error", f"cancelling run {run.id} ended in a bug", bug))
         try:

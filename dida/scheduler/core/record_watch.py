@@ -14,10 +14,10 @@ from dida.scheduler.core.context import Context
 from dida.scheduler.core.effects import ReadVersion, Wait, WatchRecords
 from dida.scheduler.core.election import Election
 from dida.scheduler.core.tasks import Work
-from dida.scheduler.ledger.leading.leadership import POLL
+from dida.scheduler.ledger.leading.leadership import POLL_SECONDS
 from dida.scheduler.ledger.ledger import Ledger
 
-READERS = 16
+MAX_CONCURRENT_READS = 16
 """The most records that are read concurrently."""
 WATCH_SECONDS = 1.0
 """The timeout of one request for changes, after which the watched key prefix is chosen again."""
@@ -43,7 +43,7 @@ class RecordWatch:
         for group in set(range(max(1, len(self._context.storage.groups)))) - self._watched:
             self._watched.add(group)
             self._context.tasks.start(self._watch(group))
-        for _ in range(min(len(self._waiters.unread), READERS - self._readers)):
+        for _ in range(min(len(self._waiters.unread), MAX_CONCURRENT_READS - self._readers)):
             self._readers += 1
             self._context.tasks.start(self._read())
 
@@ -63,7 +63,7 @@ class RecordWatch:
             found = yield WatchRecords(group, prefix, after, WATCH_SECONDS)
             if isinstance(found, DidaError):
                 after = None
-                yield Wait(seconds=POLL)
+                yield Wait(seconds=POLL_SECONDS)
                 continue
             changed, following, gap = found
             if gap or after is None or not self._prefix().startswith(prefix):
@@ -80,7 +80,7 @@ class RecordWatch:
             del unread[key := next(iter(unread))]
             if isinstance(version := (yield ReadVersion(key)), DidaError):
                 unread[key] = None
-                yield Wait(seconds=POLL)
+                yield Wait(seconds=POLL_SECONDS)
             elif self._is_needed():
                 self._election.guarded(self._waiters.on_version, key, version)
                 self._election.wake()

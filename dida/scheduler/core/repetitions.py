@@ -21,9 +21,9 @@ from dida.scheduler.core.election import Election
 from dida.scheduler.ledger.ended.receipts import GENERATED_ID_SECONDS, receipt_id
 from dida.scheduler.ledger.ended.retention import KEY_AGE
 
-CHANGES = (Cancel, CancelRuns, Retry, RetryRuns, Revoke, ChangeQueue, ChangeSchedule, DeleteRuns)
+DEDUPLICATED_REQUESTS = (Cancel, CancelRuns, Retry, RetryRuns, Revoke, ChangeQueue, ChangeSchedule, DeleteRuns)
 """The request types that are deduplicated here. Runs, signals and deployments detect their own duplicates."""
-MAX_IN_MEMORY = 10_000
+MAX_CACHED_REPLIES = 10_000
 """The most replies that are cached in memory, outside the ledger. Beyond that, the oldest are evicted."""
 
 
@@ -32,7 +32,11 @@ def receipt_of(request: Request) -> str:
 
     Different requests with the same idempotency key get different ids.
     """
-    if not isinstance(request, CHANGES) or isinstance(request, Retryable) or not (id := call_id_of(request)):
+    if (
+        not isinstance(request, DEDUPLICATED_REQUESTS)
+        or isinstance(request, Retryable)
+        or not (id := call_id_of(request))
+    ):
         return ""
     return receipt_id(is_generated(id), grammar.encode(replace(request, deadline=DEFAULT_DEADLINE)).decode())
 
@@ -83,5 +87,5 @@ class FirstReplies:
             return
         seconds = GENERATED_ID_SECONDS if is_generated(call_id_of(request)) else KEY_AGE
         self._in_memory[receipt] = (self._election.environment.now() + seconds, grammar.encode_reply(reply).decode())
-        if len(self._in_memory) > MAX_IN_MEMORY:
+        if len(self._in_memory) > MAX_CACHED_REPLIES:
             self._in_memory.popitem(last=False)

@@ -15,7 +15,7 @@ from dida.scheduler.ledger.store.effects import ResultStored
 
 MAX_WAITING = 10_000
 """The most requests that may wait for a result at once."""
-LONGEST_WAIT = 10.0
+MAX_WAIT_SECONDS = 10.0
 
 
 class ResultRequests:
@@ -72,7 +72,7 @@ class ResultRequests:
         for key in request.known:
             self._readers.setdefault(key, {})[reader] = None
         self._waiting += 1
-        yield Wait(reader, min(request.wait, 0.8 * request.deadline, LONGEST_WAIT))
+        yield Wait(reader, min(request.wait, 0.8 * request.deadline, MAX_WAIT_SECONDS))
         self._waiting -= 1
         for key in request.known:
             del self._readers[key][reader]

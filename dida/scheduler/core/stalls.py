@@ -18,7 +18,7 @@ from dida.scheduler.runs.run_record import RunRecord
 from dida.scheduler.runs.runs import Runs
 
 MAX_NOTES = 5
-WAITERS_STALL_AFTER = 20.0
+WAITER_STALL_SECONDS = 20.0
 """The seconds after which a stalled queue is reported, if all its executing tasks are waiting for other runs."""
 
 _Place = Literal["thread", "process"]
@@ -74,7 +74,7 @@ def waiter_notes(ledger: Ledger, now: float) -> list[str]:
     These are reported even if no deadlock can be proved.
     """
     notes = []
-    for backlog in _stalled_queues(ledger, now, WAITERS_STALL_AFTER):
+    for backlog in _stalled_queues(ledger, now, WAITER_STALL_SECONDS):
         steps = filter(None, map(ledger.jobs.tasks.execution_of, backlog.running))
         executing = [step for step in steps if not is_waiting(step)]
         if backlog.is_full and executing and all(step.wait for step in executing):

@@ -37,10 +37,10 @@ class TurnSender:
             return False
         due = list(ledger.turns.due(self._context.workers.reachable, self._stopping.last_resorts))
         for worker, turn in due:
-            self._context.tasks.start(self._take(ledger, worker, turn))
+            self._context.tasks.start(self._send_turn(ledger, worker, turn))
         return bool(due)
 
-    def _take(self, ledger: Ledger, worker: str, turn: Turn) -> Work[None]:
+    def _send_turn(self, ledger: Ledger, worker: str, turn: Turn) -> Work[None]:
         reply = yield AskWorker(worker, turn, turn.deadline)
         try:
             turned = structure(reply.object, Turned) if isinstance(reply, Ok) else None

@@ -17,12 +17,12 @@ from dida.scheduler.core.effects import AskWorker
 from dida.scheduler.core.election import LEADER_CHANGED, Election, NotLeading
 from dida.scheduler.core.tasks import Work
 from dida.scheduler.ledger.ledger import Ledger
-from dida.scheduler.ledger.replay.turns import DEADLINE
+from dida.scheduler.ledger.replay.turns import TURN_DEADLINE_SECONDS
 from dida.scheduler.ledger.store.rows import ACTIVE, PARKED, Job
 from dida.scheduler.ledger.workflows.history import difference
 from dida.scheduler.runs.reservations import users_labels, worker_with
 
-TRIES = 8
+MAX_REPLAYS = 8
 """The most replays of a flow whose history keeps changing meanwhile. The flow is paused after the first one."""
 PAGE = 1000
 
@@ -71,7 +71,7 @@ class Upgrades:
             members["parent"] = parent.id
             if not request.dry_run:
                 return Ok((), {**members, "to": jobs.code or None, "upgraded": False, "reason": PARENT_STAYS})
-        for attempt in range(TRIES):
+        for attempt in range(MAX_REPLAYS):
             if attempt:
                 ledger.turns.pause(job)
             before, code = self._state(ledger, job), jobs.code
@@ -84,7 +84,7 @@ class Upgrades:
                 continue
             break
         else:
-            reason = f"its history changed during each of {TRIES} replays: try again when it is less busy"
+            reason = f"its history changed during each of {MAX_REPLAYS} replays: try again when it is less busy"
         self._election.guarded(ledger.turns.resume, job)
         self._election.wake()
         reason = reason or self._missing(ledger, job, code)
@@ -142,7 +142,7 @@ class Upgrades:
             input = "" if number else first
             some = tuple(page(events, given, 4 * len(input)))
             turn = ledger.turns.turn(job, session, number, some, input, code)
-            reply = yield AskWorker(able[job.number % len(able)], turn, DEADLINE)
+            reply = yield AskWorker(able[job.number % len(able)], turn, TURN_DEADLINE_SECONDS)
             if isinstance(reply, DidaError | Error):
                 return f"it could not be replayed: {plain(DidaError(reply.code, *reply.words))}"
             if not isinstance(reply, Ok):

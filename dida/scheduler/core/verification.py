@@ -20,14 +20,14 @@ from dida.protocols.wire.runs import GOING_ON
 from dida.scheduler.core.context import Context
 from dida.scheduler.core.effects import FenceRun, Wait
 from dida.scheduler.core.tasks import Work
-from dida.scheduler.ledger.leading.leadership import POLL, TRANSIENT
+from dida.scheduler.ledger.leading.leadership import POLL_SECONDS, TRANSIENT_ERRORS
 from dida.scheduler.runs import epochs
 from dida.scheduler.runs.reported import on_outcome
 from dida.scheduler.runs.run_record import RunRecord
 
 SUPERSEDED = Ok(("superseded",))
 """The reply to a worker whose reported outcome is ignored, as when a later execution has superseded it."""
-STALE_AFTER = 1.0
+STALE_FENCE_SECONDS = 1.0
 """The seconds after which the reply to a fence request may be out of date, so that the request is repeated."""
 MAX_FENCES = 3
 """The most times that a fence request is sent while its replies are late.
@@ -72,7 +72,7 @@ class Verifier:
 
         That scheduler has released the journal. `last` is the run's last epoch, according to the storage.
         """
-        return run.parent is None and report.epoch.number % epochs.SEAL < last % epochs.SEAL
+        return run.parent is None and report.epoch.number % epochs.SEAL_EPOCH_OFFSET < last % epochs.SEAL_EPOCH_OFFSET
 
     def _fence(self, run: RunRecord, sealed: Epoch) -> Work[list[Fenced] | DidaError]:
         """Fence a run to the epoch `sealed`, and return the shards' replies or the error.
@@ -84,7 +84,7 @@ class Verifier:
         for _ in range(MAX_FENCES):
             asked = now()
             shards: list[Fenced] | DidaError = yield FenceRun(run.id, sealed, seconds)
-            if now() - asked < STALE_AFTER or not isinstance(shards, list):
+            if now() - asked < STALE_FENCE_SECONDS or not isinstance(shards, list):
                 break
         return shards
 
@@ -97,7 +97,7 @@ class Verifier:
             shards = yield from self._fence(run, sealed)
             if not (run.parent and run.state == GOING_ON and _is_transient(shards)):
                 return shards
-            yield Wait(seconds=POLL)
+            yield Wait(seconds=POLL_SECONDS)
 
     def _verify(self, run: RunRecord, report: Ended | Failed) -> Work[Ok]:
         while run.id in self._verifying:
@@ -133,4 +133,4 @@ class Verifier:
 
 
 def _is_transient(shards: list[Fenced] | DidaError | None) -> bool:
-    return isinstance(shards, DidaError) and shards.code in TRANSIENT
+    return isinstance(shards, DidaError) and shards.code in TRANSIENT_ERRORS

@@ -16,9 +16,9 @@ from dida.scheduler.ledger.store.rows import ENDED, Job
 from dida.scheduler.runs.run_record import RunRecord
 from dida.scheduler.runs.runs import Runs
 
-FORGET_AFTER = 10.0
+WAIT_EXPIRY_SECONDS = 10.0
 """The seconds without a report after which a wait counts as over. Workers report it several times a second."""
-MAX_NEEDED = 32
+MAX_EXAMINED_RUNS = 32
 """The most awaited runs that are examined for one waiting step. A workflow may have thousands of open calls."""
 
 OpenRun = Job | RunRecord
@@ -51,9 +51,9 @@ class Waits:
         return found
 
     def expire(self, now: float) -> None:
-        """Forget the waits of steps that have ended, or that have not been reported for `FORGET_AFTER` seconds."""
+        """Forget the waits of steps that have ended, or that have not been reported for `WAIT_EXPIRY_SECONDS`."""
         for run, reported_at in list(self.waiters.items()):
-            if not self.is_open(run) or now > reported_at + FORGET_AFTER:
+            if not self.is_open(run) or now > reported_at + WAIT_EXPIRY_SECONDS:
                 run.wait = None
                 del self.waiters[run]
 
@@ -69,8 +69,8 @@ class Waits:
         return [run for run in found if not (waiter.wait.is_bounded and run.id == waiter.public_id)]
 
     def needed_by(self, waiter: RunRecord) -> list[OpenRun]:
-        """Return the runs for which a step is waiting, and their open calls, up to `MAX_NEEDED` in all."""
-        return list(islice(self.with_calls(self.awaited_by(waiter)), MAX_NEEDED))
+        """Return the runs for which a step is waiting, and their open calls, up to `MAX_EXAMINED_RUNS` in all."""
+        return list(islice(self.with_calls(self.awaited_by(waiter)), MAX_EXAMINED_RUNS))
 
     def with_calls(self, runs: Iterable[OpenRun]) -> Iterator[OpenRun]:
         """Yield each run, followed by its open calls."""

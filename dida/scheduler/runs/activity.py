@@ -15,13 +15,13 @@ from typing import Any
 from dida.protocols.wire.runs import FAILED
 from dida.scheduler.runs.run_record import RunRecord
 
-INTERVAL, POINTS = 5.0, 180
+POINT_SECONDS, MAX_POINTS = 5.0, 180
 """The seconds per point in the time series of runs, and the most points in it."""
-SLOT, SLOTS = 30.0, 10
+SLOT_SECONDS, WINDOW_SLOTS = 30.0, 10
 """The seconds per slot of the sliding window for step statistics, and the number of slots in it."""
 MAX_OPERATORS = 500
 """The most pairs of operator and deployment that are counted in one slot."""
-GROWTH = 1.1
+BUCKET_GROWTH_FACTOR = 1.1
 SHORTEST_MS = 0.01
 
 
@@ -38,14 +38,17 @@ class Tally:
 
     def add(self, ms: float, failed: bool) -> None:
         self.failed += failed
-        self.buckets[round(log(max(ms, SHORTEST_MS), GROWTH))] += 1
+        self.buckets[round(log(max(ms, SHORTEST_MS), BUCKET_GROWTH_FACTOR))] += 1
 
     def figures(self, seconds: float) -> dict[str, Any]:
         """Return the counts, the rate per second over a period of `seconds`, and the percentiles."""
         buckets = sorted(self.buckets)
         ranks = list(accumulate(self.buckets[each] for each in buckets))
         count = ranks[-1] if ranks else 0
-        p50, p99 = (round(GROWTH ** buckets[bisect_left(ranks, q * count)], 4) if count else None for q in (0.5, 0.99))
+        p50, p99 = (
+            round(BUCKET_GROWTH_FACTOR ** buckets[bisect_left(ranks, q * count)], 4) if count else None
+            for q in (0.5, 0.99)
+        )
         return {"count": count, "failed": self.failed, "rate": round(count / seconds, 4), "p50_ms": p50, "p99_ms": p99}
 
 
@@ -73,17 +76,17 @@ class Activity:
 
     def on_run(self, phase: str, ms: float, now: float) -> None:
         """Count a run, unless it was cancelled."""
-        point = int((now - self._began) / INTERVAL)
+        point = int((now - self._began) / POINT_SECONDS)
         if point not in self._runs:
-            self._runs = {at: old for at, old in self._runs.items() if at >= point - POINTS} | {point: Tally()}
+            self._runs = {at: old for at, old in self._runs.items() if at >= point - MAX_POINTS} | {point: Tally()}
         if phase != "cancelled":
             self._runs[point].add(ms, phase == FAILED)
 
     def on_step(self, operator: str, code: str, ms: float, failed: bool, now: float) -> None:
         """Count a step, with all its attempts as one."""
-        slot = int((now - self._began) / SLOT)
+        slot = int((now - self._began) / SLOT_SECONDS)
         if slot not in self._steps:
-            self._steps = {at: old for at, old in self._steps.items() if at >= slot - SLOTS} | {slot: {}}
+            self._steps = {at: old for at, old in self._steps.items() if at >= slot - WINDOW_SLOTS} | {slot: {}}
         tallies = self._steps[slot]
         if (tally := tallies.get((operator, code))) is None:
             if len(tallies) >= MAX_OPERATORS:
@@ -94,16 +97,18 @@ class Activity:
     def report(self, now: float) -> dict[str, Any]:
         """Return the reply to `stats`. The series has complete intervals only, oldest first."""
         age = now - self._began
-        point, first = int(age / INTERVAL), max(0, int(age / SLOT) - SLOTS)
-        window = max(1.0, age - first * SLOT)
+        point, first = int(age / POINT_SECONDS), max(0, int(age / SLOT_SECONDS) - WINDOW_SLOTS)
+        window = max(1.0, age - first * SLOT_SECONDS)
         operators, deployments = defaultdict(list), defaultdict(list)
-        for slot in range(first, first + SLOTS + 1):
+        for slot in range(first, first + WINDOW_SLOTS + 1):
             for (operator, code), tally in self._steps.get(slot, {}).items():
                 operators[operator].append(tally)
                 deployments[code].append(tally)
         return {
-            "interval": INTERVAL,
-            "runs": [self._runs.get(at, Tally()).figures(INTERVAL) for at in range(max(0, point - POINTS), point)],
+            "interval": POINT_SECONDS,
+            "runs": [
+                self._runs.get(at, Tally()).figures(POINT_SECONDS) for at in range(max(0, point - MAX_POINTS), point)
+            ],
             "window": round(window, 3),
             "operators": {name: Tally(parts).figures(window) for name, parts in operators.items()},
             "deployments": {code: Tally(parts).figures(window) for code, parts in deployments.items() if code},

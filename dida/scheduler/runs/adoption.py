@@ -102,9 +102,11 @@ def _follow(runs: Runs, run: RunRecord, request: Execute, in_hand: bool, now: fl
         runs.reopen_from(run, step.position)
         if not in_hand:
             runs.await_confirmation(run, step.position, now)
-        _take_done(runs, run, request)
+        _confirm_earlier_steps(runs, run, request)
     elif run.adopted and request.round == run.round and run.current and run.current.position < step.position:
-        _take_done(runs, run, request)  # a report has told of this execution first, but not of what it had done
+        _confirm_earlier_steps(
+            runs, run, request
+        )  # a report has told of this execution first, but not of what it had done
     if request.round > run.round or step.position in run.confirmed:
         return
 
@@ -122,7 +124,7 @@ def _follow(runs: Runs, run: RunRecord, request: Execute, in_hand: bool, now: fl
             runs.confirm_arrival(run, step.position)
 
 
-def _take_done(runs: Runs, run: RunRecord, request: Execute) -> None:
+def _confirm_earlier_steps(runs: Runs, run: RunRecord, request: Execute) -> None:
     """Mark the steps before a request's current one as executed, since their own reports may never come."""
     for done in request.chain[: request.next]:
         if done.position not in run.confirmed:

@@ -19,20 +19,20 @@ from dida.protocols.wire.sensitive import HIDDEN, with_errors_hidden, without_va
 from dida.scheduler.runs.causes import Cause, cause_of
 from dida.scheduler.runs.run_view import RunView, result, summary, summary_as_arguments
 
-MAX_VALUE = 4096
+MAX_VALUE_CHARACTERS = 4096
 """The most characters of a single value, such as an input or output, in an archive entry."""
-MAX_CHILDREN = 1000
+MAX_LIST_ITEMS = 1000
 """The most items of a list in an archive entry, such as a flow's calls and waits, its steps, or its records."""
-MAX_ENTRY = 2**17
+MAX_DETAIL_BYTES = 2**17
 """The most bytes of an entry's detail. A larger one has its lists, and the values in them, cut further."""
 MAX_CAUSES = 200
 """The most causes in the reply to `failures`."""
-RECENT = 600.0
+TIMESTAMP_TTL_SECONDS = 600.0
 """Seconds after a run's end for which replies include its vector timestamp. An old one may name storage nodes that are
 gone.
 """
 _NEVER = 2**63 - 1
-_TOP = ("top", "")
+_TOP_LEVEL_TERM = ("top", "")
 """The index term of every run that is listed by itself, and not only as part of its flow."""
 EXPECTED = ("expected", "")
 """The index term of every run that has failed with an expected error."""
@@ -83,7 +83,7 @@ def _terms(pairs: Iterable[tuple[str, str | None]], tags: Mapping[str, str]) -> 
     return [term(kind, value) for kind, value in dict.fromkeys((*pairs, *tagged)) if value is not None]
 
 
-def _place_from(time: float) -> int:
+def _first_sort_number(time: float) -> int:
     """Return the lowest sort number of a run that starts at `time` or later. Starts are whole milliseconds."""
     ms = round(min(time, 9e9) * 1000)
     return (ms + (ms / 1000 < time)) * 10**6
@@ -98,16 +98,16 @@ def search(request: ListRuns, first: Position | None) -> Search:
         for number, phase in enumerate(ENDINGS)
         if request.phase in (None, phase) and request.state in (None, DONE if phase == DONE else FAILED)
     ]
-    end = _NEVER if request.until is None else _place_from(request.until)
-    last = _place_from(request.since or 0.0)
-    terms = _terms(pairs if request.lists_calls else [*pairs, _TOP], request.tags)
+    end = _NEVER if request.until is None else _first_sort_number(request.until)
+    last = _first_sort_number(request.since or 0.0)
+    terms = _terms(pairs if request.lists_calls else [*pairs, _TOP_LEVEL_TERM], request.tags)
     if request.selects_by_end:
         within = last // 10**6, end // 10**6
         return Search(terms, endings, first or (_NEVER, ""), 0, request.cause, within, request.lists_expected)
     return Search(terms, endings, min(first or (end, ""), (end, "")), last, lists_expected=request.lists_expected)
 
 
-def _shortened(value: Any, length: int, items: int, most: int = MAX_VALUE) -> Any:
+def _shortened(value: Any, length: int, items: int, most: int = MAX_VALUE_CHARACTERS) -> Any:
     """Shorten a JSON value: cut lists to `items` items, texts in lists to `length` characters, and other texts to
     `most`.
     """
@@ -151,10 +151,10 @@ def entry_of(
         parts["due"] = due
 
     whole = _encode(parts)
-    detail, length, items = whole, MAX_VALUE, MAX_CHILDREN
-    while len(detail) > (MAX_VALUE if detail is whole else MAX_ENTRY):
+    detail, length, items = whole, MAX_VALUE_CHARACTERS, MAX_LIST_ITEMS
+    while len(detail) > (MAX_VALUE_CHARACTERS if detail is whole else MAX_DETAIL_BYTES):
         members = _shortened(original := msgspec.json.decode(whole), length, items)
-        detail = _encode(members | {"cut": members != original, "cut_text": len(reply.words[1]) > MAX_VALUE})
+        detail = _encode(members | {"cut": members != original, "cut_text": len(reply.words[1]) > MAX_VALUE_CHARACTERS})
         if not items:
             break
         length, items = (length // 4, items) if length > 64 else (length, items // 2)
@@ -163,14 +163,14 @@ def entry_of(
     written = dict.fromkeys(it.key for step in run.steps for it in step.records if it.how not in run.READS)
     pairs = [
         ("parent", parent or None),
-        *([] if run.is_part_of_flow else [_TOP]),
+        *([] if run.is_part_of_flow else [_TOP_LEVEL_TERM]),
         *([EXPECTED] if run.is_expected else []),
         ("application", run.application),
         ("sent_by", run.call.sent_by or None),
         ("queue", run.durable.queue if run.durable else None),
         ("key", run.client_id if keyed and run.client_id else None),
         *(("operator", step.operator) for step in run.chain),
-        *(("record", key) for key in list(written)[:MAX_CHILDREN]),
+        *(("record", key) for key in list(written)[:MAX_LIST_ITEMS]),
     ]
     place, ending, terms = position(run.start, run.id)[0], ENDINGS.index(run.phase), _terms(pairs, run.tags)
     listed = _encode(summary(run)).decode()
@@ -229,7 +229,7 @@ def answer(entry: Entry, request: Request, now: float) -> Ok:
             beginning = shown.removesuffix("…").partition(MASK)[0]
             if not members["input"].startswith(beginning):  # release 0.4 kept them only for lists
                 members.setdefault("arguments", summary_as_arguments(shown))
-            if now > entry.ended / 1000 + RECENT:
+            if now > entry.ended / 1000 + TIMESTAMP_TTL_SECONDS:
                 members["after"] = {}
             if phase == DONE and (detail.get("cut_text") or "sensitive" in members):  # this is not its result
                 del members["after"]

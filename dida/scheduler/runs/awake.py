@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-MAX_GAP = 0.5
+MAX_TICK_GAP_SECONDS = 0.5
 """The longest gap between two ticks that counts in full, in seconds. Ticks are due every quarter of a second."""
 
 
@@ -15,10 +15,10 @@ class AwakeClock:
 
     def read(self, now: float) -> float:
         """Return the seconds since the clock was made, less all stalls."""
-        return self._seconds + min(now - self._ticked, MAX_GAP)
+        return self._seconds + min(now - self._ticked, MAX_TICK_GAP_SECONDS)
 
     def tick(self, now: float) -> float:
         """Note that the process is running. Return the seconds of the stall since the last tick, usually 0."""
-        stalled = max(0.0, now - self._ticked - MAX_GAP)
+        stalled = max(0.0, now - self._ticked - MAX_TICK_GAP_SECONDS)
         self._seconds, self._ticked = self.read(now), now
         return stalled

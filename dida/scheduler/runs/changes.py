@@ -7,7 +7,7 @@ from itertools import takewhile
 
 from attrs import Factory, define
 
-MOST = 10_000
+MAX_REMEMBERED_RUNS = 10_000
 """The most runs whose last change is remembered."""
 
 
@@ -29,7 +29,7 @@ class ChangedRuns:
         self._at[run] = self.number
         if is_known:
             self._at.move_to_end(run)
-        elif len(self._at) > MOST:
+        elif len(self._at) > MAX_REMEMBERED_RUNS:
             self._dropped = self._at.popitem(last=False)[1]
 
     def after(self, number: int) -> list[str]:

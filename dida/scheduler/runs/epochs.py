@@ -7,7 +7,7 @@ from dida.protocols.wire.runs import GOING_ON
 from dida.scheduler.runs.run_record import RunRecord
 from dida.scheduler.runs.runs import Runs
 
-SEAL = 1_000_000
+SEAL_EPOCH_OFFSET = 1_000_000
 """How far above the known epochs a sealing epoch is numbered, so that no other scheduler's epoch can exceed it."""
 
 
@@ -41,7 +41,7 @@ def seal(runs: Runs, run: RunRecord, reported: Epoch = FIRST) -> Epoch:
     `reported` is the epoch of that outcome. The seal's number tells later schedulers which execution has counted.
     """
     by = f"{run.parent.term:016x}{runs.incarnation}" if run.parent else runs.incarnation
-    return Epoch(max(run.epoch, reported).number + SEAL, by)
+    return Epoch(max(run.epoch, reported).number + SEAL_EPOCH_OFFSET, by)
 
 
 def on_sealed(runs: Runs, run: RunRecord, epoch: Epoch, now: float, borne_out: bool) -> None:

@@ -8,9 +8,9 @@ from typing import Any, NamedTuple
 
 from dida.scheduler.runs.catalog import Catalog, Places
 
-NEWEST_RUNS = 200
+MAX_EXAMINED_RUNS = 200
 """How many of a cause's newest failed runs are examined."""
-LEAST_RUNS = 5
+MIN_FAILED_RUNS = 5
 NEARLY_ALL = 0.9
 
 
@@ -22,12 +22,12 @@ class FailedStep(NamedTuple):
 def usual_worker(steps: Sequence[FailedStep], catalog: Catalog, workers: Places) -> dict[str, Any]:
     """Return a `mostly_on` field if nearly all of these failed steps were on one worker, though others could take them.
 
-    Otherwise, or with fewer than `LEAST_RUNS` steps, return no field. Workflows are left out, since they fail wherever
-    their calls have failed.
+    Otherwise, or with fewer than `MIN_FAILED_RUNS` steps, return no field. Workflows are left out, since they fail
+    wherever their calls have failed.
     """
     code = catalog.declared.current
     tasks = [it for it in steps if it.operator and it.worker and not catalog.declared.listed(it.operator, code).is_flow]
-    if len(tasks) < LEAST_RUNS:
+    if len(tasks) < MIN_FAILED_RUNS:
         return {}
     ((step, count),) = Counter(tasks).most_common(1)
     has_others = any(each != step.worker for each in catalog.of(code).able(step.operator or "", workers))

@@ -5,13 +5,13 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable
 
-QUOTED = 20
+QUOTED_PREFIX_CHARACTERS = 20
 """How many leading characters of a message a text must contain to count as quoting it, since either may be cut."""
 
 
 def quotes_any(text: str, messages: Iterable[str]) -> bool:
     """Return True if `text` contains the beginning of any of the `messages`, plain or escaped."""
-    return any(spelling in text for message in messages for spelling in _spellings(message[:QUOTED]))
+    return any(spelling in text for message in messages for spelling in _spellings(message[:QUOTED_PREFIX_CHARACTERS]))
 
 
 def _spellings(text: str) -> set[str]:

@@ -12,12 +12,12 @@ from dida.scheduler.runs.catalog import Places
 from dida.scheduler.runs.run_record import RunRecord
 from dida.scheduler.runs.runs import Runs
 
-SUSPECTS = 10
+MAX_SUSPECTED_STEPS = 10
 """If a worker is lost with at most this many steps, each is suspected of having killed it.
 
 Among more steps, only those that were lost before are suspected. See `RunRecord.isolate_at`.
 """
-MAX_ATTEMPTS = 5
+MAX_SUSPECTED_CRASHES = 5
 """A run fails once this many workers were lost while one of its steps may have been executing on them."""
 MAX_LOSSES = 50
 """A run fails once this many workers were lost with one of its steps, even if the step was only queued there."""
@@ -72,12 +72,12 @@ def on_lost(runs: Runs, run: RunRecord, workers: Places, now: float, others: int
         run.queued is not step
     )
     run.queued = None
-    if blamed >= MAX_ATTEMPTS or lost >= MAX_LOSSES:
+    if blamed >= MAX_SUSPECTED_CRASHES or lost >= MAX_LOSSES:
         why, parts = run.reason_at(step, f"was lost: {lost} workers died, or broke their connection, while they had it")
         return endings.on_failed(
             runs, run.id, why, now, step.position, round=run.round, kind=FailureKind.LOST_WORKER, parts=parts
         )
-    if lost > 1 or others < SUSPECTS:
+    if lost > 1 or others < MAX_SUSPECTED_STEPS:
         run.isolate_at = step.position
     if workers:
         placement.reassign(runs, run.id, step.position, (step.worker,), workers, now, run.round)

@@ -23,7 +23,7 @@ from dida.scheduler.runs.catalog import Places
 from dida.scheduler.runs.run_record import Carried, RunRecord
 from dida.scheduler.runs.runs import Runs
 
-MAX_PRINTED = 256 * 1024
+MAX_PRINTED_CHARACTERS = 256 * 1024
 """The most characters of printed output that are stored for one run."""
 
 
@@ -197,7 +197,7 @@ def on_printed(runs: Runs, id: str, position: int, text: str) -> None:
     run = runs.reported(id)
     if text and run.state == GOING_ON and position < len(run.chain):
         run.printed.pop(position, None)
-        room = MAX_PRINTED - sum(map(len, run.printed.values()))
+        room = MAX_PRINTED_CHARACTERS - sum(map(len, run.printed.values()))
         run.printed[position] = (
             text if len(text) <= room else f"{text[: max(0, room)]}… truncated at the run's output limit"
         )

@@ -18,9 +18,9 @@ from attrs import Factory, define
 
 from dida.scheduler.runs.catalog import Places
 
-MAX_WAIT = 30.0
+MAX_WAIT_SECONDS = 30.0
 """The most seconds that a retry waits for a better worker."""
-RECENTLY = 30.0
+RECENT_WORK_SECONDS = 30.0
 """A retry waits for a better worker only if that worker was sent work within this many seconds.
 
 Otherwise the worker is assumed to be busy with long tasks.
@@ -93,7 +93,7 @@ class RetryPlaces:
 
         good = [worker for worker in able if operator not in self._failing.get(worker, ())]
         may_wait = now < waits_until and not step.expires
-        if may_wait and any(now < self._sent_at.get(worker, -inf) + RECENTLY for worker in good):
+        if may_wait and any(now < self._sent_at.get(worker, -inf) + RECENT_WORK_SECONDS for worker in good):
             candidates = list(filter(is_free, good))
         else:
             candidates = list(filter(is_free, able)) or list(able)

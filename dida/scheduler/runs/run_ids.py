@@ -11,7 +11,7 @@ from dida.protocols.wire.run_ids import computed
 from dida.protocols.wire.runs import KEY_ORDER
 from dida.scheduler.runs.run_record import RunRecord
 
-MAX_FORGOTTEN = 100_000
+MAX_DROPPED_IDS = 100_000
 """How many ids of dropped runs are remembered, so that a repeated request does not start them again.
 
 Runs with and without a journal are counted separately.
@@ -90,7 +90,7 @@ class RunIds:
         """Add the id of an ended run to the dropped ids, for which `forgotten` returns True."""
         ids = self._journalled if journalled else self._forgotten
         ids[run] = None
-        if len(ids) > MAX_FORGOTTEN:
+        if len(ids) > MAX_DROPPED_IDS:
             ids.popitem(last=False)
 
 

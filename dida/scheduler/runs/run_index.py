@@ -19,7 +19,7 @@ from dida.scheduler.runs.run_view import RunView, summary
 
 MAX_BYTES = 2**28
 """Memory limit for the outcomes of ended runs, in bytes, however few they are."""
-MAX_LOOKED = 10_000
+MAX_SCANNED_PER_PAGE = 10_000
 """The most runs that are looked at for one page of a list."""
 MAX_CURSORS = 1000
 """How many listing cursors are remembered, so that a listing can continue even if its next run was dropped."""

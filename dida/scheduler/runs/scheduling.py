@@ -82,12 +82,12 @@ class LeastActive:
         if plan is None or not self.due_anew:
             return planned
         load = self._choose((each for each in self._loads_of(reachable) if each is not plan), due=True)
-        if load is None or (planned in reachable and self._keeps(plan, load)):
+        if load is None or (planned in reachable and self._keeps_planned_worker(plan, load)):
             return planned
         self._replan(plan, load)
         return load.worker
 
-    def _keeps(self, plan: Load, other: Load) -> bool:
+    def _keeps_planned_worker(self, plan: Load, other: Load) -> bool:
         """Return True if a step should stay with its planned worker, whose load is `plan`, and not move to `other`."""
         return (other.executing, other.active) >= (plan.executing, plan.active - 1)
 
@@ -171,7 +171,7 @@ class Affinity(LeastActive):
             planned = before
         return super().on_due(planned, reachable)
 
-    def _keeps(self, plan: Load, other: Load) -> bool:
+    def _keeps_planned_worker(self, plan: Load, other: Load) -> bool:
         return other.executing >= plan.executing
 
 

@@ -30,13 +30,13 @@ from dida.scheduler.runs.run_view import RunView
 from dida.scheduler.server.waiting import WaitingRoom
 from dida.scheduler.server.workers import Workers
 
-PART = 0.9
+WAIT_FRACTION = 0.9
 """The fraction of a request's deadline for which it may wait. The rest is left for its reply."""
-IMPORT_POLL = 0.03
+IMPORT_POLL_SECONDS = 0.03
 """Seconds between two polls of workers that are importing their application."""
-MAX_QUESTIONS = 10_000
+MAX_AWAITING_REPORTS = 10_000
 """The most requests that may wait for the workers to report their runs."""
-LEAST_PATIENCE = 0.8
+MIN_REPORT_WAIT_SECONDS = 0.8
 """Shortest time for which a request about an unknown run waits for the workers' reports, in seconds."""
 
 
@@ -66,7 +66,7 @@ class Admission:
         self._submit = submit
         self._for_worker = WaitingRoom[None](deadlines, runs.keep, "too many runs wait for a worker")
         self._for_reports = WaitingRoom[None](
-            deadlines, MAX_QUESTIONS, "too many requests wait for the workers' reports"
+            deadlines, MAX_AWAITING_REPORTS, "too many requests wait for the workers' reports"
         )
 
     def admit(self, request: Run) -> Answer:
@@ -82,7 +82,7 @@ class Admission:
             return self._start(request)
         if self._needs_no_reports(request) and self._has_worker_for(request) and self._has_operators(request):
             return self._start(request)
-        return Deferred.fromCoroutine(self._start_later(request, self._now() + request.deadline * PART))
+        return Deferred.fromCoroutine(self._start_later(request, self._now() + request.deadline * WAIT_FRACTION))
 
     def is_ready(self, request: Run) -> bool:
         """Return True if `admit` would give a durable run to the ledger at once. Raises id-in-use."""
@@ -96,7 +96,9 @@ class Admission:
             return found
         if self._workers.all_reported:
             raise NoSuchRun(run)
-        return Deferred.fromCoroutine(self._find(run, self._now() + max(seconds * PART, LEAST_PATIENCE)))
+        return Deferred.fromCoroutine(
+            self._find(run, self._now() + max(seconds * WAIT_FRACTION, MIN_REPORT_WAIT_SECONDS))
+        )
 
     def on_adopted(self, run: str) -> None:
         """Reply to the requests that wait for a run that a worker has reported."""
@@ -220,18 +222,18 @@ class Admission:
                 return  # not all have replied since this request came
             catalog = self._runs.catalog
             if self._awaits_specs(self._needed_now(request)):
-                if self._now() + IMPORT_POLL + self._workers.timing.ask_timeout >= ends:
+                if self._now() + IMPORT_POLL_SECONDS + self._workers.timing.ask_timeout >= ends:
                     break
-                await deferLater(self._reactor, IMPORT_POLL)
+                await deferLater(self._reactor, IMPORT_POLL_SECONDS)
                 continue
             is_loading = not catalog.declared.current and not catalog.offers.loading.isdisjoint(self._workers.reachable)
             if not is_loading or self._has_operators(request):
                 break
             if self._may_await_import(request):
                 return
-            if self._now() + IMPORT_POLL + self._workers.timing.ask_timeout >= ends:
+            if self._now() + IMPORT_POLL_SECONDS + self._workers.timing.ask_timeout >= ends:
                 raise Unavailable("the workers are still importing the application: try again")
-            await deferLater(self._reactor, IMPORT_POLL)
+            await deferLater(self._reactor, IMPORT_POLL_SECONDS)
         name = self._catalog.missing(self._needed_now(request), self._workers.reachable)
         if name is not None:
             hint = self._catalog.hint(name, self._workers.reachable)

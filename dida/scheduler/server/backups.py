@@ -21,7 +21,7 @@ MAX_THREADS = 16
 MAX_LISTINGS = 8
 PAGE = 2000
 """The most blob names in one reply to `backup-blobs`."""
-PIECE = 512 * 1024
+MAX_PIECE_BYTES = 512 * 1024
 """The most bytes of a blob in one reply."""
 
 
@@ -75,20 +75,20 @@ class BlobExport:
         return reply
 
     def _perform(self, request: BackupBlobs, location: str, needed: Iterable[str] = ()) -> dict[str, Any]:
-        from dida.blobs.store import HOLD, LEASE, is_content, store_at
+        from dida.blobs.store import BACKUP_HOLD_PREFIX, LEASE, is_content, store_at
 
         takes_name = request.action in ("read", "lease")
         if not re.fullmatch(r"[0-9a-f-]+", request.id) or (takes_name and not is_content(request.name)):
             raise BadRequest("invalid id or name: use dida backup create")
         files = store_at(location).files
         if request.action == "hold":
-            files.touch(HOLD + request.id)
+            files.touch(BACKUP_HOLD_PREFIX + request.id)
             return {"grace": self._grace}
         if request.action == "lease":
             return {"time": files.touched(request.name + LEASE)}
         if request.action == "release":
             self._listings.pop(request.id, None)
-            files.delete(HOLD + request.id)
+            files.delete(BACKUP_HOLD_PREFIX + request.id)
         elif request.action in ("list", "needed"):
             if request.offset == 0:
                 found = files.sizes() if request.action == "list" else ((digest, 0) for digest in needed)
@@ -103,5 +103,5 @@ class BlobExport:
             if stream is not None:
                 with stream:
                     stream.seek(request.offset)
-                    return {"data": b64encode(stream.read(PIECE)).decode()}
+                    return {"data": b64encode(stream.read(MAX_PIECE_BYTES)).decode()}
         return {}

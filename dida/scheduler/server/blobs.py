@@ -17,13 +17,13 @@ from dida.scheduler.ledger.store.clock_jumps import ClockJumps
 
 GRACE = 86_400.0
 """The default for how long a blob outlasts its last use, in seconds."""
-MAX_INTERVAL = 600.0
+MAX_SWEEP_INTERVAL_SECONDS = 600.0
 """The most seconds between two sweeps."""
-PATIENCE = 1800.0
+SLOW_SWEEP_SECONDS = 1800.0
 """Seconds after which a sweep that has not ended is reported."""
 ERASE_TIMEOUT = 2.0
 """Seconds for which `runs delete` waits for the blobs of one page of runs to be deleted."""
-SKEW = 0.01
+FILE_TIME_SKEW_SECONDS = 0.01
 """Seconds by which a file's time may be later than the end of the run that has stored it."""
 
 _log = Logger("dida.scheduler.blobs")
@@ -39,7 +39,7 @@ class Sweeper:
         self._machine = machine
         self._grace = grace
         self._wall = wall
-        self._interval = min(grace / 8, MAX_INTERVAL)
+        self._interval = min(grace / 8, MAX_SWEEP_INTERVAL_SECONDS)
         self._due = reactor.seconds() + min(self._interval, 60.0)
         self._late = float("inf")
         self._jumps = ClockJumps("blobs", reactor.seconds(), wall(), _log.warn)
@@ -54,7 +54,7 @@ class Sweeper:
         if now >= self._late:
             self.problem = "the blob store does not answer, so nothing in it expires or is renewed: check its mount"
         if now >= self._due and (location := self._machine.runs.catalog.blobs):
-            self._due, self._late = float("inf"), now + PATIENCE
+            self._due, self._late = float("inf"), now + SLOW_SWEEP_SECONDS
             machine, wall = self._machine, self._wall()
             delete = self._jumps.is_plausible(now, wall) and self._swept and may_delete(machine)
             arguments = location, named_blobs(machine), result_blobs(machine), wall, delete
@@ -78,7 +78,7 @@ class Sweeper:
                 try:
                     with suppress(DidaError, OSError):
                         files = store_at(location).files
-                        used = {digest: when + SKEW for digest, when in uses.items()}
+                        used = {digest: when + FILE_TIME_SKEW_SECONDS for digest, when in uses.items()}
                         erase(files, used, named, clock_lead(files, self._wall))
                 finally:
                     self._reactor.callFromThread(lambda: None if done.called else done.callback(None))

@@ -18,7 +18,7 @@ from dida.scheduler.core.demand import has_waiting_work
 from dida.scheduler.core.machine import SchedulerMachine
 from dida.scheduler.server.workers import Worker, Workers
 
-ANSWERS_WITHIN = 15.0
+PING_WINDOW_SECONDS = 15.0
 """A worker counts as alive if it has answered `ROUNDS` pings within this many seconds."""
 
 
@@ -65,10 +65,10 @@ class SchedulerLinks:
         if address in self._missing:
             self._answers.setdefault(address, deque(maxlen=ROUNDS)).append(self._now())
 
-    def _is_unused(self, worker: Worker) -> bool:
+    def _is_alive_but_unusable(self, worker: Worker) -> bool:
         """Return True if a worker keeps answering pings but the leader cannot use it, as happens with a wrong MTU."""
         answers = self._answers.get(worker.address, deque())
-        is_alive = len(answers) == ROUNDS and answers[0] > self._now() - ANSWERS_WITHIN
+        is_alive = len(answers) == ROUNDS and answers[0] > self._now() - PING_WINDOW_SECONDS
         return is_alive and not (worker.there or worker.stranger or self._machine.election.standby)
 
     def status(self) -> dict[str, Any]:
@@ -76,7 +76,7 @@ class SchedulerLinks:
         links = {link.url: link for link in self.watch.broken()}
         cut_off = {url: link.id for url, link in links.items() if self.watch.role_at(Address.parse(url)) == "worker"}
         cut_off |= {str(worker.address): worker.id for worker in self._workers if worker.cannot_report}
-        cut_off |= {str(worker.address): worker.id for worker in self._workers if self._is_unused(worker)}
+        cut_off |= {str(worker.address): worker.id for worker in self._workers if self._is_alive_but_unusable(worker)}
         if cut_off:
             delays_work = self._lacks_workers()
             links |= {url: BrokenLink(id, url, delays_work) for url, id in cut_off.items()}

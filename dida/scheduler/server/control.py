@@ -30,7 +30,7 @@ from dida.scheduler.runs.catalog import Catalog
 from dida.scheduler.runs.run_view import RunView
 from dida.scheduler.server.workers import Workers
 
-GATHER = 0.02
+GATHER_REPLIES_SECONDS = 0.02
 """Seconds to wait for more workers' replies after the first one, so that they share a page."""
 PAGE_CHARACTERS = 250_000
 """The size at which a page of workers' replies is full."""
@@ -106,9 +106,9 @@ class RemoteControl:
             if len(replies) + len(failed) == len(request.workers):
                 finish()
             elif (replies or failed) and len(timers) == 1:
-                timers.append(self._deadlines.add(GATHER, finish))
+                timers.append(self._deadlines.add(GATHER_REPLIES_SECONDS, finish))
 
-        timers = [self._deadlines.add(wait + GATHER, finish)]
+        timers = [self._deadlines.add(wait + GATHER_REPLIES_SECONDS, finish)]
         for id in self._workers.there.intersection(request.workers):
             asked = self._workers[id].link.ask(AwaitCommand(request.command, wait), wait + HOP_TIMEOUT)
             asked.addCallbacks(take, ignored, callbackArgs=(id,))

@@ -24,8 +24,8 @@ from dida.protocols.wire.chains import HOP_TIMEOUT
 from dida.protocols.wire.defaults import OLD_WORKERS
 from dida.protocols.wire.deployments import (
     DEPLOY_TIMEOUT,
-    INSTALL_POLL,
-    PART,
+    INSTALL_POLL_SECONDS,
+    PART_BYTES,
     Build,
     Deploy,
     Download,
@@ -51,7 +51,7 @@ from dida.scheduler.server.late_inspections import LateInspections
 from dida.scheduler.server.presence import ANNOUNCE_EVERY
 from dida.scheduler.server.workers import Workers
 
-COLLECT_EVERY = 10.0
+COLLECT_INTERVAL_SECONDS = 10.0
 """Seconds between garbage collections of unused bundles."""
 
 _log = Logger("dida.scheduler.deploying")
@@ -217,7 +217,7 @@ class Deploying:
             if self._reactor.seconds() + for_check >= ends:
                 text = f"the requirements are still being installed on {', '.join(progress)}"
                 raise Unavailable(f"{text}: repeat the request, or give it a longer deadline")
-            await deferLater(self._reactor, INSTALL_POLL)
+            await deferLater(self._reactor, INSTALL_POLL_SECONDS)
         return max(for_check, float(ends - self._reactor.seconds()))
 
     async def _check(self, version: str, seconds: float) -> Checked:
@@ -310,7 +310,7 @@ class Deploying:
         ledger = self._election.state.ledger
         if ledger is not None:
             self._inspections.tick(ledger, now)
-        if ledger is not None and self._workers.all_reported and now >= self._collected + COLLECT_EVERY:
+        if ledger is not None and self._workers.all_reported and now >= self._collected + COLLECT_INTERVAL_SECONDS:
             self._collected = now
             for version in self._checking:  # a slow import may outlast an upload
                 ledger.deployments.keep(version)
@@ -335,6 +335,6 @@ def _refused(refusals: dict[str, list[str]]) -> BadRequest:
 
 def _decoded(text: str) -> bytes:
     with suppress(ValueError):
-        if len(data := b64decode(text, validate=True)) <= PART:
+        if len(data := b64decode(text, validate=True)) <= PART_BYTES:
             return data
-    raise BadRequest(f"DATA must be at most {PART} bytes, in base64")
+    raise BadRequest(f"DATA must be at most {PART_BYTES} bytes, in base64")

@@ -11,7 +11,7 @@ import gc
 
 from dida.scheduler.ledger.leading.leadership import Leadership
 
-MANY_ROWS = 10_000
+MIN_ROWS_TO_FREEZE = 10_000
 """The number of loaded rows from which a ledger is frozen. A smaller one is left to the garbage collector."""
 
 
@@ -29,6 +29,6 @@ class LedgerHeap:
             self._frozen_term = None
             gc.unfreeze()
             gc.collect()
-        if state.loading is not None and state.loading.rows >= MANY_ROWS:
+        if state.loading is not None and state.loading.rows >= MIN_ROWS_TO_FREEZE:
             self._frozen_term = term
             gc.freeze()

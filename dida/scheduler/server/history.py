@@ -22,7 +22,7 @@ from dida.scheduler.core.machine import SchedulerMachine
 from dida.scheduler.ledger.store.slices import finish
 from dida.scheduler.runs import archived
 from dida.scheduler.runs.archived import Position
-from dida.scheduler.runs.failing_workers import LEAST_RUNS, FailedStep, usual_worker
+from dida.scheduler.runs.failing_workers import MIN_FAILED_RUNS, FailedStep, usual_worker
 from dida.scheduler.runs.run_index import listed, matches
 from dida.scheduler.runs.run_view import RunView
 from dida.scheduler.server.archiving import Archiver
@@ -32,9 +32,9 @@ from dida.scheduler.server.outboxes import OutboxControl
 
 MAX_PAGE = 1000
 """The most runs in one reply; clients ask for the rest."""
-MAX_DETAILS = 50
+MAX_RECORD_SEARCH_PAGE = 50
 """The most runs in one reply to a search by storage record, which has to read each run's steps."""
-AT_ONCE = 100
+MAX_LOOKUPS_WITHOUT_YIELD = 100
 """The most runs that are looked up in memory without yielding to the reactor.
 
 Each lookup may have to unpack another batch of ended runs.
@@ -134,7 +134,7 @@ class History:
         if archiver := await self._working_archiver():
             search = archived.search(request, None)
             found = await archiver.read(archiver.archive.causes, search, self._ended.open_jobs())
-            frequent = [it["cause"] for it in found["failures"][: request.limit] if it["count"] >= LEAST_RUNS]
+            frequent = [it["cause"] for it in found["failures"][: request.limit] if it["count"] >= MIN_FAILED_RUNS]
             if frequent and not request.brief:
                 steps = await archiver.read(archiver.archive.failed_steps, search, frequent)
         else:
@@ -180,7 +180,7 @@ class History:
             self._machine.election.ledger()
         return members
 
-    async def _first(self, archiver: Archiver, name: str) -> Position:
+    async def _position_of(self, archiver: Archiver, name: str) -> Position:
         if run := self._runs.cursor(name):
             return archived.position(run.start, run.id or name)
         if entry := await archiver.read(archiver.archive.get, name):
@@ -192,8 +192,8 @@ class History:
 
         The open runs are read first, so a run that ends meanwhile is found twice rather than missed.
         """
-        search = archived.search(request, await self._first(archiver, request.from_) if request.from_ else None)
-        limit = min(request.limit, MAX_PAGE if request.record is None else MAX_DETAILS)
+        search = archived.search(request, await self._position_of(archiver, request.from_) if request.from_ else None)
+        limit = min(request.limit, MAX_PAGE if request.record is None else MAX_RECORD_SEARCH_PAGE)
         found: dict[Position, dict[str, Any]] = {}
         unseen: list[Position] = []
         may_be_open = request.state in (None, GOING_ON) and request.phase not in ENDINGS and not request.cause
@@ -247,7 +247,7 @@ class History:
                     kept.add(entry.id)
                 yield
 
-        if len(entries) > AT_ONCE:
+        if len(entries) > MAX_LOOKUPS_WITHOUT_YIELD:
             await coiterate(look_up())
         else:
             finish(look_up())

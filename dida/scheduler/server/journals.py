@@ -10,7 +10,7 @@ from dida.protocols.wire.chains import HOP_TIMEOUT
 from dida.protocols.wire.messages import Forget, Reply, Retain
 from dida.scheduler.runs.run_record import RunRecord
 
-PER_LINE = 500
+MAX_RUNS_PER_REQUEST = 500
 """The most runs in one request to a storage node."""
 FIRST_INTERVAL = 0.25
 """Seconds between renewals of the journals, until a storage node has reported the TTL of an idle journal."""
@@ -44,9 +44,11 @@ class Journals:
 
     def _send(self, kind: type[Forget | Retain], runs: Sequence[str]) -> None:
         take = self._retained if kind is Retain else lambda reply: None
-        for first in range(0, len(runs), PER_LINE):
+        for first in range(0, len(runs), MAX_RUNS_PER_REQUEST):
             for member in self._storage.replicas.living:
-                self._storage.link(member).send(kind(tuple(runs[first : first + PER_LINE])), HOP_TIMEOUT, take)
+                self._storage.link(member).send(
+                    kind(tuple(runs[first : first + MAX_RUNS_PER_REQUEST])), HOP_TIMEOUT, take
+                )
 
     def _retained(self, reply: Reply | DidaError) -> None:
         if not isinstance(reply, DidaError):  # an older release answers unknown-verb, without a ttl

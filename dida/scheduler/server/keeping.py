@@ -25,11 +25,11 @@ from dida.scheduler.runs.run_record import RunRecord
 from dida.scheduler.runs.runs import Runs
 from dida.storage.disk.folder import DataFolder
 
-AGAIN = 1.0
+RETRY_PAUSE_SECONDS = 1.0
 """Seconds before a save is retried after a temporary failure, such as a full disk."""
-SLOW = 1.0
+SLOW_SAVE_SECONDS = 1.0
 """A save that takes more than this many seconds is logged as slow."""
-LONGEST = 10
+SAVE_TIMEOUT_SECONDS = 10
 """The seconds that one save may take before the disk counts as failed. A process stall counts as one second."""
 DISK_FAILED = 74
 """The exit status after a disk failure. The disk's contents are then unknown, so no further reply may be sent."""
@@ -66,9 +66,9 @@ class Keeping:
         self._call: IDelayedCall | None = None
         """The timer that starts the next save."""
         self._began = 0.0
-        self._watch: IDelayedCall | None = None
+        self._watchdog: IDelayedCall | None = None
         """The watchdog timer, which counts the seconds that the current save takes."""
-        self._returned: Deferred[None] | None = None
+        self._save_finished: Deferred[None] | None = None
         """During shutdown, a Deferred that fires when the current save has succeeded or failed."""
 
     def load(self, runs: Runs, now: float) -> None:
@@ -92,11 +92,11 @@ class Keeping:
             self._call.cancel()
         tries = 0
         while self._saving is not None or (self._next.rows and tries < 2):
-            self._returned = Deferred()
+            self._save_finished = Deferred()
             if self._saving is None:
                 tries += 1
                 self._begin()
-            await self._returned
+            await self._save_finished
         if self._next.rows:
             _log.error("{runs} runs could not be saved: {problem}", runs=len(self._next.rows), problem=self.problem)
         self._pool.stop()
@@ -127,24 +127,24 @@ class Keeping:
         self._call = None
         self._saving, self._next = self._next, _Batch()
         self._began = self._reactor.seconds()
-        self._watch = self._reactor.callLater(1, self._look, 1)
+        self._watchdog = self._reactor.callLater(1, self._look, 1)
         work = deferToThreadPool(self._reactor, self._pool, self._table.save, self._saving.rows.values())
         work.addCallbacks(self._done, self._failed, callbackArgs=(self._saving,), errbackArgs=(self._saving,))
 
     def _look(self, seconds: int) -> None:
-        """Check a save that has been running for `seconds`, and exit if it has reached `LONGEST`.
+        """Check a save that has been running for `seconds`, and exit if it has reached `SAVE_TIMEOUT_SECONDS`.
 
         This is called once a second, so a pause of this process counts as only one second.
         """
-        self._watch = None
-        if seconds >= LONGEST:
+        self._watchdog = None
+        if seconds >= SAVE_TIMEOUT_SECONDS:
             self._give_up(f"a save has taken {seconds} s")
         else:
-            self._watch = self._reactor.callLater(1, self._look, seconds + 1)
+            self._watchdog = self._reactor.callLater(1, self._look, seconds + 1)
 
     def _done(self, result: None, batch: _Batch) -> None:
         took = self._reactor.seconds() - self._began
-        if took > SLOW:
+        if took > SLOW_SAVE_SECONDS:
             _log.warn("the disk of --data is slow: {runs} runs took {took:.1f} s", runs=len(batch.rows), took=took)
         if self.problem:
             _log.info("runs can be saved again")
@@ -160,16 +160,16 @@ class Keeping:
             _log.error("no new run is accepted until runs can be saved: {problem}", problem=failure.value)
         self.problem = str(failure.value)
         self._next = _Batch({**batch.rows, **self._next.rows}, batch.waiting + self._next.waiting)
-        self._end(AGAIN)
+        self._end(RETRY_PAUSE_SECONDS)
 
     def _end(self, pause: float) -> None:
         """Clean up after a save, and schedule the next one in `pause` seconds if there are unsaved changes."""
         self._saving = None
-        if self._watch is not None:
-            self._watch.cancel()
-            self._watch = None
-        if self._returned is not None:
-            returned, self._returned = self._returned, None
+        if self._watchdog is not None:
+            self._watchdog.cancel()
+            self._watchdog = None
+        if self._save_finished is not None:
+            returned, self._save_finished = self._save_finished, None
             returned.callback(None)
         elif self._next.rows:
             self._call = self._reactor.callLater(pause, self._begin)

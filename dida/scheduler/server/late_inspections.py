@@ -45,12 +45,12 @@ class LateInspections:
         self._ask_again_at = {key: time for key, time in self._ask_again_at.items() if time > now}
         awaited = {jobs.labels.code_for(job) for backlog in jobs.active for job in backlog.set_aside()}
         for version in {jobs.code, *awaited}.intersection(ledger.deployments.incomplete) - self._asking:
-            able = self._able(version, ledger.deployments.bundles[version].manifest)
+            able = self._able_workers(version, ledger.deployments.bundles[version].manifest)
             if worker := next((id for id in able if (version, id) not in self._ask_again_at), None):
                 self._asking.add(version)
                 Deferred.fromCoroutine(self._inspect(ledger, version, worker))
 
-    def _able(self, version: str, manifest: Manifest) -> Iterator[str]:
+    def _able_workers(self, version: str, manifest: Manifest) -> Iterator[str]:
         """Yield the workers that can import a part of this version that has not been inspected yet."""
         code, workers = self._catalog.of(version), self._workers.reachable
         for label in manifest.unimported:

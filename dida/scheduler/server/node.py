@@ -75,7 +75,7 @@ from dida.scheduler.server.heap import LedgerHeap
 from dida.scheduler.server.history import History
 from dida.scheduler.server.metrics import ledger_metrics
 from dida.scheduler.server.outboxes import OutboxControl
-from dida.scheduler.server.overflow import DEFAULT_SIZE, Overflow
+from dida.scheduler.server.overflow import DEFAULT_OVERFLOW_MIB, Overflow
 from dida.scheduler.server.presence import Presence
 from dida.scheduler.server.results import Results
 from dida.scheduler.server.routing import Router
@@ -87,7 +87,7 @@ if TYPE_CHECKING:
     from dida.scheduler.archive.history import Archive
     from dida.scheduler.server.keeping import Keeping
 
-TICK = 0.25
+TICK_SECONDS = 0.25
 """Seconds between two rounds of periodic work, such as the checks for overdue runs and workers."""
 SAMPLE_INTERVAL = 1.0
 """Seconds between two samples of the queue lengths for the dashboard's charts."""
@@ -126,7 +126,7 @@ class SchedulerNode(ClientVerbs):
         failover: bool = False,
         archive: Archive | None = None,
         blob_grace: float = GRACE,
-        overflow_size: int = DEFAULT_SIZE,
+        overflow_size: int = DEFAULT_OVERFLOW_MIB,
         data: str | None = None,
         project: str | None = None,
     ) -> None:
@@ -205,7 +205,7 @@ class SchedulerNode(ClientVerbs):
         self.storage_client.start()
         self.workers.start()
         self._presence.tick(self._now())
-        self._ticking.start(TICK, now=False)
+        self._ticking.start(TICK_SECONDS, now=False)
         self._ticking.starttime = 0.0  # in step with whole seconds, to share a wake-up with the other timers
 
     def leave(self) -> Deferred[None] | None:

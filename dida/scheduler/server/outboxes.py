@@ -117,7 +117,7 @@ class OutboxControl:
         return Ok((), to_builtins(Instructions(system, commands)))
 
     def _new_name(self) -> str:
-        prefix = identity.LOCAL if self._election.environment.is_local else ""
+        prefix = identity.LOCAL_PREFIX if self._election.environment.is_local else ""
         if self._home is not None:
             return prefix + token_hex(6)
         return prefix + sha256(ascii((socket.gethostname(), self._place)).encode()).hexdigest()[:12]

@@ -19,7 +19,7 @@ from dida.protocols.wire.runs import Run
 from dida.scheduler.core.election import NotLeading
 from dida.scheduler.server.archiving import Archiver
 
-MAX_ERROR = 500
+MAX_ERROR_LENGTH = 500
 """The maximum length of one run's error."""
 
 
@@ -32,7 +32,7 @@ async def accept_batch(request: RelayRuns, admit: Callable[[Run], Any], archiver
             archived = await _archived_endings(archiver, request.recheck)
         except Unavailable as problem:
             why = f"the history cannot tell whether it has run before: {plain(problem)}"
-            reply.refused.update(dict.fromkeys(request.recheck, why[:MAX_ERROR]))
+            reply.refused.update(dict.fromkeys(request.recheck, why[:MAX_ERROR_LENGTH]))
     reply.deleted.extend(key for key, ending in archived.items() if ending == DELETED)
 
     runs = [run for run in request.runs if run.id not in archived and run.id not in reply.refused]
@@ -44,7 +44,7 @@ async def accept_batch(request: RelayRuns, admit: Callable[[Run], Any], archiver
         if outcome.check(NotLeading) or not outcome.check(DidaError):
             outcome.raiseException()
         errors = reply.postponed if outcome.check(Unavailable) else reply.refused
-        errors[run.id or ""] = plain(outcome.value)[:MAX_ERROR]
+        errors[run.id or ""] = plain(outcome.value)[:MAX_ERROR_LENGTH]
         if MISSING_QUEUE in outcome.value.object:
             reply.missing_queue.append(run.id or "")
     return Ok((), unstructure(reply))

@@ -18,7 +18,7 @@ from dida.scheduler.server.waiting import WaitingRoom
 
 MAX_WAITING = 1_000_000
 """The most requests that wait for results."""
-MAX_GROUPS = 1000
+MAX_WAITING_FOR_ANY = 1000
 """The most requests that may wait for the first of several runs to end."""
 
 
@@ -52,7 +52,7 @@ class Results(WaitingRoom[RunView]):
 
     def wait_for_any(self, runs: Iterable[str], seconds: float) -> Deferred[Any]:
         """Fire when one of the runs has ended, or after `seconds`. Raises Unavailable if too many requests wait."""
-        if len(self._groups) >= MAX_GROUPS:
+        if len(self._groups) >= MAX_WAITING_FOR_ANY:
             raise Unavailable(self._full)
 
         def forget(result: object) -> object:

@@ -29,8 +29,8 @@ from dida.scheduler.server.workers import Workers
 
 MAX_WAITING = 10_000
 """The most requests that wait for a leader."""
-AGAIN = 0.25
-LEAST_PATIENCE = 0.5
+RETRY_PAUSE_SECONDS = 0.25
+MIN_WAIT_SECONDS = 0.5
 SYNC_EVERY = 1.0
 COMMIT_GAP = 2 * HEARTBEAT
 """The seconds within which a standby expects to see the next commit of a healthy leader."""
@@ -78,16 +78,22 @@ class Router:
 
         If `here` raises NotLeading, wait for a leader and try again, until shortly before the request's deadline.
         """
-        ends = self._now() + max(LEAST_PATIENCE, 0.9 * request.deadline)
+        ends = self._now() + max(MIN_WAIT_SECONDS, 0.9 * request.deadline)
         if not self._election.standby:
             try:
                 answer = here(request)
-                return answer.addErrback(self._again, request, here, ends) if isinstance(answer, Deferred) else answer
+                return (
+                    answer.addErrback(self._retry_if_not_leading, request, here, ends)
+                    if isinstance(answer, Deferred)
+                    else answer
+                )
             except NotLeading:
                 pass
         return Deferred.fromCoroutine(self._persist(request, here, ends))
 
-    def _again(self, failure: Failure, request: Request, here: Callable[[Any], Answer], ends: float) -> Any:
+    def _retry_if_not_leading(
+        self, failure: Failure, request: Request, here: Callable[[Any], Answer], ends: float
+    ) -> Any:
         if not failure.check(NotLeading):
             return failure
         problem: Any = failure.value
@@ -129,7 +135,7 @@ class Router:
                 if self._now() >= ends:
                     raise
                 on_retry(problem)
-            await self._waiting.wait("", min(AGAIN, ends - self._now()))
+            await self._waiting.wait("", min(RETRY_PAUSE_SECONDS, ends - self._now()))
             if isinstance(request, Result):
                 request = replace(request, timeout=max(0.0, min(request.deadline, ends - self._now())))
             elif isinstance(request, Run):
@@ -155,7 +161,7 @@ class Router:
         if isinstance(request, SHARED_VERBS):
             await self._expect_scheduler(to)
         try:
-            reply = await self._pool.ask(to.host, to.port, request, request.deadline + LEAST_PATIENCE)
+            reply = await self._pool.ask(to.host, to.port, request, request.deadline + MIN_WAIT_SECONDS)
         except (Unavailable, errors.TimedOut) as problem:
             text = f"the leader {leader} did not reply"
             referral = self._referral(leader)

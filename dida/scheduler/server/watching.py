@@ -10,7 +10,7 @@ from dida.scheduler.runs.run_view import brief
 from dida.scheduler.runs.runs import Runs
 from dida.scheduler.server.waiting import WaitingRoom
 
-EARLY = 0.5
+DEADLINE_MARGIN_SECONDS = 0.5
 """How many seconds before its deadline a long poll is answered if nothing has changed."""
 MAX_WATCHING = 100
 """The most long polls that may wait at once. Further ones are answered immediately."""
@@ -30,7 +30,7 @@ class Watching(WaitingRoom[None]):
         """
         if request.number is None or len(self) >= MAX_WATCHING:
             return self._changes(request)
-        waiting = self.wait(str(request.number), max(request.deadline - EARLY, request.deadline / 2))
+        waiting = self.wait(str(request.number), max(request.deadline - DEADLINE_MARGIN_SECONDS, request.deadline / 2))
         return waiting.addCallback(lambda _: self._changes(request))
 
     def look(self) -> None:

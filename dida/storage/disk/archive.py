@@ -26,10 +26,10 @@ from dida.protocols.wire import grammar
 from dida.storage.disk.checkpoint import FILE, Checkpoint, loaded, recover
 from dida.storage.disk.copying import copy_file
 from dida.storage.disk.folder import (
-    FIRST,
+    FIRST_SEGMENT,
     FORMAT,
     IDENTITY,
-    OF_THE_DISK,
+    LOST_AND_FOUND,
     SERVED,
     TRANSACTIONS_FORMAT,
     DataFolder,
@@ -51,7 +51,7 @@ from dida.storage.replication.views.exclusion import is_exclusion
 from dida.storage.replication.views.shrinking import UNSHARDED, Copy
 
 NOBODY = Member("", 0, "", "")
-NOWHERE = "nowhere"
+UNKNOWN_URL = "nowhere"
 """A placeholder for a node's URL that is not known yet. Nothing connects to it."""
 _ROWS = {
     "Job/": "durable run{}",
@@ -188,7 +188,7 @@ def backup(folder: Path, file: Path, is_final: bool = False) -> Saved:
         raise UserError(f"there is no folder {file.parent}")
     with explained(folder):
         recovered, _ = recover(folder, Config(), NOBODY, 0.0)
-    older = _older(recovered)
+    older = _why_stale(recovered)
     save(recovered, owner, file, is_final)
     return Saved(owner["id"], owner["replica"], len(recovered.state.store), older, ledger_of(recovered.state.store))
 
@@ -235,7 +235,7 @@ def settled(folder: Path) -> tuple[Recovered, str]:
     _identity(folder)
     with explained(folder):
         recovered, _ = recover(folder, Config(), NOBODY, 0.0)
-    older = _older(recovered)
+    older = _why_stale(recovered)
     _settle(recovered)
     return recovered, older
 
@@ -249,7 +249,7 @@ def last_served(folder: Path) -> float:
     return max((file.stat().st_mtime for file in files), default=0.0)
 
 
-def _older(recovered: Recovered) -> str:
+def _why_stale(recovered: Recovered) -> str:
     if recovered.noted is not None:
         cause = "a broken link has kept it out" if is_exclusion(recovered.noted) else "it has shut down"
         return f"{cause}, and {', '.join(m.id for m in recovered.noted.members)} continued without it"
@@ -296,12 +296,12 @@ def restore(file: Path, folder: Path, id: str | None = None, replica: int | None
 
 def make_folder(file: Path, folder: Path, owner: dict[str, Any]) -> None:
     """Make the data folder of the node that `owner` describes from a backup that is known to be intact."""
-    if folder.is_dir() and any(path.name != OF_THE_DISK for path in folder.iterdir()):
+    if folder.is_dir() and any(path.name != LOST_AND_FOUND for path in folder.iterdir()):
         raise UserError(f"{folder} is not empty: name a new folder")
     made = DataFolder(str(folder), "storage", **owner)
     with explained(folder):
         # the log begins elsewhere, so that nobody begins without the checkpoint, or with a part of it
-        (folder / FIRST).rename(path_of(folder, ALIGNMENT))
+        (folder / FIRST_SEGMENT).rename(path_of(folder, ALIGNMENT))
         sync_folder(folder)
         copy_file(file, folder / FILE, PRIVATE_FILE)
         _begin_alone(made, owner["id"], owner["replica"])
@@ -312,7 +312,7 @@ def _begin_alone(made: DataFolder, id: str, replica: int) -> None:
     """Write a checkpoint in which the node is the only member of a new group."""
     checkpoint = Checkpoint(made.path, Config(), NOBODY, 0.0)
     component = f"{replica}:{token_hex(8)}"
-    member = Member(component, replica, id, NOWHERE, made.name)
+    member = Member(component, replica, id, UNKNOWN_URL, made.name)
     recovered = checkpoint.recovery.recovered
     recovered.component, recovered.complete, recovered.promised = component, True, Ballot(1, component)
     recovered.view = View(1, component, (member,), lineage=token_hex(8))
@@ -332,7 +332,7 @@ def create(folder: Path, id: str, replica: int, cluster: str) -> None:
         checkpoint = Checkpoint(made.path, Config(), NOBODY, 0.0)
         checkpoint.save_rest(0)
         checkpoint.close()
-        (made.path / FIRST).rename(path_of(made.path, ALIGNMENT))
+        (made.path / FIRST_SEGMENT).rename(path_of(made.path, ALIGNMENT))
         _begin_alone(made, id, replica)
         made.close()
         made.path.rename(folder)
@@ -354,7 +354,7 @@ def show(folder: Path) -> dict[str, Any]:
     if ledger := ledger_of(recovered.state.store):
         found["ledger"] = ", ".join(ledger)
     if noted is not None:
-        found["older"] = _older(recovered)
+        found["older"] = _why_stale(recovered)
     return found
 
 

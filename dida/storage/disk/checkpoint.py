@@ -45,13 +45,13 @@ from dida.storage.replication.base.entries import (
     Refused,
 )
 from dida.storage.replication.records.changes import Recent
-from dida.storage.replication.records.executed import REMEMBERED, split
+from dida.storage.replication.records.executed import MAX_EXPIRED_SESSIONS, split
 from dida.storage.replication.records.stream_ends import StreamEnds
 from dida.storage.replication.state.recovery import Recovered, Recovery
 
 FILE = "checkpoint.sqlite"
 RECORDS = "SELECT key, number, replica, value, id FROM records"
-WAIT = 60.0
+LOCK_TIMEOUT_SECONDS = 60.0
 """Seconds to wait for another process that writes to the file."""
 
 _DAMAGED = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR)
@@ -133,7 +133,7 @@ def _for_reading(file: Path) -> sqlite3.Connection:
     """Open a checkpoint file for reading. If nothing was ever saved, return an in-memory database with empty tables."""
     if file.exists():
         where = f"{file.absolute().as_uri()}?mode=rw"  # SQLite undoes a save whose process has died
-        connection = sqlite3.connect(where, timeout=WAIT, isolation_level=None, uri=True)
+        connection = sqlite3.connect(where, timeout=LOCK_TIMEOUT_SECONDS, isolation_level=None, uri=True)
         with _closed_on_error(connection):
             connection.execute("BEGIN")
             if connection.execute("SELECT 1 FROM sqlite_master").fetchone():
@@ -145,7 +145,8 @@ def _for_reading(file: Path) -> sqlite3.Connection:
 
 
 class Checkpoint:
-    """An open checkpoint or backup file. Another process that writes to it waits up to `WAIT` for it to be closed.
+    """An open checkpoint or backup file. Another process that writes to it waits up to `LOCK_TIMEOUT_SECONDS` for it to
+    be closed.
 
     The methods block, and may raise sqlite3.Error.
     """
@@ -158,7 +159,7 @@ class Checkpoint:
         self._file = folder / file
         if changes:
             prepare_private(self._file)
-            self._connection = sqlite3.connect(self._file, timeout=WAIT, isolation_level=None)
+            self._connection = sqlite3.connect(self._file, timeout=LOCK_TIMEOUT_SECONDS, isolation_level=None)
             with _closed_on_error(self._connection):
                 self._connection.execute("PRAGMA synchronous = FULL")
                 self._connection.execute("PRAGMA fullfsync = ON")  # macOS; no effect elsewhere
@@ -355,7 +356,7 @@ class Checkpoint:
             pass
 
         many("REPLACE INTO expired (name) VALUES (?)", ((name,) for name in state.executed.expired_sessions))
-        execute("DELETE FROM expired WHERE number <= (SELECT max(number) FROM expired) - ?", (REMEMBERED,))
+        execute("DELETE FROM expired WHERE number <= (SELECT max(number) FROM expired) - ?", (MAX_EXPIRED_SESSIONS,))
         self._expired()
         self.save_rest(position)
 

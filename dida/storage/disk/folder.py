@@ -26,15 +26,15 @@ if not WINDOWS:
 
 EXIT_TIMEOUT = 2.0
 """The seconds to wait for a stopped node and its log writer to release the lock on their folder."""
-POLL = 0.02
+LOCK_POLL_SECONDS = 0.02
 IDENTITY = "identity.json"
 NEW = "identity.json.new"
 """The temporary name of the identity file while it is being written."""
-FIRST = f"log-{0:016x}"
+FIRST_SEGMENT = f"log-{0:016x}"
 """The file name of the first segment of a storage node's log."""
 SERVED = "served"
 """The name of an empty file whose modification time shows when a storage node last served clients."""
-OF_THE_DISK = "lost+found"
+LOST_AND_FOUND = "lost+found"
 """The directory that even an empty file system contains. A folder with nothing else counts as empty."""
 FORMAT = 1
 """The format version of a new data directory."""
@@ -99,7 +99,7 @@ class DataFolder:
         except OSError as problem:
             raise UserError(f"cannot use {path}: {os.strerror(problem.errno or 0).lower()}") from None
         try:
-            self._take(path, role, id)
+            self._lock_and_check_identity(path, role, id)
             # Whoever made or renamed the folder and its files may not have synced them, or may have been killed first.
             sync_folder(self.path)
             sync_parents(self.path)
@@ -118,7 +118,7 @@ class DataFolder:
             self._make_folder(path.parent)
             make_directory(path, mode=PRIVATE_DIRECTORY if path == self.path else 0o777)
 
-    def _take(self, path: str, role: str, id: str) -> None:
+    def _lock_and_check_identity(self, path: str, role: str, id: str) -> None:
         try:
             fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
@@ -126,11 +126,11 @@ class DataFolder:
 
         names = os.listdir(self.path)
         if IDENTITY not in names:
-            if set(names) - {NEW, FIRST, OF_THE_DISK}:
+            if set(names) - {NEW, FIRST_SEGMENT, LOST_AND_FOUND}:
                 raise UserError(f"{path} has other files, and no {IDENTITY}: name an empty folder, or a new one")
             if role == "storage":
                 # The log is created first, so a folder with an identity but no log has lost its log.
-                os.close(open_file(self.path / FIRST, os.O_WRONLY | os.O_CREAT, PRIVATE_FILE))
+                os.close(open_file(self.path / FIRST_SEGMENT, os.O_WRONLY | os.O_CREAT, PRIVATE_FILE))
             identity = {"format": FORMAT, "role": role, "id": id, "name": token_hex(8), **self._more}
             self._make_identity(identity | ({"replaces": self.replaces} if self.replaces else {}))
 
@@ -235,8 +235,8 @@ def wait_for_folder(*arguments: Any, **identity: Any) -> DataFolder:
 
     The previous owner may still be exiting although its pid file is gone.
     """
-    for _ in range(round(EXIT_TIMEOUT / POLL)):
+    for _ in range(round(EXIT_TIMEOUT / LOCK_POLL_SECONDS)):
         with suppress(InUse):
             return DataFolder(*arguments, **identity)
-        Event().wait(POLL)
+        Event().wait(LOCK_POLL_SECONDS)
     return DataFolder(*arguments, **identity)

@@ -31,15 +31,15 @@ from dida.storage.disk.folder import is_still_there, sync_folder
 
 HEADER = Struct("<IIQQ")
 """The layout of a frame's header: CRC of the rest, content length, log position, and position synced so far."""
-UNCHECKED = 4
+CRC_BYTES = 4
 """Bytes of the header that the CRC does not cover."""
 ALIGNMENT = 8
 """Frames start at multiples of this many bytes."""
 PREFIX = "log-"
 SEGMENT_NAME = re.compile(PREFIX + "[0-9a-f]{16}")
-NEWEST = "newest"
+NEWEST_SEGMENT_FILE = "newest"
 """The name of the file that records which segment is the newest, so that its loss is noticed. It may lag behind."""
-SEGMENT = 2**24
+SEGMENT_BYTES = 2**24
 """The size in bytes at which a segment is full, and a new one is started."""
 
 
@@ -72,8 +72,8 @@ class Found(NamedTuple):
 
 def encode(position: int, mark: int, content: bytes) -> bytes:
     """Return the bytes of a frame, padded to a multiple of `ALIGNMENT`."""
-    header = HEADER.pack(0, len(content), position, mark)[UNCHECKED:]
-    checksum = crc32(content, crc32(header)).to_bytes(UNCHECKED, "little")
+    header = HEADER.pack(0, len(content), position, mark)[CRC_BYTES:]
+    checksum = crc32(content, crc32(header)).to_bytes(CRC_BYTES, "little")
     return b"".join((checksum, header, content, bytes(-(HEADER.size + len(content)) % ALIGNMENT)))
 
 
@@ -84,7 +84,7 @@ def decode(data: bytes, start: int, position: int) -> Frame | None:
         return None
     crc, length, found, mark = HEADER.unpack_from(data, at)
     end = at + HEADER.size + length
-    if found != position or end > len(data) or crc32(memoryview(data)[at + UNCHECKED : end]) != crc:
+    if found != position or end > len(data) or crc32(memoryview(data)[at + CRC_BYTES : end]) != crc:
         return None
     return Frame(position, start + end + -end % ALIGNMENT, mark, data[at + HEADER.size : end])
 
@@ -117,9 +117,11 @@ def path_of(folder: Path, start: int) -> Path:
 
 
 def _newest(folder: Path) -> int:
-    """Return the start of the segment that the `NEWEST` file names, or -1 if that file is missing or invalid."""
+    """Return the start of the segment that the `NEWEST_SEGMENT_FILE` file names, or -1 if that file is missing or
+    invalid.
+    """
     try:
-        name = (folder / NEWEST).read_text(errors="replace")
+        name = (folder / NEWEST_SEGMENT_FILE).read_text(errors="replace")
     except FileNotFoundError:
         return -1
     return int(name[len(PREFIX) :], 16) if SEGMENT_NAME.fullmatch(name) else -1
@@ -222,7 +224,7 @@ def truncate(folder: Path, position: int) -> None:
 
     It works from the end, so a crash leaves the log as it was at some earlier time.
     """
-    (folder / NEWEST).unlink(missing_ok=True)
+    (folder / NEWEST_SEGMENT_FILE).unlink(missing_ok=True)
     sync_folder(folder)
 
     starts = segments(folder)
@@ -239,7 +241,7 @@ class Log:
     """Appends to a running node's log, in a new segment after the ones in `found`. It is not thread-safe."""
 
     def __init__(
-        self, folder: Path, found: Found, segment: int = SEGMENT, on_full: Callable[[], bool] = lambda: False
+        self, folder: Path, found: Found, segment: int = SEGMENT_BYTES, on_full: Callable[[], bool] = lambda: False
     ) -> None:
         """`on_full` is called when the disk is full, and returns True if it has freed some space."""
         self.start = 0
@@ -264,7 +266,10 @@ class Log:
         self._file = self._with_room(open_file, self._path, flags, PRIVATE_FILE)
         self._opened = os.fstat(self._file)
         sync_folder(self._folder)
-        with suppress(OSError), open(self._folder / NEWEST, "w", opener=private) as newest:  # no reason to end
+        with (
+            suppress(OSError),
+            open(self._folder / NEWEST_SEGMENT_FILE, "w", opener=private) as newest,
+        ):  # no reason to end
             newest.write(self._path.name)
 
     def _with_room(self, call: Callable[..., int], *arguments: object) -> int:

@@ -11,7 +11,7 @@ from contextlib import suppress
 from math import ceil
 from pathlib import Path
 
-from dida.storage.disk.writer import RESERVE, reserve_size
+from dida.storage.disk.writer import RESERVE_FILE, reserve_size
 
 MIB = 2**20
 
@@ -19,7 +19,7 @@ MIB = 2**20
 def describe_shortage(folder: Path, size: int) -> str:
     """Return a message about the free space needed to write `size` bytes, or "" if no shortage is known."""
     with suppress(OSError):  # the node is about to exit because of its disk
-        if not (folder / RESERVE).exists():
+        if not (folder / RESERVE_FILE).exists():
             size += 2 * reserve_size(folder)  # it joins no group before that is free
         needed_mib = ceil(size / MIB)
 

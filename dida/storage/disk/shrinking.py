@@ -32,7 +32,7 @@ from dida.storage.disk.folder import (
 )
 from dida.storage.replication.views.shrinking import Plan, Refusal, plan_founding, plan_shrinking
 
-FIRST = "s1"
+FIRST_NODE = "s1"
 JOURNAL = "shrinking.json"
 
 Report = Callable[[str], None]
@@ -76,9 +76,9 @@ def prepare_founding(data: Path, cluster: str, report: Report) -> None:
     _resume(data, report)
     folders = _folders(data)
     if not folders:
-        archive.create(data / FIRST, FIRST, 1, cluster)
+        archive.create(data / FIRST_NODE, FIRST_NODE, 1, cluster)
         return
-    plan = plan_founding([archive.describe_copy(each) for each in folders], FIRST)
+    plan = plan_founding([archive.describe_copy(each) for each in folders], FIRST_NODE)
     if isinstance(plan, Refusal):
         advice = plan.advice or "remove [cluster], run dida up and dida down, and add it again"
         raise UserError(f"cannot found a cluster with {data}: {plan.reason}: {advice}")
@@ -100,7 +100,7 @@ def _identity(folder: Path) -> bytes:
 
 
 def _staging(data: Path) -> Path:
-    target = (data / FIRST).resolve()  # it may be a link to another disk
+    target = (data / FIRST_NODE).resolve()  # it may be a link to another disk
     return target.with_name(f"{target.name}.shrinking")
 
 
@@ -120,16 +120,16 @@ def _stage(data: Path, plan: Plan) -> _Journal:
     """Write the first node's new directory to the staging area, and then write and return the journal."""
     staging = _staging(data)
     shutil.rmtree(staging, ignore_errors=True)
-    make_new_directory(staging, PRIVATE_DIRECTORY, owner_of((data / FIRST).resolve()))
+    make_new_directory(staging, PRIVATE_DIRECTORY, owner_of((data / FIRST_NODE).resolve()))
     try:
         archive.backup(data / plan.source, staging / "backup", is_final=True)
-        saved = archive.restore(staging / "backup", staging / FIRST, FIRST, 1)
+        saved = archive.restore(staging / "backup", staging / FIRST_NODE, FIRST_NODE, 1)
     except BaseException:
         shutil.rmtree(staging, ignore_errors=True)  # the disk may be full
         raise
     sync_folder(staging.parent)
-    old = {name: _identity(data / name) for name in (FIRST, *plan.set_aside) if (data / name).exists()}
-    journal = _Journal(plan.source, saved.records, old, _identity(staging / FIRST))
+    old = {name: _identity(data / name) for name in (FIRST_NODE, *plan.set_aside) if (data / name).exists()}
+    journal = _Journal(plan.source, saved.records, old, _identity(staging / FIRST_NODE))
     unfinished = data / f"{JOURNAL}.new"
     write_synced(unfinished, json.encode(journal))
     unfinished.rename(data / JOURNAL)
@@ -139,12 +139,12 @@ def _stage(data: Path, plan: Plan) -> _Journal:
 
 def _switch(data: Path, journal: _Journal, report: Report) -> None:
     """Replace the old directories that are still in place with the staged one."""
-    staged = _staging(data) / FIRST
+    staged = _staging(data) / FIRST_NODE
     if _identity(staged) != journal.new:
         advice = f"put it back, or give the newest *.old-N directories their former names and remove {data / JOURNAL}"
         raise UserError(f"an interrupted dida up has left the records in {staged}, which is missing: {advice}")
     names = [put_aside(data / name, "old").name for name in journal.old if (data / name).exists()]
-    target = (data / FIRST).resolve()
+    target = (data / FIRST_NODE).resolve()
     staged.rename(target)
     sync_folder(target.parent)
     _clean_up(data)
@@ -165,7 +165,7 @@ def _resume(data: Path, report: Report) -> None:
         except DecodeError:
             advice = "give the newest *.old-N directories their former names, and remove it"
             raise UserError(f"{data / JOURNAL} is damaged: {advice}") from None
-        present = {name: _identity(data / name) for name in (FIRST, *journal.old) if (data / name).exists()}
+        present = {name: _identity(data / name) for name in (FIRST_NODE, *journal.old) if (data / name).exists()}
         is_replaced = any(identity not in (b"", journal.old.get(name)) for name, identity in present.items())
         if is_replaced or present == journal.old:
             _clean_up(data)

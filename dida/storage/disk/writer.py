@@ -22,17 +22,17 @@ from pathlib import Path
 from struct import Struct
 
 from dida.base.file_modes import private
-from dida.storage.disk.log import SEGMENT, Found, Log, segments
+from dida.storage.disk.log import SEGMENT_BYTES, Found, Log, segments
 
 HEADER = Struct("<I?")
 """The layout of a batch's header: its length, and whether to sync it."""
-RESERVE = "reserve"
-RESERVED = 2**26
+RESERVE_FILE = "reserve"
+MAX_RESERVE_BYTES = 2**26
 """The size in bytes of the reserve file, which is deleted to free space when the disk fills up.
 
 On a small disk, the file takes an eighth of the disk instead.
 """
-IDLE = 100
+IDLE_MILLISECONDS = 100
 """The milliseconds without a batch after which an empty frame is written, to record that the last one is synced."""
 FAILED = 74
 """The exit status after a disk failure. Data that was not synced by then cannot be trusted."""
@@ -83,9 +83,11 @@ def _write(folder: Path, mark: int, end: int) -> None:
             _say(word)
         if note := checkpoints.look(log.start, is_trial=not content):
             _say(note)
-        if log.unmarked and not batches.poll(IDLE):
+        if log.unmarked and not batches.poll(IDLE_MILLISECONDS):
             log.write(b"")
-        while checkpoints.is_running and not batches.poll(IDLE):  # an idle node must not keep a backlog for good
+        while checkpoints.is_running and not batches.poll(
+            IDLE_MILLISECONDS
+        ):  # an idle node must not keep a backlog for good
             if note := checkpoints.look(log.start, is_trial=False):
                 _say(note)
     if log is not None and log.unmarked:
@@ -109,7 +111,7 @@ def _say(text: str) -> None:
 def reserve_size(folder: Path) -> int:
     """Return the size in bytes of the reserve file, which sets space aside on a folder's disk for when it fills up."""
     space = os.statvfs(folder)
-    return min(RESERVED, space.f_blocks * space.f_frsize // 8)
+    return min(MAX_RESERVE_BYTES, space.f_blocks * space.f_frsize // 8)
 
 
 class _Reserve:
@@ -120,22 +122,22 @@ class _Reserve:
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
-        self._path = folder / RESERVE
+        self._path = folder / RESERVE_FILE
         self._size = reserve_size(folder)
-        self._there = self._path.exists()
-        self._was = True
+        self._exists = self._path.exists()
+        self._existed_at_last_check = True
 
     @property
     def is_unused(self) -> bool:
         """True if the reserve file exists, so the disk does not count as full."""
-        return self._there
+        return self._exists
 
     def use(self) -> bool:
         """Delete the reserve file to free its space. Return False if it is already gone."""
-        if not self._there:
+        if not self._exists:
             return False
         self._path.unlink(missing_ok=True)
-        self._there = False
+        self._exists = False
         return True
 
     def look(self) -> str:
@@ -143,10 +145,16 @@ class _Reserve:
 
         The line is "room" if the file is back, "full MIB" if it has gone, and empty if nothing has changed.
         """
-        if not self._there:
+        if not self._exists:
             self._take()
-        word = "" if self._there == self._was else "room" if self._there else f"full {2 * self._size // 2**20}"
-        self._was = self._there
+        word = (
+            ""
+            if self._exists == self._existed_at_last_check
+            else "room"
+            if self._exists
+            else f"full {2 * self._size // 2**20}"
+        )
+        self._existed_at_last_check = self._exists
         return word
 
     def _take(self) -> None:
@@ -159,7 +167,7 @@ class _Reserve:
                     os.posix_fallocate(file.fileno(), 0, self._size)
                 else:
                     file.write(bytes(self._size))
-            self._there = True
+            self._exists = True
         except OSError:
             self._path.unlink(missing_ok=True)
 
@@ -198,7 +206,7 @@ class _Checkpoints:
             self._process = None
         if start != self._seen or (is_trial and self._has_failed):
             self._seen, self._has_failed = start, False
-            if start - segments(self._folder)[0] >= SEGMENT:
+            if start - segments(self._folder)[0] >= SEGMENT_BYTES:
                 command = [sys.executable, "-m", "dida.storage.disk.checkpoint", str(self._folder), str(start)]
                 self._process = subprocess.Popen(command, stdin=subprocess.PIPE, stderr=subprocess.PIPE)  # noqa: S603
         return note

@@ -32,12 +32,12 @@ from dida.storage.replication.base.context import ReplicaContext
 from dida.storage.replication.base.streams import incarnation_of
 from dida.storage.replication.records.log import Log
 
-UNCONFIRMED = 0.25
+COMMIT_GOSSIP_DELAY_SECONDS = 0.25
 """The minimum age in seconds at which an unconfirmed commit of the scheduler's ledger is resent by gossip.
 
 A busy member confirms late, but already has the record.
 """
-FETCH_AGAIN = 0.3
+FETCH_RETRY_SECONDS = 0.3
 """The seconds after which updates that a client waits for are fetched again."""
 
 
@@ -232,7 +232,7 @@ class GossipSender:
         due = {writes: self._log.have.get(writes, 0), commits: self._old_commits}
         if now >= self._aged_at:
             self._old_commits = self._aging_commits
-            self._aging_commits, self._aged_at = self._log.have.get(commits, 0), now + UNCONFIRMED
+            self._aging_commits, self._aged_at = self._log.have.get(commits, 0), now + COMMIT_GOSSIP_DELAY_SECONDS
         self._old_commits = max(self._old_commits, self.urgent_commit)
         return due
 
@@ -352,7 +352,7 @@ class Fetcher:
                 self._after_reply.add(peer)
 
     def _ask(self, peer: str, now: float) -> None:
-        self._in_flight[peer] = now + FETCH_AGAIN
+        self._in_flight[peer] = now + FETCH_RETRY_SECONDS
         self._after_reply.discard(peer)
         member = self.context.member(peer)
         if member is not None:

@@ -42,30 +42,30 @@ from dida.storage.disk.folder import (
     wait_for_folder,
     write_synced,
 )
-from dida.storage.disk.log import SEGMENT, Found, Rot, backlog, segments
+from dida.storage.disk.log import SEGMENT_BYTES, Found, Rot, backlog, segments
 from dida.storage.disk.needed_room import describe_shortage
 from dida.storage.disk.writer import FAILED, HEADER, ignored_signals
 from dida.storage.replication.base.config import Config
-from dida.storage.replication.base.entries import GATHER, SYNCED_AT_ONCE
+from dida.storage.replication.base.entries import MAX_BUFFERING_SECONDS, SYNCED_AT_ONCE
 from dida.storage.replication.base.outputs import Persist
 from dida.storage.replication.state.recovery import Recovered
-from dida.storage.server.free_memory import MIN_FREED, trim_heap
+from dida.storage.server.free_memory import MIN_FREED_BYTES, trim_heap
 from dida.storage.server.rescue import DISCARDED_SUFFIX
 
 NEVER = float("inf")
-MOST_UNSYNCED = 10_000
+MAX_UNSYNCED_ENTRIES = 10_000
 """The number of unsynced entries that forces a sync, whatever `--sync` is."""
 MAX_UNSYNCED_BYTES = 8 * 2**20
 """The unsynced bytes that force a sync, whatever `--sync` is. Every checkpoint rewrites the unsynced updates."""
 WRITER_EXIT_TIMEOUT = 30.0
 """Seconds for the log writer to exit once it has closed its connection. On a busy machine that can take a while."""
-LOOK_FOR_ROOM = 5.0
+FULL_DISK_CHECK_SECONDS = 5.0
 """Seconds between two checks of whether a full disk has free space again."""
-MAX_BACKLOG = 6 * SEGMENT
+MAX_BACKLOG_BYTES = 6 * SEGMENT_BYTES
 """The bytes of full log segments, apart from snapshots, at which the status warns that checkpoints are too slow."""
 TRIAL_INTERVAL = 1.0
 """The minimum seconds between the last sync and one that only measures the disk's speed."""
-SLOW = 1
+SLOW_SYNC_SECONDS = 1
 """Seconds after which an unfinished batch causes a warning that the disk is slow."""
 
 _log = Logger("dida.storage.disk_log")
@@ -131,7 +131,7 @@ class DiskLog:
         self._unsynced_bytes = 0
         """Bytes that were sent to the writer since the last sync."""
         self._watch: IDelayedCall | None = None
-        self._later: IDelayedCall | None = None
+        self._sync_timer: IDelayedCall | None = None
         """The timer that syncs the entries which are written but not synced."""
         self._gathering: IDelayedCall | None = None
         """The timer that writes the buffered entries if no caller is waiting for them."""
@@ -149,7 +149,7 @@ class DiskLog:
         self._writer.start(self._reactor, arguments, self._folder.lock)
         self._send(self._found.beyond, 0, 0, True)
         end, self._found = self._found.end, Found()
-        if end - min(segments(self._folder.path), default=0) >= MIN_FREED:
+        if end - min(segments(self._folder.path), default=0) >= MIN_FREED_BYTES:
             trim_heap()
 
     def keep(self, versions: Iterable[Mapping[str, str | None]], has_backup: bool = False) -> None:
@@ -210,14 +210,14 @@ class DiskLog:
         self._wanted = self._wanted or persist.soon
         self.unsynced += len(persist.entries)
         if self._under_way is None:
-            self._go_on_if_wanted()
+            self._write_batch_if_urgent()
 
-    def _go_on_if_wanted(self) -> None:
+    def _write_batch_if_urgent(self) -> None:
         """Write the buffered entries now if they are urgent, or else set a timer so that more can join the batch."""
         if self._wanted or self._at_once or (self._content and self._stopped is not None):
             self._go_on()
         elif self._content and self._gathering is None:
-            self._gathering = self._reactor.callLater(GATHER, self._gathered)
+            self._gathering = self._reactor.callLater(MAX_BUFFERING_SECONDS, self._gathered)
 
     def _gathered(self) -> None:
         self._gathering = None
@@ -250,8 +250,8 @@ class DiskLog:
         if seconds >= self._longest:
             self.fail(f"a sync has taken {seconds} s")
             return
-        if seconds == SLOW and self.synced_at is not None:  # at first the process has to start
-            _log.warn("the disk of --data is slow: a sync takes longer than {seconds} s", seconds=SLOW)
+        if seconds == SLOW_SYNC_SECONDS and self.synced_at is not None:  # at first the process has to start
+            _log.warn("the disk of --data is slow: a sync takes longer than {seconds} s", seconds=SLOW_SYNC_SECONDS)
         self._watch = self._reactor.callLater(1, self._look, seconds + 1)
 
     def _done(self) -> None:
@@ -270,11 +270,11 @@ class DiskLog:
         else:
             self._written += size
             # Every member keeps these updates in memory until they are synced.
-            if self._written >= MOST_UNSYNCED or self._unsynced_bytes >= MAX_UNSYNCED_BYTES:
+            if self._written >= MAX_UNSYNCED_ENTRIES or self._unsynced_bytes >= MAX_UNSYNCED_BYTES:
                 self._at_once = True
-            elif self._later is None and self.delay < NEVER:
-                self._later = self._reactor.callLater(self.delay, self._sync)
-        self._go_on_if_wanted()
+            elif self._sync_timer is None and self.delay < NEVER:
+                self._sync_timer = self._reactor.callLater(self.delay, self._sync)
+        self._write_batch_if_urgent()
         if self._under_way is None and self._stopped is not None:
             self._stopped.callback(None)
         self.on_synced(mark, synced)
@@ -287,13 +287,13 @@ class DiskLog:
 
     def sync_within(self, seconds: float) -> None:
         """Schedule a sync of the written entries within `seconds`, whatever `delay` is."""
-        if self._later is None and self._written:
-            self._later = self._reactor.callLater(seconds, self._sync)
-        elif self._later is not None and self._later.getTime() > self._reactor.seconds() + seconds:
-            self._later.reset(seconds)
+        if self._sync_timer is None and self._written:
+            self._sync_timer = self._reactor.callLater(seconds, self._sync)
+        elif self._sync_timer is not None and self._sync_timer.getTime() > self._reactor.seconds() + seconds:
+            self._sync_timer.reset(seconds)
 
     def _sync(self) -> None:
-        self._later = None
+        self._sync_timer = None
         self._at_once = True
         if self._under_way is None:
             self._go_on()
@@ -305,14 +305,14 @@ class DiskLog:
         if self.full:
             text = "the disk of --data is full: no more writes are taken until {wanted} MiB are free"
             _log.error(text, wanted=wanted)
-            self._reactor.callLater(LOOK_FOR_ROOM, self._look_for_room)
+            self._reactor.callLater(FULL_DISK_CHECK_SECONDS, self._look_for_room)
         else:
             _log.info("there is room on the disk of --data again")
 
     def _look_for_room(self) -> None:
         if self.full:
             self._sync()
-            self._reactor.callLater(LOOK_FOR_ROOM, self._look_for_room)
+            self._reactor.callLater(FULL_DISK_CHECK_SECONDS, self._look_for_room)
 
     def fail(self, problem: str) -> None:
         """End this process, because its disk cannot be trusted."""
@@ -343,13 +343,13 @@ class DiskLog:
     def problems(self, state_bytes: int) -> list[str]:
         """Return what makes the status `degraded`. A node that has just joined has up to two snapshots in its log."""
         behind = backlog(self._folder.path) if self._folder.path.is_dir() else 0
-        if behind < MAX_BACKLOG + 2 * state_bytes:
+        if behind < MAX_BACKLOG_BYTES + 2 * state_bytes:
             return []
         return [f"its checkpoint is {behind // 2**20:,} MiB behind its log: check the CPU, the disk and the node's log"]
 
     async def stop(self) -> None:
         """Write and sync what is left, and close the files."""
-        for call in (self._later, self._gathering):
+        for call in (self._sync_timer, self._gathering):
             if call is not None:
                 call.cancel()
         if self.unsynced:

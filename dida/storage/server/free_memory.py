@@ -9,9 +9,9 @@ from contextlib import suppress
 
 from dida.storage.replication.records.executed import split
 
-MIN_FREED = 8 * 2**20
+MIN_FREED_BYTES = 8 * 2**20
 """The fewest bytes that are worth giving back."""
-MIN_SHARE = 1 / 8
+MIN_FREED_FRACTION = 1 / 8
 """The smallest fraction of the peak usage that is worth giving back, since trimming takes longer on a larger heap."""
 
 
@@ -32,7 +32,7 @@ class FreeMemory:
     def tick(self, used: int) -> None:
         """Record the node's memory use in bytes, and trim the heap if it has fallen far enough below its peak."""
         self._peak = max(self._peak, used)
-        if self._peak - used >= max(MIN_FREED, MIN_SHARE * self._peak):
+        if self._peak - used >= max(MIN_FREED_BYTES, MIN_FREED_FRACTION * self._peak):
             split.cache_clear()  # each id that it holds may keep a whole arena of Python's small objects resident
             trim_heap()
             self._peak = used

@@ -28,7 +28,7 @@ from dida.storage.replication.records.log import Place
 from dida.storage.replication.records.operations import ReplicaRequest
 from dida.storage.replication.replica import Replica
 
-MAX_FOLLOWED = 100
+MAX_INSPECTED_PER_QUEUE = 100
 """How many of each queue's oldest entries are inspected, so that a long queue costs little."""
 
 _log = Logger("dida.monitor")
@@ -78,11 +78,11 @@ class Holds:
 
     def _held(self) -> _Held:
         replica = self._replica
-        updates = dict(islice(replica.state.held.records.items(), MAX_FOLLOWED))
+        updates = dict(islice(replica.state.held.records.items(), MAX_INSPECTED_PER_QUEUE))
         requests = {}
         for queue in (replica.requests.parked.requests.values(), replica.commit.waiting()):
-            for waiting in islice(queue, MAX_FOLLOWED):
-                if waiting.op.after and _is_users(waiting.op) and self._missing(waiting.op.after):
+            for waiting in islice(queue, MAX_INSPECTED_PER_QUEUE):
+                if waiting.op.after and _is_user_request(waiting.op) and self._missing(waiting.op.after):
                     requests[waiting.token] = waiting.op
         return _Held(updates, requests, replica.context.view_name)
 
@@ -139,7 +139,7 @@ class Holds:
         self._recorder.audience.publish(event, *also_under)
 
 
-def _is_users(request: ReplicaRequest) -> bool:
+def _is_user_request(request: ReplicaRequest) -> bool:
     """Return False for a request about the ledger, and for one that only carries a part of a run's journal."""
     is_note = request.journal is not None and request.journal.verb == "n"
     return not (request.ledger or is_note)

@@ -11,7 +11,7 @@ from threading import Thread
 from dida.base.file_modes import PRIVATE_FILE
 from dida.base.ownership import make_empty_file
 
-INTERVAL = 1.0
+TOUCH_INTERVAL_SECONDS = 1.0
 
 
 class ServedMark:
@@ -26,7 +26,7 @@ class ServedMark:
         """Touch the file in the data directory if that is due."""
         if now < self._due:
             return
-        self._due = now + INTERVAL
+        self._due = now + TOUCH_INTERVAL_SECONDS
         if is_serving() and not (self._thread and self._thread.is_alive()):
             self._thread = Thread(target=_touch, args=(self._folder,), daemon=True)
             with suppress(RuntimeError):  # there are no threads left

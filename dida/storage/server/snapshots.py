@@ -11,7 +11,7 @@ from dida.protocols.wire.messages import Ok
 from dida.storage.replication.replica import Replica
 from dida.storage.replication.state.snapshot import parts_of
 
-MAX_OPEN = 8
+MAX_OPEN_SNAPSHOTS = 8
 IDLE_TIMEOUT = 120.0
 """Seconds after which a snapshot that nobody reads is dropped."""
 
@@ -38,8 +38,8 @@ class Snapshots:
             return Ok((), next(opened[0], {}))
         position = self._position(shard, now)
         if request.action == "begin":
-            if len(self._open) >= MAX_OPEN:
-                raise Unavailable(f"{MAX_OPEN} backups are running already: try again later")
+            if len(self._open) >= MAX_OPEN_SNAPSHOTS:
+                raise Unavailable(f"{MAX_OPEN_SNAPSHOTS} backups are running already: try again later")
             self._open[request.id] = parts_of(self._replica.state, now), now
         return Ok((), position)
 

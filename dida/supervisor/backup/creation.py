@@ -21,8 +21,8 @@ from dida.base.addresses import Address
 from dida.base.ownership import is_root, owner_of
 from dida.blobs.files import Files
 from dida.blobs.references import digests_in
-from dida.blobs.store import HOLD, HOLD_SECONDS, store_at
-from dida.blobs.sweep import RENEWAL
+from dida.blobs.store import BACKUP_HOLD_PREFIX, HOLD_SECONDS, store_at
+from dida.blobs.sweep import LEASE_RENEWAL_FRACTION
 from dida.errors import Damaged, DidaError, Unavailable, UserError
 from dida.protocols.clock import monotonic, sleep, time_of_day
 from dida.protocols.replication.keys import LEDGER
@@ -84,7 +84,7 @@ def _may_have_expired(previous: Manifest, groups: Iterable[Group], grace: float)
     """Return True if a blob that was marked as kept at the previous backup could have been deleted and swept since."""
     if [group.lineage for group in previous.groups] != [group.lineage for group in groups]:
         return True  # The system was recovered, or has begun afresh.
-    return not 0 <= time_of_day() - previous.time < (1 + RENEWAL) * grace
+    return not 0 <= time_of_day() - previous.time < (1 + LEASE_RENEWAL_FRACTION) * grace
 
 
 class Creation:
@@ -224,7 +224,7 @@ class Creation:
             return None  # with a link in the store, that account could have root copy any file for it
         with suppress(DidaError):
             files = store_at(location).files
-            if files.modified(HOLD + self._name) is not None:
+            if files.modified(BACKUP_HOLD_PREFIX + self._name) is not None:
                 return files
         return None
 

@@ -10,9 +10,9 @@ from dida.blobs.store import HOLD_SECONDS
 from dida.errors import DidaError, Unavailable
 from dida.protocols.clock import monotonic
 
-INTERVAL = 3.0
+PROGRESS_INTERVAL_SECONDS = 3.0
 """Seconds between two lines of progress."""
-RENEWAL = 15.0
+LEASE_RENEWAL_SECONDS = 15.0
 """Seconds between two renewals of a lease."""
 
 
@@ -40,7 +40,7 @@ def leased(renew: Callable[[], object], release: Callable[[], object]) -> Iterat
     renewed = monotonic()
 
     def check() -> None:
-        if monotonic() > renewed + HOLD_SECONDS - RENEWAL:
+        if monotonic() > renewed + HOLD_SECONDS - LEASE_RENEWAL_SECONDS:
             raise Unavailable("the backup was suspended or cut off for minutes, so it may lack blobs: try again")
 
     def extend() -> None:
@@ -52,7 +52,7 @@ def leased(renew: Callable[[], object], release: Callable[[], object]) -> Iterat
 
     extend()
     try:
-        with _repeating(extend, RENEWAL):
+        with _repeating(extend, LEASE_RENEWAL_SECONDS):
             yield check
     finally:
         with suppress(DidaError):  # it runs out by itself
@@ -76,7 +76,7 @@ class Progress:
         def show() -> None:
             self._show(f"{what}: {self._bytes / 2**20:,.1f} {end}" if self._bytes else what)
 
-        with _repeating(show, INTERVAL):
+        with _repeating(show, PROGRESS_INTERVAL_SECONDS):
             yield
 
     def counted(self, chunks: Iterable[bytes]) -> Iterator[bytes]:

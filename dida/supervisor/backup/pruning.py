@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import re
 
-from dida.blobs.files import PARTIAL
+from dida.blobs.files import PARTIAL_PREFIX
 from dida.blobs.store import HOLD_SECONDS
 from dida.errors import Damaged, plain
 from dida.supervisor.backup.progress import leased
 from dida.supervisor.backup.repository import OWN_FILE, Manifest, Repository, scratch_tables
 
-_DRAFT = re.compile(PARTIAL + "[0-9a-f]{16}")
+_DRAFT = re.compile(PARTIAL_PREFIX + "[0-9a-f]{16}")
 _CONTENT = re.compile("[0-9a-f]{64}")
 
 

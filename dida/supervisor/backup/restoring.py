@@ -22,7 +22,7 @@ from dida.protocols.replication.keys import LEDGER, client_key
 from dida.protocols.wire import history
 from dida.scheduler.archive import run_table
 from dida.scheduler.archive.history import Archive
-from dida.scheduler.archive.run_table import MAX_NAMES, NotNow, RunTable
+from dida.scheduler.archive.run_table import MAX_ID_ONLY_ROWS, NotNow, RunTable
 from dida.scheduler.ledger.declared.identity import rename_after_recovery
 from dida.scheduler.ledger.leading.leadership import Leader
 from dida.scheduler.ledger.store.rows import (
@@ -55,7 +55,7 @@ from dida.supervisor.backup.repository import Manifest, MissingFile, Repository,
 
 PLAUSIBLE_MICROSECONDS = range(2**50, 2**52)
 """The believable clock readings, in microseconds: the years 2005 to 2112. Version numbers may be twice as high."""
-HISTORY_PAGES = 32
+HISTORY_PAGES_PER_TRANSACTION = 32
 """How many pages of a backup's history, of about 256 KiB each, are restored in one transaction."""
 HISTORY_CACHE_KIB = 64 * 1024
 
@@ -189,8 +189,8 @@ def _described(key: str) -> str:
 
 def write_storage(recovered: Recovered, folder: Path, owner: dict[str, Any]) -> None:
     """Write the data directory of a storage node that starts alone from the recovered state, as a new lineage."""
-    with archive.explained(folder), staging_directory(folder) as between:
-        file = Path(between, "records")
+    with archive.explained(folder), staging_directory(folder) as staging:
+        file = Path(staging, "records")
         archive.save(recovered, owner, file)
         archive.make_folder(file, folder, archive.owner_of(file))
 
@@ -217,7 +217,7 @@ def write_history(repository: Repository, manifest: Manifest, folder: Path, comp
         for entries in _merged_pages(repository.read_lines(f"{manifest.name}.history")):
             runs.put(entries)
             for entry in filter(_is_plain, entries):
-                keep = heappush if len(plain) < MAX_NAMES else heappushpop
+                keep = heappush if len(plain) < MAX_ID_ONLY_ROWS else heappushpop
                 keep(plain, (entry.ended, entry.id))
         try:
             table.save(run_table.Row(id, ended=True, run=None) for _, id in sorted(plain))
@@ -238,7 +238,7 @@ def _merged_pages(pages: Iterable[Any]) -> Iterator[list[history.Entry]]:
     entries: dict[str, history.Entry] = {}
     for count, page in enumerate(pages):
         more = {entry.id: entry for entry in decoding.convert(page, list[history.Entry])}
-        if entries and (count % HISTORY_PAGES == 0 or not entries.keys().isdisjoint(more)):
+        if entries and (count % HISTORY_PAGES_PER_TRANSACTION == 0 or not entries.keys().isdisjoint(more)):
             yield list(entries.values())
             entries = {}
         entries |= more

@@ -32,7 +32,7 @@ T = TypeVar("T")
 Answers = dict[Address, Mapping[str, Any]]
 
 PROBE_TIMEOUT = 3.0
-TIMEOUT = 90.0
+DATA_REPLY_TIMEOUT = 90.0
 """Seconds to wait for a reply that carries data."""
 FAILOVER_TIMEOUT = 15.0
 """Seconds for which a backup waits for a view change or an election."""
@@ -77,7 +77,7 @@ class Source:
         if not self.nodes["storage"]:
             raise Unavailable(f"no backup was made: {plain(self._problem)}: start the system, or give --url")
 
-    def ask(self, node: Address, request: Request, timeout: float = TIMEOUT) -> Mapping[str, Any]:
+    def ask(self, node: Address, request: Request, timeout: float = DATA_REPLY_TIMEOUT) -> Mapping[str, Any]:
         """Send a node a request, and return the JSON object of its `ok` reply."""
         request = msgspec.structs.replace(request, deadline=timeout)
         return expect_ok(self._connections.ask(node, request, timeout)).object

@@ -17,12 +17,12 @@ from dida.protocols.wire.grammar import structure
 from dida.protocols.wire.logs import ReadWorkLog
 from dida.protocols.wire.work_events import WorkEvent, WorkPage
 
-WAIT = 25.0
+LONG_POLL_SECONDS = 25.0
 """Seconds for which a worker holds a long poll open if it has no new events."""
 BATCH_INTERVAL = 0.05
 LIST_INTERVAL = 5.0
 RETRY_INTERVAL = 0.2
-OUTAGE = 10.0
+WARN_AFTER_SECONDS = 10.0
 """Seconds after which a worker that does not answer is reported, and asked only every LIST_INTERVAL."""
 MAX_BATCHES = 200
 
@@ -88,14 +88,14 @@ class Follower:
         while not self._stopped.wait(pause):
             url = self._urls.get(worker, url)
             try:
-                reply = self._client.ask(url, ReadWorkLog(last.recording, last.next, deadline=WAIT))
+                reply = self._client.ask(url, ReadWorkLog(last.recording, last.next, deadline=LONG_POLL_SECONDS))
                 page = structure(reply.object, WorkPage)
             except DidaError as problem:
                 if worker not in self._urls:
                     return
                 failing_since = failing_since or monotonic()
                 is_old = isinstance(problem, UnknownVerb)
-                if not has_warned and (is_old or monotonic() > failing_since + OUTAGE):
+                if not has_warned and (is_old or monotonic() > failing_since + WARN_AFTER_SECONDS):
                     has_warned = True
                     why = "that needs release 0.5" if is_old else plain(problem)
                     self._warn(worker, f"cannot show the work of {worker}: {why}")

@@ -12,7 +12,7 @@ from twisted.internet import tcp
 
 from dida.errors import UserError
 
-PORTS_TRIED = 200
+MAX_PORTS_TRIED = 200
 
 
 def listen(host: str, port: int | None, first: int, flag: str) -> socket.socket:
@@ -23,7 +23,7 @@ def listen(host: str, port: int | None, first: int, flag: str) -> socket.socket:
     is_dual = not host and socket.has_dualstack_ipv6()
     family = socket.AF_INET6 if is_dual or ":" in host else socket.AF_INET
     code = errno.EADDRINUSE
-    for each in [port] if port else range(first, min(first + PORTS_TRIED, 65_536)):
+    for each in [port] if port else range(first, min(first + MAX_PORTS_TRIED, 65_536)):
         try:
             listening = socket.create_server((host, each), family=family, backlog=1024, dualstack_ipv6=is_dual)
         except OSError as problem:

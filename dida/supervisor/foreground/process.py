@@ -84,9 +84,9 @@ class WorkerProcess:
         for number in (signal.SIGTERM, signal.SIGINT, *hangup):
             signal.signal(number, lambda number, frame: self._reactor.callFromThread(self._on_signal, number))
         self._reactor.addSystemEventTrigger("before", "shutdown", self._shut_down)
-        Deferred.fromCoroutine(self._live()).addErrback(lambda failure: self._stop(failure.value))
+        Deferred.fromCoroutine(self._run_lifecycle()).addErrback(lambda failure: self._stop(failure.value))
 
-    async def _live(self) -> None:
+    async def _run_lifecycle(self) -> None:
         await self._obtain_certificate()
         if self._is_stopping:
             return

@@ -17,7 +17,7 @@ from dida.client.admin.worker_certificate import WorkerCertificate
 from dida.errors import UserError
 from dida.protocols.shortage import raise_descriptor_limit
 from dida.services.own_process import shared_reactor
-from dida.services.signals import ENDING
+from dida.services.signals import STOP_SIGNALS
 from dida.supervisor.foreground.network import listen
 from dida.supervisor.foreground.output import Output
 from dida.supervisor.foreground.probes import Probes
@@ -47,7 +47,7 @@ def run(
             _log.info("/healthz and /readyz are on port {port}", port=probes.getsockname()[1])
         reactor.callWhenRunning(worker.start)
         reactor.run()
-        for number in ENDING:  # Python would restore the fatal default while it exits
+        for number in STOP_SIGNALS:  # Python would restore the fatal default while it exits
             signal.signal(number, (lambda number, frame: sys.exit(0)) if worker.must_restart else signal.SIG_IGN)
         certificate.stop()
     if worker.error is None and not worker.must_restart:
@@ -73,7 +73,7 @@ def _temporary_directory() -> Iterator[str]:
 
 def _restart(environment: dict[str, str]) -> NoReturn:
     """Run the same command again in this process. Signals stay pending until the command unblocks them."""
-    signal.pthread_sigmask(signal.SIG_BLOCK, ENDING)
+    signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
     with suppress(ChildProcessError):
         while os.waitpid(-1, os.WNOHANG)[0]:
             pass  # the new reactor will not know the old runners

@@ -12,7 +12,7 @@ from dida.supervisor.backup.restoring import blob_users
 from dida.supervisor.backup.summary import counted
 from dida.supervisor.reporter import Reporter
 
-MAX_USERS = 20
+MAX_SHOWN_REFERRERS = 20
 """The maximum number of records and runs that are named for one blob."""
 
 
@@ -44,5 +44,5 @@ class LostBlobs:
             reporter.say(f"lost     blob {name} ({counted(blob.size, 'byte')}): {blob.reason}")
             users = sorted(self._users[name])
             if users:
-                more = f" and {len(users) - MAX_USERS:,} more" if len(users) > MAX_USERS else ""
-                reporter.say(f"         it is used by {', '.join(users[:MAX_USERS])}{more}")
+                more = f" and {len(users) - MAX_SHOWN_REFERRERS:,} more" if len(users) > MAX_SHOWN_REFERRERS else ""
+                reporter.say(f"         it is used by {', '.join(users[:MAX_SHOWN_REFERRERS])}{more}")

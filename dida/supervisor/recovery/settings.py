@@ -64,9 +64,9 @@ def target_of(folder: Path, manifest: Manifest, host: str | None, is_new: bool, 
     cluster = setup.cluster
     defaults = cluster.defaults if cluster else {}
     config = _saved_config(setup)
-    with TemporaryDirectory() as between:
-        Path(between, CONFIG).write_bytes(config.encode())
-        saved = load(Path(between, CONFIG), Project, defaults)
+    with TemporaryDirectory() as scratch:
+        Path(scratch, CONFIG).write_bytes(config.encode())
+        saved = load(Path(scratch, CONFIG), Project, defaults)
     project = load(Path(CONFIG), Project, defaults) if Path(CONFIG).exists() else saved
     if cluster is None and project.cluster is not None:
         raise UserError(f"this is the backup of a one-machine project: remove [cluster] from {CONFIG} until it runs")

@@ -51,7 +51,7 @@ from dida.supervisor.server.names import SERVERS
 from dida.supervisor.settings import settings
 
 STAGING = "recovery.new"
-LONG_AGO = 86_400.0
+OLD_DATA_SECONDS = 86_400.0
 """If the recovered data is older than this many seconds, the user is told about overdue timers and old history."""
 
 
@@ -274,7 +274,7 @@ def _replacing(folder: Path, data: Path, old: list[Path], reporter: Reporter) ->
 
 def _say_consequences(saved: float, reporter: Reporter) -> None:
     reporter.say("         later changes are lost, and steps that finished later will run again")
-    if time_of_day() - saved > LONG_AGO:
+    if time_of_day() - saved > OLD_DATA_SECONDS:
         reporter.say("         timers that ran out since then are overdue, and fire as soon as the system starts")
         reporter.say("history  is kept for a week from now, even if it is older than history-days")
 

@@ -36,7 +36,7 @@ from dida.supervisor.server.names import HOST, SERVERS, find_own_name
 from dida.supervisor.server.volume import Volume
 from dida.supervisor.store_owner import check_no_earlier_cluster
 
-INTERVAL = 0.5
+SURVEY_INTERVAL_SECONDS = 0.5
 """Seconds between rounds of asking the other servers for their state."""
 
 
@@ -60,7 +60,7 @@ class Bootstrap:
         notice = WaitingNotice(self._reporter)
         while (wait := self.run_once()) is not None:
             notice.show(wait.reason)
-            sleep(INTERVAL)
+            sleep(SURVEY_INTERVAL_SECONDS)
 
     def run_once(self) -> Wait | None:
         """Try once to found or join the cluster. Return what to wait for, or None if the server can start."""

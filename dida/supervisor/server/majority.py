@@ -18,7 +18,7 @@ from dida.supervisor.progress import WaitingNotice
 from dida.supervisor.reporter import Reporter
 
 INTERVAL = 0.2
-USUAL_START = 15.0
+STORAGE_START_SECONDS = 15.0
 """Seconds that a storage node may take to start serving before the waiting notice suggests `dida recover`."""
 
 
@@ -40,7 +40,7 @@ def await_majority(
     started = monotonic()
     while awaited := awaited_for_majority(folder.machine.settings.server_list, _serving(pcs.control, storage_id)):
         if folder.machine.name in awaited:
-            advice = "; if they are lost, see dida recover" if monotonic() - started > USUAL_START else ""
+            advice = "; if they are lost, see dida recover" if monotonic() - started > STORAGE_START_SECONDS else ""
             notice.show(f"for {storage_id}, which needs the records and a majority{advice}")
         else:
             notice.show(f"for {', '.join(awaited)}: the cluster takes work once a majority of its servers has joined")

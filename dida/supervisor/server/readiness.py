@@ -23,7 +23,7 @@ from dida.supervisor.progress import WaitingNotice
 from dida.supervisor.reporter import Reporter
 
 STARTING = "the server is starting or stopping"
-QUIET_PERIOD = 3.0
+TOLERATED_PAUSE_SECONDS = 3.0
 """Seconds for which a pause in the storage node's service is tolerated, since every view change causes one."""
 
 
@@ -56,7 +56,7 @@ class WatchStorage(Duty):
             self._on_waiting(self._awaited(status))
 
     def _has_waited_long(self) -> bool:
-        return monotonic() - self._served_at > QUIET_PERIOD
+        return monotonic() - self._served_at > TOLERATED_PAUSE_SECONDS
 
     def _awaited(self, status: Mapping[str, Any]) -> str:
         """Return what a storage node that does not serve is waiting for."""

@@ -30,7 +30,7 @@ from dida.supervisor.server.names import address_to_bind, find_own_name
 from dida.supervisor.server.port import Cipher, ServerPort, inquire
 from dida.supervisor.server.readiness import STARTING
 from dida.supervisor.server.volume import Volume
-from dida.supervisor.settings import LISTED, options_of, settings
+from dida.supervisor.settings import SERVERS_FLAG, options_of, settings
 
 
 def serve(folder: Path, servers: tuple[str, ...], secret: ServerSecret, invitation: str, reporter: Reporter) -> None:
@@ -38,7 +38,7 @@ def serve(folder: Path, servers: tuple[str, ...], secret: ServerSecret, invitati
     refuse_second_system(folder)
     await_previous_system(folder, reporter)
     files = StateFolder(folder)
-    flags = {LISTED: servers}
+    flags = {SERVERS_FLAG: servers}
     machine = MachineFolder(files.membership).read()
     project = settings(flags, machine)
     review(project, Path(CONFIG), reporter)

@@ -21,7 +21,7 @@ from dida.protocols.wire.chains import Execute
 from dida.testing.app import app_for
 from dida.testing.chains import operator_for, target_of
 from dida.testing.debugging.failed_step import FailedStep
-from dida.testing.debugging.system import MAX_SHOWN, DebugSystem
+from dida.testing.debugging.system import MAX_SHOWN_CHARACTERS, DebugSystem
 from dida.testing.live import MemoryLive
 from dida.testing.memory import driven
 from dida.testing.worker import LocalWorkers, Surroundings
@@ -107,7 +107,7 @@ class _PrintedLive(MemoryLive):
         self._say = say
 
     def emit(self, value: str, once: tuple[str, ...]) -> None:
-        self._say(f"not emitted: {bounded(value, MAX_SHOWN)}")
+        self._say(f"not emitted: {bounded(value, MAX_SHOWN_CHARACTERS)}")
 
 
 class _Terminal(Surroundings):

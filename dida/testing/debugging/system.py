@@ -25,9 +25,9 @@ from dida.protocols.wire.runs import Cancel, ListRuns, Result, Run
 from dida.testing.client import LocalClient, LocalSystem
 from dida.testing.debugging.overlays import BlobOverlay, RecordOverlay
 
-_OF_SOURCE = ("after", "leader")
+_REAL_SYSTEM_FIELDS = ("after", "leader")
 """The reply fields that are removed because they only make sense in the real system."""
-MAX_SHOWN = 1000
+MAX_SHOWN_CHARACTERS = 1000
 """The most characters of a value that are printed."""
 
 
@@ -77,18 +77,20 @@ class DebugSystem(LocalSystem):
                 raise BadRequest(f"dida debug has not sent {name}, so it has no result: test both with dida_client")
             case Result() | ListRuns() | Tree() | ReadPublished():
                 reply = leader_reply(self._source, request)
-                return Ok(reply.words, {name: it for name, it in reply.object.items() if name not in _OF_SOURCE})
+                return Ok(
+                    reply.words, {name: it for name, it in reply.object.items() if name not in _REAL_SYSTEM_FIELDS}
+                )
             case GetResults():
                 own = self.durable.ledger.results.page(request)
                 found = own if own["results"] else ask_leader(self._source, replace(request, wait=0.0))
-                members = {name: it for name, it in found.items() if name not in _OF_SOURCE}
+                members = {name: it for name, it in found.items() if name not in _REAL_SYSTEM_FIELDS}
                 return Ok((), members | {"hopeless": not found["results"]})
         return super()._answer(request)
 
     def _print_run(self, request: Run) -> Ok:
         name = " ".join(request.operator)
         arguments = (request.call and (request.call.arguments or request.call.summary)) or request.input
-        self._say(f"not sent: {name} {bounded(masked(arguments), MAX_SHOWN)}")
+        self._say(f"not sent: {name} {bounded(masked(arguments), MAX_SHOWN_CHARACTERS)}")
         run = computed(request.id or "", request.input, request.operator, request.application or "")
         self._unsent[run] = name
         return Ok((run,), {"durable": True})

@@ -29,11 +29,11 @@ from dida.testing.simulator.fingerprint import Fingerprint
 from dida.testing.simulator.plan import FIELDS
 from dida.testing.simulator.scenario import Simulation, plan_of
 
-TOO_LONG = 120
+MAX_SEED_CPU_SECONDS = 120
 """The CPU seconds after which a seed fails, because its nodes are presumably stuck in a loop."""
-CHUNK = 5
+SEEDS_PER_CHUNK = 5
 """How many seeds a process runs before it reports."""
-SHOWN = 5
+MAX_SHOWN_FINDINGS = 5
 """How many findings are printed for a failing seed. The rest are only counted."""
 
 
@@ -98,13 +98,13 @@ def play(seeds: Sequence[int], given: Mapping[str, str]) -> Played:
 
 
 def judged(simulation: Simulation) -> list[str]:
-    """Run a simulation and return its findings. Exceeding `TOO_LONG` counts as a failure."""
+    """Run a simulation and return its findings. Exceeding `MAX_SEED_CPU_SECONDS` counts as a failure."""
 
     def ring(number: int, frame: FrameType | None) -> None:
-        raise TimeoutError(f"not at its end after {TOO_LONG} s: the nodes are in a loop")
+        raise TimeoutError(f"not at its end after {MAX_SEED_CPU_SECONDS} s: the nodes are in a loop")
 
     before = signal.signal(signal.SIGPROF, ring)
-    signal.setitimer(signal.ITIMER_PROF, TOO_LONG)
+    signal.setitimer(signal.ITIMER_PROF, MAX_SEED_CPU_SECONDS)
     try:
         return simulation.run()
     finally:
@@ -114,7 +114,7 @@ def judged(simulation: Simulation) -> list[str]:
 
 def in_parallel(seeds: range, given: Mapping[str, str], jobs: int) -> Iterator[Played]:
     """Yield the results of the seeds, in their order, a few at a time."""
-    chunks = [seeds[at : at + CHUNK] for at in range(0, len(seeds), CHUNK)]
+    chunks = [seeds[at : at + SEEDS_PER_CHUNK] for at in range(0, len(seeds), SEEDS_PER_CHUNK)]
     if jobs == 1 or len(chunks) == 1:
         yield from (play(chunk, given) for chunk in chunks)
         return
@@ -158,10 +158,10 @@ class Report:
 
     def _lines(self, failure: Failure) -> Iterator[str]:
         yield f"FAILED      seed {failure.seed}: {failure.wrong[0]}"
-        for what in failure.wrong[1:SHOWN]:
+        for what in failure.wrong[1:MAX_SHOWN_FINDINGS]:
             yield f"            {what}"
-        if len(failure.wrong) > SHOWN:
-            yield f"            and {len(failure.wrong) - SHOWN} more"
+        if len(failure.wrong) > MAX_SHOWN_FINDINGS:
+            yield f"            and {len(failure.wrong) - MAX_SHOWN_FINDINGS} more"
         yield f"  plan      {failure.options}"
         yield f"  replay    python -m dida.testing.simulator --trace --seed {failure.seed}{self._given}"
 
@@ -204,12 +204,12 @@ def _say(*lines: str) -> None:
     sys.stdout.flush()
 
 
-_STAMP = re.compile(r'"(?:cluster|sender|view|deadline|at|oldest)":(?:"[^"]*"|[-+0-9.e]+),?')
+_COMMON_FIELDS = re.compile(r'"(?:cluster|sender|view|deadline|at|oldest)":(?:"[^"]*"|[-+0-9.e]+),?')
 """Matches the JSON fields that nearly every message between nodes carries, so that a trace can omit them."""
 
 
 def _trace(text: str) -> None:
-    sys.stdout.write(_STAMP.sub("", text).replace(",}", "}").replace(" {}", "") + "\n")
+    sys.stdout.write(_COMMON_FIELDS.sub("", text).replace(",}", "}").replace(" {}", "") + "\n")
 
 
 # --- the command line ---------------------------------------------------------------------------

@@ -48,14 +48,14 @@ from dida.testing.simulator.runs import SimulatedRuns, Told
 from dida.testing.simulator.sharing import Sharing
 from dida.testing.simulator.stored import StoredRows
 
-FRESH = "fresh"
+FRESH_RETRY_ID = "fresh"
 """The id of a retry that may repeat updates."""
 CONCURRENCY, RATE = 2, 4.0
 QUEUES = NARROW, SLOW = (
     ChangeQueue("set", "narrow", concurrency=CONCURRENCY, per_key=1),
     ChangeQueue("set", "slow", rate=RATE),
 )
-RARE = ChangeQueue("set", "rare", rate=0.1)
+LOW_RATE_QUEUE = ChangeQueue("set", "rare", rate=0.1)
 """A queue with so low a rate that its start times must be stored: its interval exceeds a new leader's wait."""
 SCHEDULE = ChangeSchedule("set", "ticks", operators=("looks",), every=1.0, overlap="allow", catch_up="all")
 
@@ -194,7 +194,7 @@ class Audit:
         retried = bool(retry) and (job.began != old.began or job.phase == QUEUED or old.phase in ENDED)
         assert job.steps[:finished] == old.steps, f"a finished step of {job.id} has changed"
         assert old.phase not in ENDED or job.phase == old.phase or retried, f"{job.id} had ended, and is {job.phase}"
-        if retried and retry != FRESH and old.phase in ENDED and old.updates:
+        if retried and retry != FRESH_RETRY_ID and old.phase in ENDED and old.updates:
             assert job.child == old.child, f"the retry of {old.child} would repeat its updates"
         if len(job.steps) > finished:
             self._on_success(old.child, job.steps[finished].output)
@@ -238,7 +238,7 @@ class Audit:
         if job.option("unique"):
             rivals = [id for id in self.open if id != job.id and self.jobs[id].option("unique") and self.jobs[id].began]
             assert job.ended or not rivals, f"{job.id} has started while {rivals} holds its unique key"
-        if rate := {SLOW.name: SLOW.rate, RARE.name: RARE.rate}.get(job.queue):
+        if rate := {SLOW.name: SLOW.rate, LOW_RATE_QUEUE.name: LOW_RATE_QUEUE.rate}.get(job.queue):
             seconds = now - self._last_starts.get(job.queue, float("-inf"))
             assert seconds > 0.999 / rate, f"{job.id} has started faster than the rate allows"
             self._last_starts[job.queue] = now
@@ -311,10 +311,15 @@ class Audit:
             entry = store.current(stored_key(key, ledger=True))
             if (entry and entry.value) != text:
                 wrong.append(f"the row {key} is not stored as it was committed")
-        at_rest = self._counters(), self._writes(), judge_flows(self.jobs), self.atomic.judge(self.jobs, self.failed)
+        at_rest = (
+            self._judge_counters(),
+            self._judge_writes(),
+            judge_flows(self.jobs),
+            self.atomic.judge(self.jobs, self.failed),
+        )
         return wrong if self.open else [*wrong, *chain(*at_rest)]
 
-    def _writes(self) -> Iterator[str]:
+    def _judge_writes(self) -> Iterator[str]:
         """Yield a violation for each write of a finished step that was lost, or that a later step missed.
 
         Only keys in the ledger's storage group are checked.
@@ -330,7 +335,7 @@ class Audit:
                     if store.find(key, version) is None and len(store.versions(key)) < store.max_versions:
                         yield f"{key} {version} is lost, though a finished step of {job.id} wrote it"
 
-    def _counters(self) -> Iterator[str]:
+    def _judge_counters(self) -> Iterator[str]:
         """Yield a violation if counter x or y disagrees with the ledger. A transfer decrements x, then increments y."""
         world = self.world
         made = Counter(self.failed.get(child, 2) for child, names in world.started.items() if names == ("transfer",))

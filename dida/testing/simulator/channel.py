@@ -13,7 +13,7 @@ from dida.protocols.wire.live import Emit, Once
 from dida.protocols.wire.messages import No, Ok, Reply
 from dida.protocols.wire.results import AttemptId, PutResult
 from dida.testing.simulator.process import Later, Process
-from dida.testing.simulator.runs import AGAIN, SimulatedRuns
+from dida.testing.simulator.runs import RESEND_PAUSE_SECONDS, SimulatedRuns
 from dida.testing.simulator.scheduler import Scheduler
 from dida.worker.core.outbox import Outbox
 
@@ -34,7 +34,9 @@ class Channel:
             if isinstance(reply, Ok | No):
                 then(reply)
             else:
-                world.cluster.at(AGAIN, partial(self._worker.do, self._life, partial(self._ask, message, then)))
+                world.cluster.at(
+                    RESEND_PAUSE_SECONDS, partial(self._worker.do, self._life, partial(self._ask, message, then))
+                )
 
         world = self._world
         scheduler = world.scheduler_of(self._worker, self._request)

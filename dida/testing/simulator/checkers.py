@@ -160,10 +160,10 @@ def chain(history: History, initial: str | None) -> list[str]:
     apart = [value for value in parent if value not in place]
     if apart:
         return [f"not on the chain from {initial}: {value}" for value in apart]
-    return _back_in_time(history, place)
+    return _stale_replies(history, place)
 
 
-def _back_in_time(history: History, place: dict[str | None, int]) -> list[str]:
+def _stale_replies(history: History, place: dict[str | None, int]) -> list[str]:
     """Report stale replies, which show an older value than one that was returned before their request was sent."""
     wrong = []
     answers = []
@@ -254,7 +254,7 @@ def sessions(
             if event.changes and event.value is not None:
                 causes[event.value] = dict(context)
                 if event.old is not None:
-                    _raise(causes[event.value], causes.get(event.old, {}))
+                    _merge_newer_versions(causes[event.value], causes.get(event.old, {}))
             continue
         if event.outcome == LOST:
             fragile[event.session].clear()
@@ -264,7 +264,7 @@ def sessions(
         if views is not None and event.view:
             before = place.get(event.session, event.view)
             place[event.session] = event.view
-            if before not in _line(event.view, views) and event.view not in _line(before, views):
+            if before not in _view_ancestry(event.view, views) and event.view not in _view_ancestry(before, views):
                 fragile[event.session].clear()
                 context.clear()
         shown = event.shown
@@ -282,22 +282,22 @@ def sessions(
         if shown is None:
             continue
         if shown in lost:
-            _raise(fragile[event.session], {key: shown.version})
+            _merge_newer_versions(fragile[event.session], {key: shown.version})
         else:
-            _raise(context, {key: shown.version})
+            _merge_newer_versions(context, {key: shown.version})
         if not (event.changes and event.outcome == OK):
-            _raise(context, causes.get(shown.value, {}))
+            _merge_newer_versions(context, causes.get(shown.value, {}))
     return wrong
 
 
-def _line(view: str, views: Mapping[str, str]) -> Iterator[str]:
+def _view_ancestry(view: str, views: Mapping[str, str]) -> Iterator[str]:
     """Yield a view and all its predecessors, newest first."""
     while view:
         yield view
         view = views.get(view, "")
 
 
-def _raise(context: Context, other: Mapping[str, Version]) -> None:
+def _merge_newer_versions(context: Context, other: Mapping[str, Version]) -> None:
     for key, version in other.items():
         if key not in context or context[key] < version:
             context[key] = version
@@ -341,7 +341,7 @@ def runs(touched: Mapping[str, Iterable[Access]]) -> list[str]:
                 )
             fixed.add(touch.key)
             if touch.how in ("read", "refused"):
-                _raise(least, causes.get(Access("read", touch.key, touch.version), {}))
+                _merge_newer_versions(least, causes.get(Access("read", touch.key, touch.version), {}))
     return wrong
 
 

@@ -1,6 +1,6 @@
 """Starts simulated nodes from checkpoints, as every real node starts once it has filled a segment of its log.
 
-Invariant: a start from a checkpoint equals the replay of the whole log in every field, except for `OF_CHECKPOINTS`.
+Invariant: a start from a checkpoint equals the replay of the whole log in every field, except for `CHECKPOINT_EXCUSES`.
 
 The real code writes the node's log into temporary files, folds it into a checkpoint in a few steps, and recovers.
 """
@@ -21,7 +21,7 @@ from dida.storage.disk.log import Found, Log
 from dida.storage.replication.base.config import Config
 from dida.storage.replication.base.entries import Entry
 from dida.storage.replication.state.recovery import Recovered, Recovery
-from dida.testing.simulator.excuses import OF_CHECKPOINTS
+from dida.testing.simulator.excuses import CHECKPOINT_EXCUSES
 from dida.testing.simulator.node import Node
 from dida.testing.simulator.state_fields import copy_fields, differences
 
@@ -54,7 +54,7 @@ class CheckpointStarts:
         ends = self._choose_ends(node.write_ends, ends_with_held_records)
         recovered = through_checkpoints(node.disk, ends, config, me, now)
         self.count += 1
-        for field in differences(copy_fields(recovered, OF_CHECKPOINTS), copy_fields(replayed, OF_CHECKPOINTS)):
+        for field in differences(copy_fields(recovered, CHECKPOINT_EXCUSES), copy_fields(replayed, CHECKPOINT_EXCUSES)):
             self._wrong.append(f"{node.name} has another {field} after checkpoints at the entries {ends}")
         return recovered
 

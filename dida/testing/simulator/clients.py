@@ -40,7 +40,7 @@ DEADLINE = 1.0
 """The base deadline of a request, in seconds. Twice the gossip delay is added to it."""
 SLACK = 0.1
 """Seconds by which a reply may miss its deadline, to allow for ticks and network delay."""
-PATIENCE = 4.0
+MAX_RETRY_SECONDS = 4.0
 """Seconds after which a client stops retrying an update, and never learns its outcome."""
 CALM_OPERATIONS = 3
 """How many operations each session performs in the final, fault-free phase, in which none may be refused."""
@@ -155,7 +155,7 @@ class Clients:
             session = Session(number, self.rng.choice(urls))
             self.sessions.append(session)
             self.cluster.at(self.rng.random() * 0.1, lambda s=session: self._next(s))  # type: ignore[misc]
-        self.cluster.at(self.rng.expovariate(1.0), self._lie)
+        self.cluster.at(self.rng.expovariate(1.0), self._send_impossible_timestamp)
 
     def stop(self) -> None:
         """Begin no further operations; retry the unanswered ones until they are answered."""
@@ -272,13 +272,13 @@ class Clients:
             delay += self.rng.uniform(0, 2 * deadline)
         url, plain = session.node, session.plain
         cluster.at(delay, lambda: self._arrive(session, url, request, token, plain))
-        cluster.at(deadline + 0.3, lambda: self._silent(session, token))
+        cluster.at(deadline + 0.3, lambda: self._on_no_reply(session, token))
 
     def _arrive(self, session: Session, url: str, request: Read | Update, token: Any, plain: bool) -> None:
         node = self.cluster.nodes[url]
         if node.replica is None:
             if session.token == token:
-                self._again(session)
+                self._retry_or_give_up(session)
             return
         if not node.paused:
             self._expected[token] = node.epoch, node.pauses
@@ -293,20 +293,20 @@ class Clients:
         if self._expected.pop(token, None) == (node.epoch, node.pauses) and node.replica and not node.paused:
             self._report(f"{node.name} did not answer c{token[0]} in time")
 
-    def _silent(self, session: Session, token: Any) -> None:
+    def _on_no_reply(self, session: Session, token: Any) -> None:
         """Handle a request that got no reply: mark its outcome as uncertain, then retry or give up."""
         if session.token == token and session.event is not None:
             session.uncertain = True
-            self._again(session)
+            self._retry_or_give_up(session)
 
     def _crashed(self, node: Node) -> None:
         """Break the connections to a node that crashed; some clients do not notice."""
         for session in self.sessions:
             if session.node == node.url and session.event is not None and self.rng.random() < 0.8:
                 token = session.token
-                self.cluster.at(0.002, lambda s=session, t=token: self._silent(s, t))  # type: ignore[misc]
+                self.cluster.at(0.002, lambda s=session, t=token: self._on_no_reply(s, t))  # type: ignore[misc]
 
-    def _again(self, session: Session) -> None:
+    def _retry_or_give_up(self, session: Session) -> None:
         event = session.event
         assert event is not None
         session.node = self.rng.choice(list(self.cluster.nodes))
@@ -316,7 +316,7 @@ class Clients:
         elif event.changes and not session.uncertain and self.rng.random() < 0.3:
             event.outcome = FAILED  # an update that was refused each time has no effect
         elif event.changes and (
-            not session.with_id or (not self.stopping and self.cluster.now - event.invoked > PATIENCE)
+            not session.with_id or (not self.stopping and self.cluster.now - event.invoked > MAX_RETRY_SECONDS)
         ):
             event.outcome = UNKNOWN if session.uncertain else FAILED
             session.lives += 1
@@ -361,7 +361,7 @@ class Clients:
         delay = 0.0005 + self.rng.random() * 0.002
         if not self.calm and not self.stopping and self.rng.random() < self.plan.stray:
             self.cluster.say(f"{session.name} loses its connection: {reply} does not arrive")
-            self.cluster.at(delay, lambda: self._silent(session, token))
+            self.cluster.at(delay, lambda: self._on_no_reply(session, token))
             return
         self.cluster.at(delay, lambda: self._take(session, token, reply, view))
 
@@ -376,7 +376,7 @@ class Clients:
                 return
             event.outcome = FAILED
         else:
-            self._note(session, event, reply)
+            self._record_outcome(session, event, reply)
         event.returned, event.view = self.cluster.now, view
         session.token = None
         if event.outcome == LOST and event.changes and session.uncertain:
@@ -389,7 +389,7 @@ class Clients:
             pause = self.rng.expovariate(1 / 0.02) if not self.calm else 0.0
             self.cluster.at(pause, lambda: self._next(session))
 
-    def _note(self, session: Session, event: Event, reply: Reply) -> None:
+    def _record_outcome(self, session: Session, event: Event, reply: Reply) -> None:
         """Record a reply's outcome in the event, and update the session's known values and timestamp."""
         if isinstance(reply, Error):
             event.outcome = LOST if reply.code == errors.LOST_UPDATE else NO
@@ -434,11 +434,11 @@ class Clients:
         if self.calm and self.plan.max_waiting > 100:
             self._report(f"refused when nothing went wrong: {event} was answered {reply}")
         session.uncertain = session.uncertain or reply.code != errors.UNAVAILABLE
-        self._again(session)
+        self._retry_or_give_up(session)
 
     # --- lies -----------------------------------------------------------------------------------
 
-    def _lie(self) -> None:
+    def _send_impossible_timestamp(self) -> None:
         """Periodically send a write with an impossibly high timestamp, which the storage must reject."""
         if self.calm or self.stopping:
             return
@@ -453,4 +453,4 @@ class Clients:
             request = grammar.decode((line % MAX_NUMBER).encode(), vocabulary(Write))[1]
             self.cluster.say(f"a liar asks {node.name}: {request}")
             self.cluster.ask(self.rng.choice(list(self.cluster.nodes)), request, ("lie", 0))
-        self.cluster.at(self.rng.expovariate(1.0), self._lie)
+        self.cluster.at(self.rng.expovariate(1.0), self._send_impossible_timestamp)

@@ -15,7 +15,7 @@ from dida.protocols.wire.settings import build
 from dida.scheduler.core.tasks import Work
 from dida.scheduler.ledger.store.rows import RUNNING
 from dida.scheduler.runs.run_record import RunRecord
-from dida.testing.simulator.audit import FRESH, QUEUES, SCHEDULE, Audit
+from dida.testing.simulator.audit import FRESH_RETRY_ID, QUEUES, SCHEDULE, Audit
 from dida.testing.simulator.decisions import DecidingClients
 from dida.testing.simulator.ended import EndedClients
 from dida.testing.simulator.flows import FLOWS, SIGNALS
@@ -38,14 +38,14 @@ from dida.testing.simulator.periodic import PeriodicClients
 from dida.testing.simulator.process import Process
 from dida.testing.simulator.releases import Releases
 from dida.testing.simulator.results import ResultClients
-from dida.testing.simulator.runs import LOSS, SimulatedRuns
+from dida.testing.simulator.runs import LOST_MESSAGE_TIMEOUT, SimulatedRuns
 from dida.testing.simulator.scheduler import STORAGE, Scheduler
 from dida.testing.simulator.sql import SqlSteps
 from dida.testing.simulator.tasks import TaskClients
 from dida.testing.simulator.waits import WaitingClients
 
 LEADER_FAULTS = ("dies", "stops", "seems dead", "pauses", "pauses", "is cut off", "is cut off")
-AWAY_FOR = (0.1, 4.0, 4.5, 5.0, 6.0, 7.0)
+LEADER_FAULT_SECONDS = (0.1, 4.0, 4.5, 5.0, 6.0, 7.0)
 """Seconds for which a leader is dead, paused or cut off: shorter and longer than a takeover takes."""
 
 
@@ -101,7 +101,7 @@ class DurableRuns(SimulatedRuns):
         """Let the steps that are still running make their calls, then stop the schedulers and their heartbeats."""
         if self.plan.run_links:
             self.wrong += self.links.check_leadership(self._terms)
-        self.cluster.run(self._thinking_until + LOSS)
+        self.cluster.run(self._thinking_until + LOST_MESSAGE_TIMEOUT)
         for candidate in self.candidates:
             candidate.alive = False
 
@@ -171,7 +171,7 @@ class DurableRuns(SimulatedRuns):
             self._submit(Cancel(run), delay=rng.expovariate(2))
         if rng.random() < 0.5:
             fresh = rng.random() < 0.3
-            self._submit(Retry(run, fresh=fresh, id=FRESH if fresh else "resume"), delay=rng.uniform(0.3, 2))
+            self._submit(Retry(run, fresh=fresh, id=FRESH_RETRY_ID if fresh else "resume"), delay=rng.uniform(0.3, 2))
 
     def _signal(self, run: str, values: str) -> None:
         if values:
@@ -208,7 +208,7 @@ class DurableRuns(SimulatedRuns):
             self.cut.clear()
             self.cut |= {(leader.name, STORAGE), (standby.name, worker.name), (worker.name, standby.name)}
             self._stall, self.staged = 6.0, True
-            self._submit(Cancel(job.id), delay=LOSS)
+            self._submit(Cancel(job.id), delay=LOST_MESSAGE_TIMEOUT)
             self.cluster.at(7.5, self._end_staging)
 
     def _tick(self) -> None:
@@ -242,7 +242,7 @@ class DurableRuns(SimulatedRuns):
         if self.calm or self.staged:
             return
         standby, leader = self._by_role()
-        fault, seconds = self.rng.choice(LEADER_FAULTS), self.rng.choice(AWAY_FOR)
+        fault, seconds = self.rng.choice(LEADER_FAULTS), self.rng.choice(LEADER_FAULT_SECONDS)
         self.cluster.say(f"{leader.name} {fault} for {seconds} s")
         if fault == "dies":
             self._kill(leader, [seconds])
@@ -262,7 +262,7 @@ class DurableRuns(SimulatedRuns):
         for job in map(self.audit.jobs.__getitem__, self.audit.open):  # the successor ends steps behind its back
             is_spared = job.flow or job.parent or job.operator in (*TASKS, SENDER, BLOCKER, WAITER, STALLER)
             if job.began and not is_spared and self.rng.random() < 0.3:
-                self._submit(Cancel(job.id), delay=LOSS)
+                self._submit(Cancel(job.id), delay=LOST_MESSAGE_TIMEOUT)
         self.cluster.at(seconds + self.rng.uniform(0.5, 3), self._depose)
 
     # --- workers --------------------------------------------------------------------------------

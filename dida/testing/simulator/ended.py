@@ -19,7 +19,7 @@ from dida.testing.simulator.live import Submit
 from dida.testing.simulator.results import COLLIDING
 from dida.testing.simulator.runs import SimulatedRuns
 
-INTERVAL = 0.25
+VISIT_INTERVAL = 0.25
 """The seconds between two visits by a client to a finished run."""
 PAGE = 7
 DELETED_SHARE = 0.3
@@ -92,7 +92,7 @@ class EndedClients:
             may_delete = job.keyed and job.client_id in self._requests and job.operator != "talker"
             if may_delete and self._rng.random() < DELETED_SHARE:
                 self._delete(job)
-        self._world.cluster.at(INTERVAL, self._visit_one)
+        self._world.cluster.at(VISIT_INTERVAL, self._visit_one)
 
     def _repeat(self, job: Job) -> None:
         def answered(reply: Ok) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import heapq
 from collections.abc import Callable
 
-LOOK = 0.01
+DONE_CHECK_INTERVAL = 0.01
 """The seconds of virtual time between two checks of the `done` condition in `Events.run`."""
 MAX_EVENTS = 400_000
 """The most events that one cluster may process in a simulation. A healthy one needs about twenty thousand."""
@@ -35,12 +35,12 @@ class Events:
 
         Raises Storm after `MAX_EVENTS` events.
         """
-        look, heap, pop = self.now, self._heap, heapq.heappop
+        next_check, heap, pop = self.now, self._heap, heapq.heappop
         while heap and heap[0][0] <= until:
-            if self.now >= look:
+            if self.now >= next_check:
                 if done():
                     return True
-                look = self.now + LOOK
+                next_check = self.now + DONE_CHECK_INTERVAL
             self.now, _, event = pop(heap)
             self.events += 1
             event()

@@ -35,7 +35,7 @@ def _revived_sessions(cache: ReplyCache) -> list[Any]:
 
 _LATE_UPDATE = "a checkpoint does not say who has ended a session, so a late update may leave its reply for a while"
 
-_OF_ANY_COPY = {
+_COMMON_EXCUSES = {
     "ReplicaState.context": Excuse("the replica that uses the state brings its own"),
     **excuse_all(
         "these only tell the running process what to do next",
@@ -62,8 +62,8 @@ _OF_ANY_COPY = {
     ),
 }
 
-OF_CHECKPOINTS: Excuses = {
-    **_OF_ANY_COPY,
+CHECKPOINT_EXCUSES: Excuses = {
+    **_COMMON_EXCUSES,
     **excuse_all(
         "without these, more counts as an update of its own when two sides meet",
         *("StreamEnds.before_heartbeats", "StreamEnds.certain", "StreamEnds.last_ids"),
@@ -81,8 +81,8 @@ OF_CHECKPOINTS: Excuses = {
 }
 """The fields in which a state restored from a checkpoint may differ from one replayed from the whole log."""
 
-OF_SNAPSHOTS: Excuses = {
-    **_OF_ANY_COPY,
+SNAPSHOT_EXCUSES: Excuses = {
+    **_COMMON_EXCUSES,
     **excuse_all("the giver keeps the log for the other members", "Log._records", "Log.size", "Log.bytes"),
     "ReplicaState.prepared": Excuse("the change of the view sends the prepared records that it commits"),
     **excuse_all(
@@ -101,8 +101,8 @@ OF_SNAPSHOTS: Excuses = {
 }
 """The fields in which a node that has loaded a full snapshot may differ from the node that sent it."""
 
-OF_PARTIAL_SNAPSHOTS: Excuses = {
-    **OF_SNAPSHOTS,
+PARTIAL_SNAPSHOT_EXCUSES: Excuses = {
+    **SNAPSHOT_EXCUSES,
     "Store._records": Excuse("either node may have collected a tombstone that the other still has", _visible_versions),
     **excuse_all(
         "these count such tombstones, and an invariant checks that no version is written below one",

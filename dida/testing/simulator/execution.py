@@ -47,7 +47,7 @@ from dida.worker.core import effects
 from dida.worker.core.effects import NotDeterministic, Outcome, StepFailed, StepLost, StepSuperseded
 from dida.worker.core.step import StepMachine
 
-WAITS = (0.0, 0.3, 1.5, 5.0)
+RETRY_DELAYS = (0.0, 0.3, 1.5, 5.0)
 """The delays in seconds that simulated steps request with `Retry`. The longest outlasts a leader."""
 RETRY_EVERY = 25
 """About one in this many storage calls is preceded by a `Retry`, in a simulation with durable runs."""
@@ -166,7 +166,7 @@ class Execution:
             steps.update((step, list(calls)) for step, calls in groupby(log, lambda done: done.number // MAX_CALLS))
         made = {each.journal.call: each.version for shard in shards for each in shard.updates}
         before = (done for step in range(self.request.next) for done in steps.get(step, ()))
-        return [_as_made(done, made.get(done.number)) for done in before]
+        return [_with_journal_version(done, made.get(done.number)) for done in before]
 
     # --- one attempt ----------------------------------------------------------------------------
 
@@ -212,9 +212,9 @@ class Execution:
         if made.entry is not None and not made.entry.lost:
             self._later(0.0005, lambda: self._from_journal(made))
         elif seconds := self.runs.thinking_time():
-            self._later(seconds, lambda: self._really(made, verb, key, rest))
+            self._later(seconds, lambda: self._call_storage(made, verb, key, rest))
         else:
-            self._really(made, verb, key, rest)
+            self._call_storage(made, verb, key, rest)
 
     def _asks_for_retry(self) -> bool:
         """Occasionally abort the attempt as if it had raised `dida.Retry`, and return True if so."""
@@ -223,7 +223,7 @@ class Execution:
         if draw % RETRY_EVERY or not self.runs.plan.durable or step.operator in ATOMIC:
             return False
         asked = StepFailed("raised dida.Retry")
-        asked.retry_after = WAITS[draw % len(WAITS)]
+        asked.retry_after = RETRY_DELAYS[draw % len(RETRY_DELAYS)]
         asked.wait_kind = WaitKind.REQUESTED
         self.channel.flush(partial(self._fail, asked))
         return True
@@ -283,7 +283,7 @@ class Execution:
         self.mine.append(Done(call.number, call.verb, call.key, version, value, free, self.value))
         self._send(result)
 
-    def _really(self, call: Call, verb: str, key: str, rest: list[str]) -> None:
+    def _call_storage(self, call: Call, verb: str, key: str, rest: list[str]) -> None:
         run, self.asked = self.request.meta.run, self.runs.cluster.now
         shard = self.runs.shard_of(key)
         waits = self.runs.plan.starved and self.request.parent is not None  # other plans try what a failed call leaves
@@ -410,7 +410,7 @@ def _records(log: list[Done]) -> tuple[Access, ...]:
     )
 
 
-def _as_made(done: Done, version: Version | None) -> Done:
+def _with_journal_version(done: Done, version: Version | None) -> Done:
     """Return a call with the version that the journal records, which differs if a lost write was repeated later."""
     if done.value is not None or version in (None, done.version):
         return done

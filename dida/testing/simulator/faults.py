@@ -11,33 +11,33 @@ from dida.protocols.replication.views import votes_of
 from dida.testing.simulator.links import ONE_WAY
 from dida.testing.simulator.network import Cluster
 from dida.testing.simulator.node import Node, name_of
-from dida.testing.simulator.plan import NEVER, SOON, Armed, Plan
+from dida.testing.simulator.plan import NEVER, PROMPT_RESTART_SECONDS, Armed, Plan
 
-DEAD_FOR = (0.0, 0.03, 0.2, 1.0, 3.0)
+CRASH_RESTART_DELAYS = (0.0, 0.03, 0.2, 1.0, 3.0)
 """The possible delays in seconds before a crashed node restarts. With 0, it is back before any node notices."""
-DOWN_FOR = (0.01, 0.03, 0.2)
+STOP_RESTART_DELAYS = (0.01, 0.03, 0.2)
 """The possible delays in seconds before a node restarts after a graceful shutdown."""
-DRAIN = 100.0
+DRAIN_TIMEOUT = 100.0
 """The most seconds that a stopping node waits for others to take over. It is longer than a simulation."""
-SHORT_DRAIN = 15.0
+SHORT_DRAIN_TIMEOUT = 15.0
 """The drain timeout in seconds for a stopping node from which no other node may be able to take over.
 
 That happens if the other members are leaving, gone or too few for a majority.
 """
-STRANDING_DRAIN = 2.0
+STRANDING_DRAIN_TIMEOUT = 2.0
 """The drain timeout in seconds when the only node that stays is paused."""
 PAUSED_FOR = (0.1, 0.3, 0.7, 2.0, 3.5)
 """The possible lengths of a node's pause in seconds, some shorter and some longer than its lease."""
-FULL_FOR = (0.05, 0.5, 2.0)
+FULL_DISK_SECONDS = (0.05, 0.5, 2.0)
 """The possible times in seconds for which a disk stays full."""
 SLOW_SYNCS = (0.15, 0.4)
 """The seconds by which a slow disk delays each sync."""
-TURNING = ("install.send", "level.answered", "flush.receive")
+SIDE_CHANGE_FAILPOINTS = ("install.send", "level.answered", "flush.receive")
 """The failpoints in a view change at which a member may move to the other side of a partition.
 
 They lie before the new view is sent, before it is made, and where the old one is stopped.
 """
-LONG_SILENCE = 0.5
+MIN_HEARTBEAT_DROP_INTERVAL = 0.5
 """The least seconds between two dropped heartbeats in a plan without partitions, so that the group stays whole."""
 SHORT_CLOG = 0.2
 """The most seconds for which links stall in a plan without partitions. It is too short to make a node suspect."""
@@ -65,7 +65,7 @@ class Faults:
         for armed in plan.armed:
             self._armed.setdefault(armed.name, []).append(armed)
         cluster.failpoint = self._failpoint
-        self._then: dict[str, Callable[[], None]] = {}
+        self._after_restart: dict[str, Callable[[], None]] = {}
         """For each node that is shutting down, the callback to call once it has restarted."""
         self._halting: dict[str, Node] = {}
         """During a shutdown of all nodes, those that have yet to exit, by name. All restart after the last one."""
@@ -79,7 +79,7 @@ class Faults:
             (plan.pause, self._pause_one),
             (plan.clog, self._clog),
             (plan.cut if plan.partitions else NEVER, self._cut),
-            (plan.turn if plan.partitions else NEVER, self._part),
+            (plan.turn if plan.partitions else NEVER, self._partition_with_side_changes),
             (plan.stop, self._stop),
             (plan.power if plan.disks else NEVER, self._black_out),
             (plan.halt if plan.disks else NEVER, self._halt),
@@ -155,8 +155,8 @@ class Faults:
 
     def _start_later(self, node: Node) -> None:
         """Schedule a node's restart after all nodes went down. They return in any order, some perhaps much later."""
-        seconds = self.rng.choice((0.0, 0.1, 0.5, SOON)) * self.rng.random()
-        if self.plan.away > SOON and self.rng.random() < 0.5:
+        seconds = self.rng.choice((0.0, 0.1, 0.5, PROMPT_RESTART_SECONDS)) * self.rng.random()
+        if self.plan.away > PROMPT_RESTART_SECONDS and self.rng.random() < 0.5:
             seconds = self.plan.away * self.rng.uniform(0.5, 1.0)
         self.cluster.at(seconds, lambda: self.cluster.start(node) if node.replica is None else None)
 
@@ -177,7 +177,7 @@ class Faults:
         cluster.crash(node)
         if self.plan.disks and self.rng.random() < 0.5:
             node.lose_power(self.rng)
-        cluster.at(self.rng.choice(DEAD_FOR), lambda: cluster.start(node) if node.replica is None else None)
+        cluster.at(self.rng.choice(CRASH_RESTART_DELAYS), lambda: cluster.start(node) if node.replica is None else None)
         return True
 
     def _pause(self, node: Node) -> bool:
@@ -188,7 +188,7 @@ class Faults:
         cluster.pause(node)
         cluster.at(seconds, lambda: cluster.resume(node) if node.epoch == epoch else None)
         # Drop no heartbeats for a while: a node removed during its pause gets none, and finds out by sending its own.
-        self._silent_until = max(self._silent_until, cluster.now + seconds + 2 * LONG_SILENCE)
+        self._silent_until = max(self._silent_until, cluster.now + seconds + 2 * MIN_HEARTBEAT_DROP_INTERVAL)
         return True
 
     def _fill(self) -> None:
@@ -196,7 +196,7 @@ class Faults:
         node = self._any_node()
         self.happened["full disks"] += 1
         self.cluster.fill(node, True)
-        self.cluster.at(self.rng.choice(FULL_FOR), lambda: self.cluster.fill(node, False))
+        self.cluster.at(self.rng.choice(FULL_DISK_SECONDS), lambda: self.cluster.fill(node, False))
 
     def _slow_down(self) -> None:
         """Toggle the disk of a random node between slow and fast. All disks may be slow at once."""
@@ -245,7 +245,7 @@ class Faults:
                 self._stop_one(node)
         if kind < 0.3:
             self._crash_one()
-        elif kind >= 0.7 and not self._then:
+        elif kind >= 0.7 and not self._after_restart:
             self.happened["rolling restarts"] += 1
             self._roll(nodes)
 
@@ -254,8 +254,8 @@ class Faults:
         if node.replica is None or node.replica.context.leaves or not self._stays_without(node):
             return False
         self.happened["stops"] += 1
-        self._then[node.name] = then
-        self.cluster.stop(node, SHORT_DRAIN if self.plan.has_outages else self._drain)
+        self._after_restart[node.name] = then
+        self.cluster.stop(node, SHORT_DRAIN_TIMEOUT if self.plan.has_outages else self._drain)
         return True
 
     def _stays_without(self, node: Node) -> bool:
@@ -266,7 +266,7 @@ class Faults:
         """
         if self._dispensable(node):
             return True
-        if self._needs_both and not self.plan.disks:  # it would return without its vote
+        if self._is_majority_of_two and not self.plan.disks:  # it would return without its vote
             return False
         newest = self.cluster.newest_view()
         others = [
@@ -297,7 +297,7 @@ class Faults:
             if self.active:
                 self._halting = {node.name: node for node in cluster.nodes.values()}
                 for node in others:
-                    cluster.stop(node, STRANDING_DRAIN)
+                    cluster.stop(node, STRANDING_DRAIN_TIMEOUT)
                 resume()
 
         def resume() -> None:
@@ -316,7 +316,7 @@ class Faults:
         if self._would_fork(node):
             self.cluster.at(0.1, lambda: self._halt_one(node))
         elif self.plan.links and self.plan.link_fault in ONE_WAY:
-            self.cluster.stop(node, SHORT_DRAIN)  # its ends hear each other, but their `stop` is not answered
+            self.cluster.stop(node, SHORT_DRAIN_TIMEOUT)  # its ends hear each other, but their `stop` is not answered
         else:
             self.cluster.stop(node, self._drain)
 
@@ -340,10 +340,10 @@ class Faults:
 
         It is short where no member may be able to take over: in a majority of two, or while servers are being removed.
         """
-        return SHORT_DRAIN if self._needs_both or self.plan.resizes else DRAIN
+        return SHORT_DRAIN_TIMEOUT if self._is_majority_of_two or self.plan.resizes else DRAIN_TIMEOUT
 
     @property
-    def _needs_both(self) -> bool:
+    def _is_majority_of_two(self) -> bool:
         """True for two nodes in majority mode, where neither can change the view alone or take over from the other."""
         return self.plan.majority and len(self.cluster.nodes) == 2
 
@@ -355,14 +355,14 @@ class Faults:
                 for each in self.cluster.nodes.values():
                     self._start_later(each)
             return
-        then = self._then.pop(node.name, lambda: None)
+        then = self._after_restart.pop(node.name, lambda: None)
 
         def start() -> None:
             if node.replica is None:
                 self.cluster.start(node)
             then()
 
-        self.cluster.at(self.rng.choice(DOWN_FOR), start)
+        self.cluster.at(self.rng.choice(STOP_RESTART_DELAYS), start)
 
     def _roll(self, nodes: list[Node]) -> None:
         if self.active and nodes and not self._stop_one(nodes[0], lambda: self._roll(nodes[1:])):
@@ -392,7 +392,7 @@ class Faults:
                 if not one_way:
                     self.cluster.cut[(b, a)] = True
 
-    def _part(self) -> None:
+    def _partition_with_side_changes(self) -> None:
         """Partition the nodes into two sides, between which members may move during view changes."""
         cluster, rng = self.cluster, self.rng
         if cluster.cut or len(cluster.nodes) == 1:
@@ -461,7 +461,7 @@ class Faults:
         if not self.active:
             return None
         self.hits[name] += 1
-        if self._turns and name in TURNING and self.rng.random() < 0.5:
+        if self._turns and name in SIDE_CHANGE_FAILPOINTS and self.rng.random() < 0.5:
             self._turn(node)
         action = None
         for armed in self._armed.get(name, ()):
@@ -474,7 +474,7 @@ class Faults:
         if action == "drop" and name.startswith("heartbeat") and not self.plan.partitions:
             if self.cluster.now < self._silent_until:
                 return None  # two members that both hear nothing of each other would go on apart
-            self._silent_until = self.cluster.now + LONG_SILENCE
+            self._silent_until = self.cluster.now + MIN_HEARTBEAT_DROP_INTERVAL
         if action in ("kill", "pause"):
             self.cluster.say(f"{node.name} FAILPOINT {name}: {action}")
             if not (self._crash(node) if action == "kill" else self._pause(node)):

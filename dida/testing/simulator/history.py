@@ -8,7 +8,7 @@ from typing import NamedTuple
 from attrs import define
 
 from dida.base.versions import Version
-from dida.storage.replication.records.operations import COMPARING
+from dida.storage.replication.records.operations import CONDITIONAL_VERBS
 
 OK, NO, UNKNOWN, FAILED, LOST = "ok", "no", "unknown", "failed", "lost"
 """The outcomes of an operation.
@@ -63,7 +63,7 @@ class Event:
     @property
     def ordered(self) -> bool:
         """True for a compare-and-swap or a read of the latest value, which are totally ordered for each key."""
-        return self.verb in COMPARING or self.latest
+        return self.verb in CONDITIONAL_VERBS or self.latest
 
     @property
     def shown(self) -> Shown | None:

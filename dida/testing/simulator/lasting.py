@@ -21,7 +21,7 @@ from dida.testing.simulator.probes import ROUND, Probes
 from dida.testing.simulator.undisputed import has_one_view
 from dida.testing.simulator.verdict import answers
 
-TIMEOUTS = 30
+MAX_PING_TIMEOUTS = 30
 """The number of ping timeouts, after the start deadline, within which the storage must serve in a stable view."""
 SETTLED_ROUNDS = 2
 """How many consecutive rounds of probe requests must be served without a view change."""
@@ -91,7 +91,7 @@ class LastingLinks:
         """
         cluster = self._cluster
         cluster.run(cluster.now + max(WORKING_FOR))
-        deadline = cluster.now + cluster.config.start_deadline + TIMEOUTS * cluster.config.ping_timeout
+        deadline = cluster.now + cluster.config.start_deadline + MAX_PING_TIMEOUTS * cluster.config.ping_timeout
         good_rounds = 0
         while good_rounds < SETTLED_ROUNDS and (good_rounds or cluster.now < deadline):
             views, written = len(cluster.views), len(self.probes.acknowledged)

@@ -27,7 +27,7 @@ from dida.testing.simulator.operators import SLEEP, WAITER
 from dida.testing.simulator.runs import SimulatedRuns
 from dida.testing.simulator.scheduler import RUN_DEADLINE
 
-INTERVAL = 0.25
+REPORT_INTERVAL = 0.25
 ORDER, MAIL = "order", "mail"
 """The inputs that mark a run as an order, which waits, or as a mail, which is waited for."""
 
@@ -84,7 +84,7 @@ class LimitedWaits:
         if job.input == ORDER:
             key, awaited = f"tenant{job.number % 2}", f"{job.client_id}.awaited"
             self._send(f"{job.client_id}.copy", MAIL, self._queue, key)
-            yield SLEEP, str(INTERVAL)
+            yield SLEEP, str(REPORT_INTERVAL)
             self._send(awaited, MAIL, self._queue, key)
             step.is_waiting = True
             yield from self._report(request, step, awaited, partial(self._has_ended, awaited))
@@ -100,7 +100,7 @@ class LimitedWaits:
 
         As on a real worker, a step with a borrowed slot may exceed the limit by the number of waiting threads.
         """
-        since = self._world.cluster.now - 2 * INTERVAL
+        since = self._world.cluster.now - 2 * REPORT_INTERVAL
         self._steps[worker] = [each for each in self._steps[worker] if each.seen >= since or each is step]
         busy = [each for each in self._steps[worker] if each.has_thread]
         extra = sum(each.is_waiting for each in busy) if step.is_borrower else 0
@@ -127,4 +127,4 @@ class LimitedWaits:
             report = Holding(worker.name, ((id, RUN_DEADLINE, not step.has_thread),), awaits=awaits)
             scheduler = self._world.scheduler_of(worker, request)
             self._world.ask(worker, scheduler, partial(scheduler.on_report, report), on_reply)
-            yield SLEEP, str(INTERVAL)
+            yield SLEEP, str(REPORT_INTERVAL)

@@ -31,7 +31,7 @@ from dida.protocols.replication.views import Load, Member, View
 from dida.protocols.wire import grammar
 from dida.protocols.wire.messages import Fence, Ok, Read, Reply, Request, Write, verb_of, vocabulary
 from dida.storage.replication.base.config import Config
-from dida.storage.replication.base.entries import GATHER, SYNCED_AT_ONCE
+from dida.storage.replication.base.entries import MAX_BUFFERING_SECONDS, SYNCED_AT_ONCE
 from dida.storage.replication.base.outputs import (
     Answer,
     Discarded,
@@ -54,7 +54,7 @@ from dida.testing.simulator.links import BrokenLinks
 from dida.testing.simulator.node import FIRST_PORT, Node, incarnation_name, name_of
 from dida.testing.simulator.transfers import Transfers
 
-MEAN_TURN = 0.001
+MEAN_FLUSH_DELAY = 0.001
 """The mean virtual seconds for which a node processes incoming messages before it flushes its outgoing ones."""
 REFUSAL_TIME = 0.2
 """The seconds until a message fails on a link that refuses connections, since it waits for the next attempt."""
@@ -386,7 +386,7 @@ class Cluster(Events):
         if persist.soon:
             node.sync_at = sync_at
         else:
-            sync_at += GATHER
+            sync_at += MAX_BUFFERING_SECONDS
 
         def synced() -> None:
             if node.epoch == epoch and node.replica is not None:
@@ -397,10 +397,10 @@ class Cluster(Events):
 
     def _flush(self, node: Node, epoch: int) -> None:
         """Schedule the sending of the node's batched messages, after a short delay in which more input can arrive."""
-        delay = self.rng.expovariate(1 / MEAN_TURN)
+        delay = self.rng.expovariate(1 / MEAN_FLUSH_DELAY)
         self.at(delay, lambda: self._at_node(node, epoch, lambda replica: replica.flush(self.time(node))))
 
-    def _hit(self, verb: str, step: str, node: Node, then: Callable[[str | None], None]) -> None:
+    def _trigger_failpoint(self, verb: str, step: str, node: Node, then: Callable[[str | None], None]) -> None:
         """Trigger a failpoint, and call `then` with its action: later if the node pauses, and never if it dies."""
         action = self.failpoint(f"{verb}.{step}", node) if self.failpoint is not None else None
         if action is None:
@@ -478,7 +478,7 @@ class Cluster(Events):
         return replica.on_answer(send.url, send.peer, send.message, reply, now)
 
     def _send(self, node: Node, send: Send) -> None:
-        self._hit(VERB[type(send.message)], "send", node, lambda action: self._put(node, send, action))  # type: ignore[index]
+        self._trigger_failpoint(VERB[type(send.message)], "send", node, lambda action: self._put(node, send, action))  # type: ignore[index]
 
     def _put(self, node: Node, send: Send, action: str | None) -> None:
         message = cast(PeerMessage, send.message)
@@ -533,7 +533,7 @@ class Cluster(Events):
                     self._at_node(target, epoch, accept)
 
         def arrived(replica: Replica) -> list[Output]:
-            self._hit(verb, "receive", target, take)
+            self._trigger_failpoint(verb, "receive", target, take)
             return []
 
         self._at_node(target, epoch, arrived)
@@ -552,7 +552,9 @@ class Cluster(Events):
             verb = VERB[type(ask.send.message)]  # type: ignore[index]
             if verb == "heartbeat" and isinstance(answer.reply, Ok):
                 self.on_beat(node, cast(PeerMessage, ask.send.message).view)
-            self._hit(verb, "reply", node, lambda action: self._reply(node, source, number, verb, answer.reply, action))
+            self._trigger_failpoint(
+                verb, "reply", node, lambda action: self._reply(node, source, number, verb, answer.reply, action)
+            )
         else:
             self._reply_late(node, self.nodes[source])
 
@@ -579,7 +581,7 @@ class Cluster(Events):
         def arrived(replica: Replica) -> list[Output]:
             ask = self._asks.get(number)
             if ask is not None:
-                self._hit(verb, "answered", ask.node, take)
+                self._trigger_failpoint(verb, "answered", ask.node, take)
             return []
 
         def arrive() -> None:

@@ -18,9 +18,9 @@ from dida.testing.simulator.verdict import answers
 
 AWAY_FOR = (0.1, 1.0, 2.5, 4.0, 100.0)
 """The possible delays in seconds before a server restarts. The longest outlasts the fault phase."""
-DRAIN = 0.5
+DRAIN_TIMEOUT = 0.5
 """Seconds that a stopping server waits for another one to take its place."""
-TIMEOUTS = 16
+MAX_PING_TIMEOUTS = 16
 """The number of ping timeouts, after the start deadline, within which the storage must serve."""
 
 
@@ -66,7 +66,7 @@ class Outages:
             if not self.can_serve(running):
                 return []
             if running != before:
-                deadline = cluster.now + cluster.config.start_deadline + TIMEOUTS * cluster.config.ping_timeout
+                deadline = cluster.now + cluster.config.start_deadline + MAX_PING_TIMEOUTS * cluster.config.ping_timeout
             if cluster.now > deadline:
                 return [f"{', '.join(node.name for node in running)} could serve, but do not"]
         self._faults.happened["outages survived"] += len(self._running()) < len(cluster.nodes)
@@ -89,7 +89,7 @@ class Outages:
         kind = self._rng.random()
         if kind < 0.3:
             self.stopping.add(node.name)
-            cluster.stop(node, DRAIN)
+            cluster.stop(node, DRAIN_TIMEOUT)
             return
         cluster.crash(node)
         if kind < 0.6:

@@ -14,14 +14,14 @@ from dida.protocols.wire.messages import Ok
 from dida.protocols.wire.runs import Run
 from dida.protocols.wire.settings import build
 from dida.scheduler.ledger.store.rows import DEFAULT_QUEUE, DONE, Job
-from dida.testing.simulator.audit import RARE, Audit
+from dida.testing.simulator.audit import LOW_RATE_QUEUE, Audit
 from dida.testing.simulator.live import Submit
 from dida.testing.simulator.needs import RESERVED_WORKER
 from dida.testing.simulator.operators import BLOCKER, SENDER, SLEEP
 from dida.testing.simulator.runs import SimulatedRuns
 
 ENTRY = ChangeSchedule("set", "entry", operators=(SENDER,), every=1.0, overlap="allow", catch_up="all")
-SENDINGS = 3
+SENDS_BEFORE_UNBLOCKING = 3
 """How many times the periodic task must be sent before the default queue is unblocked."""
 RARE_RUNS = 2
 _CHANGES = {
@@ -45,9 +45,9 @@ class PeriodicClients:
         """Block the queue and set the schedule. Call it before the schedulers start."""
         if self._obstacle == "none":
             return
-        self._submit(RARE, lambda reply: None, 0.0)
+        self._submit(LOW_RATE_QUEUE, lambda reply: None, 0.0)
         for number in range(RARE_RUNS):
-            self._start(f"rare{number}", "looks", queue=RARE.name)
+            self._start(f"rare{number}", "looks", queue=LOW_RATE_QUEUE.name)
         if self._obstacle == "reserved":
             self._world.reserved_workers = tuple(self._world.workers)
             self._set_schedule(Ok())
@@ -65,7 +65,7 @@ class PeriodicClients:
         self._world.unanswered += 1
 
     def _watch(self) -> None:
-        if sum(job.phase == DONE for job in _sendings(self._audit.jobs)) < SENDINGS:
+        if sum(job.phase == DONE for job in _sendings(self._audit.jobs)) < SENDS_BEFORE_UNBLOCKING:
             self._world.cluster.at(0.25, self._watch)
             return
         self._is_freed = True

@@ -24,7 +24,7 @@ FULL = 8_000
 """A memory limit in bytes that a few dozen updates reach."""
 NEVER = 100.0
 """The mean interval in seconds that turns a fault off."""
-SOON = 1.5
+PROMPT_RESTART_SECONDS = 1.5
 """The default limit in seconds on a node's restart delay after all went down. It is below the start deadline."""
 OBSTACLES = ("full", "paused", "reserved")
 """The ways in which a plan with a periodic task can block the default queue."""
@@ -112,7 +112,9 @@ class Plan:
     """The mean seconds between graceful shutdowns of all nodes, together or in sequence. All then restart."""
     strand: bool = _option("whether a paused node is removed, and resumes once all others have shut down: yes or no")
     away: float = _option("longest time until a node is started after all have ended, in seconds", 0, 3600)
-    """The longest restart delay after all nodes went down. Above `SOON`, half of the nodes take at least half of it."""
+    """The longest restart delay after all nodes went down. Above `PROMPT_RESTART_SECONDS`, half of the nodes take at
+    least half of it.
+    """
     full: float = _fault("until the disk of a node is full for a while")
     slow: float = _fault("until the disk of a node becomes slow, or quick again")
     deletes: bool = _option("some records are created, replaced and deleted, again and again: yes or no")
@@ -189,7 +191,7 @@ class Plan:
         others lack.
         """
         means = (self.crash, self.pause, self.clog, self.cut, self.stop, self.turn, self.full, self.slow)
-        late = self.power < NEVER and self.away > SOON
+        late = self.power < NEVER and self.away > PROMPT_RESTART_SECONDS
         others = self.lazy or self.armed or self.spare or self.strand or late or self.resizes or self.has_outages
         return self.disks and not (others or self.links) and min(means) >= NEVER
 
@@ -199,7 +201,9 @@ class Plan:
 
         Updates may then be discarded, provided that this is reported.
         """
-        late = self.away > SOON or self.halt < NEVER  # those that have shut down wait for the last one to end
+        late = (
+            self.away > PROMPT_RESTART_SECONDS or self.halt < NEVER
+        )  # those that have shut down wait for the last one to end
         forced = self.disks and self.power < NEVER and late  # they begin without those that are missing
         return ((self.partitions or self.links > 0 or forced or self.strand) and not self.majority) or self.lazy
 
@@ -247,7 +251,7 @@ class Plan:
             spare=0.0,
             halt=NEVER,
             strand=False,
-            away=SOON,
+            away=PROMPT_RESTART_SECONDS,
             full=NEVER,
             slow=NEVER,
             deletes=False,
@@ -336,7 +340,7 @@ class Plan:
         return evolve(
             plan,
             halt=rng.choice([2.0, NEVER]),
-            away=rng.choice([SOON, 5.0]),
+            away=rng.choice([PROMPT_RESTART_SECONDS, 5.0]),
             spare=rng.choice([0.0, 0.5]),
             lazy=rng.random() < 0.25,
         )

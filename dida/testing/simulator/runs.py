@@ -36,7 +36,7 @@ from dida.protocols.wire.run_ids import computed
 from dida.protocols.wire.runs import DONE, Cancel, ListRuns, Run
 from dida.scheduler.core.ended import Ended as EndedRuns
 from dida.scheduler.core.machine import Answer
-from dida.scheduler.core.plain import UNSURE
+from dida.scheduler.core.plain import UNKNOWN_WRITE_SUFFIX
 from dida.scheduler.core.tasks import Work
 from dida.scheduler.runs.run_record import RunRecord
 from dida.storage.replication.records.store import Store
@@ -51,21 +51,21 @@ from dida.testing.simulator.process import Later, Process
 from dida.testing.simulator.refusals import SchedulerRefusals
 from dida.testing.simulator.run_links import RunLinks
 from dida.testing.simulator.scheduler import Scheduler
-from dida.testing.simulator.slowness import AROUND_A_DEATH, Slowness
+from dida.testing.simulator.slowness import IN_FLIGHT_AFTER_DEATH_SECONDS, Slowness
 from dida.worker.core.deltas import Deltas
 from dida.worker.core.effects import Report
-from dida.worker.core.redo import MAX_ROUNDS
+from dida.worker.core.redo import MAX_REWINDS
 from dida.worker.core.reports import Outcomes
 from dida.worker.core.state import WorkerState
 
 WORKERS = 3
-TRY = 1.0
+STORAGE_ATTEMPT_TIMEOUT = 1.0
 """Time-out for one attempt of a storage call, in seconds."""
-PATIENCE = 6.0
+STORAGE_CALL_TIMEOUT = 6.0
 """The seconds after which a storage call that is still being retried may fail."""
-LOSS = 0.5
+LOST_MESSAGE_TIMEOUT = 0.5
 """The seconds after which the sender of a lost message stops waiting for the reply."""
-AGAIN = 0.1
+RESEND_PAUSE_SECONDS = 0.1
 """Pause before a message is sent again, in seconds."""
 STUCK = "was not confirmed within"
 NO_ANSWER = (errors.UNAVAILABLE, errors.UNKNOWN_OUTCOME)
@@ -271,7 +271,7 @@ class SimulatedRuns:
                 for scheduler in self.schedulers.values():
                     scheduler.do(scheduler.life, partial(arrive, scheduler, request))
                 plain = isinstance(request, Run) and not request.durable
-                self.cluster.at(LOSS, partial(send, replace(request, retry=True) if plain else request))
+                self.cluster.at(LOST_MESSAGE_TIMEOUT, partial(send, replace(request, retry=True) if plain else request))
 
         self.cluster.at(delay, partial(send, request))
 
@@ -387,7 +387,7 @@ class SimulatedRuns:
         target: Process,
         arrive: Callable[[], Reply | Later],
         then: Callable[[Reply | DidaError], None],
-        timeout: float = 2 * LOSS,
+        timeout: float = 2 * LOST_MESSAGE_TIMEOUT,
     ) -> None:
         """Simulate a request between two processes, which may be delayed or lost.
 
@@ -415,7 +415,7 @@ class SimulatedRuns:
             """Handle the request, unless its sender's death was noticed long ago: TCP delivers nothing that late."""
             noticed = target.broken_at.get(source.name, -1.0) if isinstance(target, Scheduler) else -1.0
             has_died = not source.alive or source.life != life
-            if not (has_died and sent <= noticed < self.cluster.now - AROUND_A_DEATH):
+            if not (has_died and sent <= noticed < self.cluster.now - IN_FLIGHT_AFTER_DEATH_SECONDS):
                 took()
 
         sent, link = self.cluster.now, (source.name, target.name)
@@ -425,7 +425,7 @@ class SimulatedRuns:
         elif not target.alive or self.links.refuses(*link):
             back(0.002, Unreachable())
         elif fate < 0.03 or link in self.cut or self.links.loses_request(*link):  # the request gets lost
-            back(LOSS, DidaError(errors.TIMED_OUT))
+            back(LOST_MESSAGE_TIMEOUT, DidaError(errors.TIMED_OUT))
         else:
             at(self.slowness.delay(source, target, 0.001 + self.rng.random() * 0.003), lambda: target.do(there, read))
             back(timeout, DidaError(errors.TIMED_OUT))
@@ -444,7 +444,7 @@ class SimulatedRuns:
 
         def answered(reply: Reply | DidaError) -> None:
             if isinstance(reply, DidaError) or (isinstance(reply, Error) and reply.code in NO_ANSWER):
-                self.cluster.at(AGAIN, lambda: worker.do(life, send))
+                self.cluster.at(RESEND_PAUSE_SECONDS, lambda: worker.do(life, send))
             else:
                 then()
 
@@ -492,7 +492,7 @@ class SimulatedRuns:
             self.wrong.append(f"{run.id} has two outputs: {first.output!r} and {text!r}")
         if first.state == DONE and STUCK in text and run.id not in self._unwanted:
             self.wrong.append(f"{run.id} was done, and another scheduler has waited for it in vain")
-        if run.cancelled and not text.endswith(UNSURE):
+        if run.cancelled and not text.endswith(UNKNOWN_WRITE_SUFFIX):
             self._cancelled[run.id] = self.cluster.now
 
     def on_update(self, worker: Process, run: str, call: int, asked: float) -> None:
@@ -595,26 +595,26 @@ class SimulatedRuns:
     ) -> None:
         """Repeat a request to a shard until it succeeds or fails with one of `codes`, and pass the reply to `then`.
 
-        While there are faults, a request with `codes` also fails after `PATIENCE` seconds. It is dropped once `alive()`
-        is false. `secures` names the run whose writes the reply confirms to be on two nodes. `source` is the process
-        that asks.
+        While there are faults, a request with `codes` also fails after `STORAGE_CALL_TIMEOUT` seconds. It is dropped
+        once `alive()` is false. `secures` names the run whose writes the reply confirms to be on two nodes. `source` is
+        the process that asks.
         """
         if not alive():
             return
         began = self.cluster.now if began is None else began
-        if self.cluster.now - began > PATIENCE and not self.calm and codes:
+        if self.cluster.now - began > STORAGE_CALL_TIMEOUT and not self.calm and codes:
             then(Error(errors.UNKNOWN_OUTCOME if uncertain else errors.UNAVAILABLE))
             return
         self._asked += 1
         token = ("run", self._asked)
-        message = replace(request(), deadline=TRY)
+        message = replace(request(), deadline=STORAGE_ATTEMPT_TIMEOUT)
         if uncertain and isinstance(message, Write | UpdateIf) and message.id is not None:
             message = replace(message, retry=True)
 
         def again(unsure: bool) -> None:
             if self._asks.pop(token, None) is not None:
                 self.cluster.at(
-                    AGAIN,
+                    RESEND_PAUSE_SECONDS,
                     lambda: self.storage(
                         shard, request, then, codes, uncertain or unsure, began, alive, avoid, secures, source
                     ),
@@ -634,7 +634,7 @@ class SimulatedRuns:
         url = self._choose(self.links.reached(source, nodes) or nodes).url
         if self.slowness.reaches_storage(is_child(secures)):
             self.cluster.at(0.001, lambda: cluster.ask(url, message, token))
-        self.cluster.at(TRY + 0.3, lambda: again(True))
+        self.cluster.at(STORAGE_ATTEMPT_TIMEOUT + 0.3, lambda: again(True))
 
     def _choose(self, nodes: list[Node]) -> Node:
         return self.rng.choice(nodes)
@@ -663,7 +663,7 @@ class SimulatedRuns:
                 # an update does not outlive what its run has read before it, unless in another shard
                 discarded = "discarded" in told.output and self.plan.max_versions > 1000 and len(self.clusters) == 1
                 stuck = (STUCK in told.output and run not in self._unwanted) or "did not get the request" in told.output
-                stuck |= told.output.endswith(f"the {MAX_ROUNDS + 1}th time")  # far more often than nodes crash
+                stuck |= told.output.endswith(f"the {MAX_REWINDS + 1}th time")  # far more often than nodes crash
                 if stuck or discarded or ("deterministic" in told.output and CHANCE not in self.started[run]):
                     wrong.append(f"{run} {' '.join(self.started[run])} failed: {told.output}")
                 continue
@@ -676,7 +676,9 @@ class SimulatedRuns:
                 wrong.append(
                     f"{run} {' '.join(self.started[run])} has made {made}, there was {told.there}, then {later}"
                 )
-            elif (problem := self._not_in_order(run, told.log)) or (problem := self._not_as_asked(run, told.log)):
+            elif (problem := self._wrong_order_message(run, told.log)) or (
+                problem := self._wrong_value_message(run, told.log)
+            ):
                 wrong.append(f"{run} {' '.join(self.started[run])}: {problem}")
         sold = sum(
             told.output.startswith("sold ") and told.output != "sold out"
@@ -707,7 +709,7 @@ class SimulatedRuns:
             found += [it for it in alike if it not in found][:1]
         return found
 
-    def _not_as_asked(self, run: str, log: list[Done]) -> str:
+    def _wrong_value_message(self, run: str, log: list[Done]) -> str:
         """Return a message if an update stored a different value than the execution requested, or else ""."""
         for done in log:
             entry = self.store_of(done.key).find(done.key, done.version) if done.version is not None else None
@@ -723,7 +725,7 @@ class SimulatedRuns:
         mine = [(key, e) for key, e in entries if e.id is not None and e.id.startswith(f"{run}:")]
         return [(key, str(e.version)) for key, e in mine if (key, str(e.version)) not in made]
 
-    def _not_in_order(self, run: str, log: list[Done]) -> str:
+    def _wrong_order_message(self, run: str, log: list[Done]) -> str:
         """Return a message if the storage cannot have executed the logged calls in their order, or else ""."""
         at = 0.0
         for done in log:

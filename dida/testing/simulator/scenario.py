@@ -37,7 +37,7 @@ from dida.testing.simulator.refusals import StorageRefusals
 from dida.testing.simulator.rewriters import REWRITE, Rewriters
 from dida.testing.simulator.runs import SimulatedRuns
 from dida.testing.simulator.servers import Admins
-from dida.testing.simulator.slowness import ABSENCE
+from dida.testing.simulator.slowness import SCHEDULER_ABSENCE_SECONDS
 from dida.testing.simulator.start_orders import StartOrders
 from dida.testing.simulator.transfers import Transfers
 from dida.testing.simulator.verdict import Verdict, check_note, goes_on, invariants, quiet
@@ -171,7 +171,7 @@ class Simulation:
             cluster.trace = trace
             cluster.check = partial(self._look, cluster)
             cluster.on_removed = self._removed
-            cluster.on_beat = self._beat
+            cluster.on_beat = self._check_heartbeat
             cluster.on_left = partial(self._left, cluster)
 
     def _look(self, cluster: Cluster, node: Node) -> None:
@@ -185,7 +185,7 @@ class Simulation:
             self.outages.watch(node)
         self.links.watch(node)
 
-    def _beat(self, node: Node, view: str) -> None:
+    def _check_heartbeat(self, node: Node, view: str) -> None:
         """Check that a node confirms a heartbeat only in a view that is synced to its disk."""
         if self.plan.disks:
             assert node.has_entered(view), (
@@ -231,11 +231,11 @@ class Simulation:
             if self.plan.starts:
                 self.wrong += self.start_orders.run()
         except AssertionError as problem:
-            self.wrong.append(f"invariant: {problem or _place(problem)}")
+            self.wrong.append(f"invariant: {problem or _innermost_frames(problem)}")
         except Storm as problem:
             self.wrong.append(str(problem))
         except Exception as problem:  # noqa: BLE001 - whatever the nodes raise is a finding
-            self.wrong.append(f"a bug: {problem!r} {_place(problem)}")
+            self.wrong.append(f"a bug: {problem!r} {_innermost_frames(problem)}")
         finally:
             gc.enable()
         return self.wrong
@@ -305,7 +305,7 @@ class Simulation:
         cluster.run(cluster.now + ANSWER_WITHIN, lambda: clients.answered)
         self.wrong += [f"not answered at last: {event}" for event in clients.unanswered]
         # A try that spans an absence of all schedulers earns a turn of twice that length, which the staller uses up.
-        longest_turn = 2 * ABSENCE if self.plan.starved and self.plan.waiters else 0.0
+        longest_turn = 2 * SCHEDULER_ABSENCE_SECONDS if self.plan.starved and self.plan.waiters else 0.0
         if not cluster.run(cluster.now + END_WITHIN + longest_turn, lambda: self.runs.answered):
             self.wrong += [f"has not ended: {run}" for run in self.runs.unfinished()]
         self.runs.end()
@@ -352,7 +352,7 @@ def _has_heir(cluster: Cluster, node: Node) -> bool:
     return any(covers(merged(state.stream_ends.final_counts, state.log.have), have) for state in states)
 
 
-def _place(problem: BaseException) -> str:
+def _innermost_frames(problem: BaseException) -> str:
     """Return the three innermost frames of an exception's traceback, as one line."""
     frames = traceback.extract_tb(problem.__traceback__)[-3:]
     return " < ".join(f"{f.filename.rpartition('/')[2]}:{f.lineno} {f.name}" for f in reversed(frames))

@@ -26,14 +26,14 @@ LAGS = (0.0, 0.0, 0.3, 0.8, 1.6)
 STORAGE_LAGS = (0.0, 0.0, 0.03, 0.08)
 STALLS = (0.3, 0.8, 1.5)
 """The seconds for which a scheduler gets no CPU."""
-ABSENCE, ABSENT_SHARE = 95.0, 0.25
+SCHEDULER_ABSENCE_SECONDS, ABSENT_SHARE = 95.0, 0.25
 """The seconds for which all schedulers are paused after the faults, and the share of simulations in which they are."""
-OUTAGE, OUTAGE_SHARE = 7.5, 0.15
+STORAGE_OUTAGE_SECONDS, OUTAGE_SHARE = 7.5, 0.15
 """The length in seconds of a storage outage, which exceeds a caller's patience, and its probability for each step."""
 OUTAGE_ERRORS = (errors.UNAVAILABLE, errors.UNKNOWN_OUTCOME)
-MEAN_SPELL = 0.6
+MEAN_SPEED_CHANGE_INTERVAL = 0.6
 """The mean seconds until another node changes its speed."""
-AROUND_A_DEATH = 2 * max(LAGS) + 0.5
+IN_FLIGHT_AFTER_DEATH_SECONDS = 2 * max(LAGS) + 0.5
 """The most seconds for which a message to or from a dead worker may be in flight after its death was noticed."""
 
 
@@ -80,7 +80,7 @@ class Slowness:
         world.cluster.say(f"{process.name} is LATE by {self._lags[process.name]} s, and {node.name} by {node.lag} s")
         if process.name not in world.workers and rng.random() < 0.3:
             self._pause(process, rng.choice(STALLS))
-        world.cluster.at(rng.expovariate(1 / MEAN_SPELL), self._change)
+        world.cluster.at(rng.expovariate(1 / MEAN_SPEED_CHANGE_INTERVAL), self._change)
 
     def clear_storage_lags(self) -> None:
         """Remove the delays of all storage nodes at once."""
@@ -98,17 +98,17 @@ class Slowness:
             world.cluster.say("all schedulers are AWAY")
             self.is_away = True
             for scheduler in world.schedulers.values():
-                self._pause(scheduler, ABSENCE)
-            world.cluster.run(world.cluster.now + ABSENCE - 0.001)
+                self._pause(scheduler, SCHEDULER_ABSENCE_SECONDS)
+            world.cluster.run(world.cluster.now + SCHEDULER_ABSENCE_SECONDS - 0.001)
             self.is_away = False
 
     def reaches_storage(self, ends_step: bool) -> bool:
         """Return False during the simulated storage outage. It starts at most once, at the end of a durable step."""
         now = self._world.cluster.now
-        may_begin = ends_step and self._outage_ends is None and now + OUTAGE < self._faults_end
+        may_begin = ends_step and self._outage_ends is None and now + STORAGE_OUTAGE_SECONDS < self._faults_end
         if may_begin and self._rng.random() < OUTAGE_SHARE:
             self._world.cluster.say("the storage is AWAY")
-            self._outage_ends = now + OUTAGE
+            self._outage_ends = now + STORAGE_OUTAGE_SECONDS
         return self._outage_ends is None or now >= self._outage_ends
 
     def delay(self, source: Process, target: Process, usual: float) -> float:
@@ -154,5 +154,5 @@ class Slowness:
         """Return True if no scheduler had cause to abandon an execution: its worker lives, and it was not cancelled."""
         worker, world = execution.worker, self._world
         is_alive = worker.alive and worker.life == execution.life
-        is_alive &= worker.death_noticed_at < execution.began - AROUND_A_DEATH
+        is_alive &= worker.death_noticed_at < execution.began - IN_FLIGHT_AFTER_DEATH_SECONDS
         return is_alive and not world.states[worker.name].steps.cancelled(execution.request.meta.run)

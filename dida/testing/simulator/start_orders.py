@@ -27,7 +27,7 @@ from dida.testing.simulator.node import Node
 CONFIG = Config(ping_interval=0.2, ping_timeout=0.5, start_deadline=2.0, older_deadline=600.0)
 PAUSES = (0.0, 0.05, 0.5, 1.5, 3.5, 3.5)
 """The possible delays in seconds between two random actions. The longest exceed the start deadline."""
-HEARTBEAT = 0.7
+HEARTBEAT_INTERVAL = 0.7
 SETTLE_WITHIN = 30.0
 """The seconds within which the nodes must agree once all are running. It is far below `Config.older_deadline`."""
 
@@ -80,7 +80,7 @@ class StartOrders:
         self.cluster.cut.clear()
         self._start_all(PAUSES)
         self._is_ending = True
-        self._wait(HEARTBEAT)
+        self._wait(HEARTBEAT_INTERVAL)
         if self._wait(SETTLE_WITHIN, self._is_one_group):
             return self._judge_records() + self._judge_last_copies()
         return self._judge_split() + self._judge_last_copies()
@@ -198,8 +198,8 @@ class StartOrders:
             if self._rng.random() < 0.2:
                 rows["Format/ledger"] = "7"
             token = ("heartbeat", node.name, self.cluster.now)
-            self.cluster.ask(node.url, LedgerCommit({}, rows, deadline=HEARTBEAT), token)
-        self.cluster.at(HEARTBEAT, self._send_heartbeats)
+            self.cluster.ask(node.url, LedgerCommit({}, rows, deadline=HEARTBEAT_INTERVAL), token)
+        self.cluster.at(HEARTBEAT_INTERVAL, self._send_heartbeats)
 
     def _on_reply(self, token: Any, reply: Reply, node: Node) -> None:
         if token[0] == "update":

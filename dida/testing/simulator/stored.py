@@ -95,12 +95,12 @@ class StoredRows:
 
         Only a result or an idempotency key may be written straight into a pack.
         """
-        if key not in self.rows or _members(key, self.rows[key]) != _members(key, text):
+        if key not in self.rows or _row_fields(key, self.rows[key]) != _row_fields(key, text):
             assert key.startswith(("Result/", "Key/")), f"{key} was {self.rows.get(key)}, and is packed as {text}"
             batch.written[key] = text
 
 
-def _members(key: str, text: str) -> tuple[Any, ...]:
+def _row_fields(key: str, text: str) -> tuple[Any, ...]:
     """Parse a row into a tuple of its fields, for comparison. Two texts of one row may omit different defaults."""
     tag, _, id = key.partition("/")
     row = Table({key: text})[_KINDS[tag]][id]

@@ -1,7 +1,7 @@
 """Checks every snapshot that one simulated node gives to another.
 
 Invariant: after the last part, the receiver has the state that the giver had before the first, in every field except
-for `OF_SNAPSHOTS`, or `OF_PARTIAL_SNAPSHOTS` if only the changed records were sent.
+for `SNAPSHOT_EXCUSES`, or `PARTIAL_SNAPSHOT_EXCUSES` if only the changed records were sent.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from dida.storage.replication.records.tombstones import Tombstones
 from dida.storage.replication.replica import Replica
 from dida.storage.replication.state.replica_state import ReplicaState
 from dida.storage.replication.state.snapshot import parts_of
-from dida.testing.simulator.excuses import OF_PARTIAL_SNAPSHOTS, OF_SNAPSHOTS
+from dida.testing.simulator.excuses import PARTIAL_SNAPSHOT_EXCUSES, SNAPSHOT_EXCUSES
 from dida.testing.simulator.state_fields import Excuses, copy_fields, differences
 
 
@@ -42,7 +42,7 @@ class Transfers:
         numbers = count(1)
 
         def take_snapshot(state: ReplicaState, now: float, changed: Iterable[str] | None) -> Iterator[dict[str, Any]]:
-            excuses = OF_SNAPSHOTS if changed is None else OF_PARTIAL_SNAPSHOTS
+            excuses = SNAPSHOT_EXCUSES if changed is None else PARTIAL_SNAPSHOT_EXCUSES
             given = _Given(excuses, copy_fields(state, excuses), state.tombstones.copy())
             self._given[replica.context.incarnation, next(numbers)] = given
             return parts_of(state, now, changed)

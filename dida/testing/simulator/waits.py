@@ -28,7 +28,7 @@ from dida.worker.core.effects import StepFailed
 
 DEADLOCKED, STALLED = "deadlocked", "stalled"
 """The single-slot queues of the task that deadlocks and of the task that stalls."""
-INTERVAL = 0.25
+REPORT_INTERVAL = 0.25
 
 
 class WaitingClients:
@@ -54,7 +54,7 @@ class WaitingClients:
         self._limited.begin()
         self._send(DEADLOCKED, WAITER, DEADLOCKED, 1)
         self._send(STALLED, STALLER, STALLED, 0)
-        self._world.cluster.at(INTERVAL, self._watch)
+        self._world.cluster.at(REPORT_INTERVAL, self._watch)
 
     def _send(self, id: str, operator: str, queue: str, generations: int) -> None:
         if id not in self._runs:
@@ -79,7 +79,7 @@ class WaitingClients:
         blockers = [job for job in open_runs if job.began and not self._has_ended(f"{job.client_id}.child")]
         self._is_freed = is_rest_done and all(job.id in text for job in blockers) and self._world.calm
         if not self._is_freed:
-            self._world.cluster.at(2 * INTERVAL, self._watch)
+            self._world.cluster.at(2 * REPORT_INTERVAL, self._watch)
 
     def attempt(self, request: Execute) -> Generator[tuple[str, ...], Any, str]:
         """Simulate one attempt, which submits a child task if it needs one, and then waits for it or stalls."""
@@ -118,4 +118,4 @@ class WaitingClients:
             report = Holding(worker.name, ((step, RUN_DEADLINE, False),), awaits=awaits)
             scheduler = self._world.scheduler_of(worker, request)
             self._world.ask(worker, scheduler, partial(scheduler.on_report, report), lambda reply: None)
-            yield SLEEP, str(INTERVAL)
+            yield SLEEP, str(REPORT_INTERVAL)

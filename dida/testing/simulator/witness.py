@@ -125,7 +125,7 @@ class Witness:
         kept = state.store.versions(key)
         pushed_out = version < kept[-1].version if kept else self.plan.deletes  # the tombstone is collected, too
         full = pushed_out and (self.plan.deletes or len(kept) >= self.plan.max_versions)
-        return full or _is_on_its_way(state, value) or any(entry.value == value for entry in kept)
+        return full or _has_unapplied(state, value) or any(entry.value == value for entry in kept)
 
     def left(self, node: Node, kept: bool) -> None:
         """Check that other nodes have a stopping node's acknowledged writes, if it reports that they do (`kept`)."""
@@ -163,7 +163,7 @@ class Witness:
                     self._report(f"{event}: {stream} {count} is reported as lost, but {node.name} has it")
 
 
-def _is_on_its_way(state: ReplicaState, value: str) -> bool:
+def _has_unapplied(state: ReplicaState, value: str) -> bool:
     """Return True if a replica has the value in a held-back or prepared update. These survive like applied ones."""
     prepared = (each.record for each in state.prepared.by_key.values())
     return any(record.value == value for record in (*state.held.records.values(), *prepared))

@@ -42,13 +42,13 @@ SETTLE_SECONDS = 15.0
 """The least time allowed for finding out whether an atomic step has committed."""
 FENCE_SECONDS = 10.0
 """The timeout of one try at fencing the older executions of a durable step."""
-FREE_LOSSES = 2
+FREE_RUNNER_LOSSES = 2
 """How many times a step may lose its runner process without using a retry: once in a shared runner, and once alone."""
 LONG_PAUSE = 1.0
 """The seconds of backoff beyond which a durable step waits in the ledger, and not on its worker."""
-MAX_ERROR = 200
+MAX_ERROR_CHARACTERS = 200
 """The most characters of an error message that the scheduler shows while a step awaits its retry."""
-PERMIT_TRIES = 600
+MAX_PERMIT_REFUSALS = 600
 """The most times that a step's request for a rate-limit permit may be refused before the step fails.
 
 It asks once a second. A scheduler's absence does not count as a refusal.
@@ -140,7 +140,7 @@ class Attempts:
             failed.postponement = Postponement(0.0, "", budget.failures, budget.runners_lost)
             raise failed
         seconds = self._backoff(failed) if failed.retry_after is None else self._requested(failed, failed.retry_after)
-        error = bounded(str(failed), MAX_ERROR)
+        error = bounded(str(failed), MAX_ERROR_CHARACTERS)
         self._worker.counts["retried"] += 1
         parent = self.request.parent
         # A stop would wait for the new attempt too. It ends the runners itself, which must not count against the step.
@@ -171,7 +171,7 @@ class Attempts:
         budget = self._budget
         tries = budget.failures
         budget.runners_lost += isinstance(failed, RunnerLost)
-        is_free = isinstance(failed, RunnerLost) and budget.runners_lost <= FREE_LOSSES
+        is_free = isinstance(failed, RunnerLost) and budget.runners_lost <= FREE_RUNNER_LOSSES
         seconds = 0.0 if is_free else min(failed.backoff * 2.0 ** min(tries, 30), failed.max_backoff)
         may_retry = is_free or (tries < failed.retries and not failed.final)
         if budget.stopping or not (may_retry and self._has_time(seconds)):
@@ -211,7 +211,7 @@ class Attempts:
     def _await_permit(self, run: str) -> Work[None]:
         self._budget.set_exempt(True, self._worker.now())
         refusals = 0
-        while refusals < PERMIT_TRIES:
+        while refusals < MAX_PERMIT_REFUSALS:
             with suppress(DidaError):
                 reply = yield Ask(Permit(run, PERMIT_HORIZON), HOP_TIMEOUT)
                 if isinstance(reply, Ok):

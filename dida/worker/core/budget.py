@@ -210,10 +210,19 @@ def link_arguments(request: Execute, is_live: bool) -> LinkArguments:
     durability = Durability.LIVE if is_live else Durability.DURABLE if parent else Durability.PLAIN
     scheduled, caller = (parent.scheduled, parent.caller) if parent else (0.0, "")
     attempt = request.assignment.attempt
-    return attempt, request.start, scheduled, call.form, durability, caller, request.blobs, _room(request)
+    return (
+        attempt,
+        request.start,
+        scheduled,
+        call.form,
+        durability,
+        caller,
+        request.blobs,
+        _inline_output_limit(request),
+    )
 
 
-def _room(request: Execute) -> int:
+def _inline_output_limit(request: Execute) -> int:
     """Return the most bytes of a step's output that may be sent inline, and not through the blob store.
 
     Return 0 if the output cannot go to the blob store.

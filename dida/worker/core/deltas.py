@@ -14,7 +14,7 @@ from dida.protocols.wire.chains import Execute
 
 LONG_CHAIN = 8
 """The number of steps up to which a chain is always sent whole."""
-MAX_BYTES = 2**23
+MAX_CACHED_BYTES = 2**23
 """The limit on the total encoded size of the chains that a worker caches."""
 
 
@@ -33,7 +33,7 @@ class Deltas:
         self._take(request.meta.run)
         self._sent[request.meta.run] = replace(request, input="", known=(), kept=())
         self._bytes += request.chain_bytes
-        while self._bytes > MAX_BYTES:
+        while self._bytes > MAX_CACHED_BYTES:
             self._take(next(iter(self._sent)))
         chain, worker = request.chain, request.assignment.worker
         for base in range(request.next if worker != me else 0, 0, -1):

@@ -11,7 +11,15 @@ from msgspec.structs import replace
 
 from dida import errors
 from dida.errors import BadRequest, DidaError, Unreachable
-from dida.protocols.wire.chains import MAX_AGO, RECOVERY_DELAY, TRANSIENT, Adopt, Execute, Reassign, why_not
+from dida.protocols.wire.chains import (
+    MAX_REPORT_AGE_SECONDS,
+    RECOVERY_DELAY,
+    TRANSIENT,
+    Adopt,
+    Execute,
+    Reassign,
+    why_not,
+)
 from dida.protocols.wire.grammar import epoch_in
 from dida.protocols.wire.messages import Error, Ok, Reply
 from dida.worker.core.effects import Ask, Offer, Pause, Report, Work
@@ -19,7 +27,7 @@ from dida.worker.core.state import WorkerState
 
 ASK_TIMEOUT = 2.0
 """Time-out for a scheduler to name another worker, in seconds."""
-PAUSE = 0.2
+RETRY_PAUSE_SECONDS = 0.2
 """Pause before the workers that refused are asked again, in seconds."""
 
 
@@ -60,7 +68,7 @@ class Handoff:
                 if self._avoid or request.ask:
                     late = RECOVERY_DELAY if "ended" in reply.object else 0.0  # then nobody is known to have the run
                     late += round(worker.now() - sent, 3)  # this process may have paused before reading it
-                    yield Report(Adopt(request=request, late=min(late, MAX_AGO)), request)
+                    yield Report(Adopt(request=request, late=min(late, MAX_REPORT_AGE_SECONDS)), request)
                 return
             if isinstance(reply, DidaError):
                 self._sure &= isinstance(reply, Unreachable)  # else it may have arrived
@@ -75,7 +83,7 @@ class Handoff:
                 if worker.leaving and self._scheduler_answers:
                     return
                 self._avoid.clear()
-                yield Pause(PAUSE)
+                yield Pause(RETRY_PAUSE_SECONDS)
             self._avoid.append(request.assignment.worker)
 
     def _offer(self) -> Work[Reply | DidaError]:
@@ -108,11 +116,11 @@ class Handoff:
         self._scheduler_answers = reply is not None
         if isinstance(reply, Error) and reply.code == errors.SUPERSEDED:
             return False
-        self._request = _as_named(request, reply) or self._by_the_route(request)
+        self._request = _with_assigned_worker(request, reply) or self._reassign_within_chain(request)
         self._sure |= self._request.epoch != request.epoch
         return True
 
-    def _by_the_route(self, request: Execute) -> Execute:
+    def _reassign_within_chain(self, request: Execute) -> Execute:
         """Reassign the step without a scheduler: to another worker of its chain, or else to this one.
 
         If a worker may have begun the step, return the request unchanged, and that worker is only asked whether it has
@@ -131,7 +139,7 @@ class Handoff:
         return request.with_step(worker=self._worker.id, attempt=attempt)
 
 
-def _as_named(request: Execute, reply: Reply | None) -> Execute | None:
+def _with_assigned_worker(request: Execute, reply: Reply | None) -> Execute | None:
     """Return the request with the worker and epoch from the scheduler's reply, or None if the reply names none."""
     if not isinstance(reply, Ok):
         return None

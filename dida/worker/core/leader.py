@@ -14,7 +14,7 @@ class KnownLeader:
 
     def __init__(self) -> None:
         self._leader = ReportTo("")
-        self._lives: dict[str, str] = {}
+        self._incarnations: dict[str, str] = {}
         """The incarnation of each scheduler that does not lead, by URL. Each remains in charge of the
         runs it starts.
         """
@@ -32,15 +32,15 @@ class KnownLeader:
     @property
     def has_been_called(self) -> bool:
         """True once any scheduler has connected to this worker."""
-        return bool(self._leader.url or self._lives)
+        return bool(self._leader.url or self._incarnations)
 
     def on_report(self, report: ReportTo) -> None:
         """Note that a scheduler has connected, or has a new role."""
-        self._lives.pop(report.url, None)
+        self._incarnations.pop(report.url, None)
         if not report.term:
-            self._lives[report.url] = report.life
-            if len(self._lives) > MAX_SCHEDULERS:
-                del self._lives[next(iter(self._lives))]
+            self._incarnations[report.url] = report.life
+            if len(self._incarnations) > MAX_SCHEDULERS:
+                del self._incarnations[next(iter(self._incarnations))]
         elif report.term >= self._leader.term:
             self._leader = report
 
@@ -54,7 +54,7 @@ class KnownLeader:
         url = request.meta.scheduler
         if request.parent is not None:
             return self._leader.url if request.parent.term < self._leader.term else url
-        return self._leader.url if url in self._leader.aliases and self._lives.get(url) != request.life else url
+        return self._leader.url if url in self._leader.aliases and self._incarnations.get(url) != request.life else url
 
     def address_of(self, request: Execute) -> Address:
         """Return the address of the scheduler that is now responsible for the request's run."""

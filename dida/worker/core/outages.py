@@ -10,7 +10,7 @@ from dida.errors import DidaError
 from dida.worker.core.budget import Budget
 from dida.worker.core.effects import Fence, Pause, Secure, Work
 
-OUTAGE = (errors.UNAVAILABLE, errors.UNKNOWN_OUTCOME, errors.TIMED_OUT)
+OUTAGE_ERRORS = (errors.UNAVAILABLE, errors.UNKNOWN_OUTCOME, errors.TIMED_OUT)
 """The error codes which mean that the storage is unavailable or slow."""
 RETRY_PAUSE = 0.2
 """The seconds before a request is repeated."""
@@ -26,6 +26,6 @@ def outlast_outage(effect: Callable[[], Fence | Secure], budget: Budget, now: Ca
             try:
                 return (yield effect())
             except DidaError as problem:
-                if problem.code not in OUTAGE or not budget.may_wait(now()):
+                if problem.code not in OUTAGE_ERRORS or not budget.may_wait(now()):
                     raise
             yield Pause(RETRY_PAUSE)

@@ -7,7 +7,7 @@ from itertools import islice
 
 from dida.functions.live import RecordOnce
 from dida.protocols.wire.chains import Execute
-from dida.protocols.wire.live import ITEM_BYTES, MAX_UNSTORED, Emit, Once
+from dida.protocols.wire.live import ITEM_BYTES, MAX_UNSTORED_BYTES, Emit, Once
 
 MESSAGE_BYTES = 100_000
 BYTES_PER_SECOND = 2_000_000
@@ -30,7 +30,7 @@ class Outbox:
         self._items.append((value, once))
         self._bytes += ITEM_BYTES + len(value)
         self.emitted += 1
-        while self._bytes > MAX_UNSTORED:
+        while self._bytes > MAX_UNSTORED_BYTES:
             self._pop()
 
     def _pop(self) -> None:

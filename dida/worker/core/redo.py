@@ -18,7 +18,7 @@ from dida.protocols.wire.chains import Execute
 from dida.protocols.wire.journal import MAX_CALLS
 from dida.protocols.wire.records import Assignment, versions_after
 
-MAX_ROUNDS = 10
+MAX_REWINDS = 10
 """The most times that one run is rewound because of lost updates."""
 
 

@@ -19,7 +19,7 @@ from dida.protocols.wire.records import NO_MARK, Assignment, Mark
 from dida.protocols.wire.results import PutResult
 from dida.worker.core.deltas import LONG_CHAIN
 
-SPARE = 500
+RESERVED_LINE_BYTES = 500
 """The bytes reserved on a protocol line for its tag, and for another worker's id and host."""
 SHORT_REASON = 60
 """The length in characters at which a failure's reason is not shortened any further."""
@@ -56,12 +56,12 @@ class Outcomes:
             kept=following.kept,
             known=following.known,
             choose=choose,
-            printed=printed and self._fitting(printed, (step,), _most_carried(following)),
+            printed=printed and self._text_if_it_fits(printed, (step,), _max_carried_bytes(following)),
         )
 
     def ended(self, request: Execute, printed: str, stop: bool = False, result: PutResult | None = None) -> Ended:
         """Return the report of the run's end; raise LineTooLong if no line can carry its outputs."""
-        kept = self._fitting(printed, request.chain)
+        kept = self._text_if_it_fits(printed, request.chain)
         run, after = request.meta.run, request.meta.after
         ended = Ended(
             run=run,
@@ -127,8 +127,8 @@ class Outcomes:
             kind=str(kind),
             expected=expected,
             error=error if request.parent else None,
-            printed=self._fitting(printed, request.chain[: request.next]),
-            traceback=self._fitting(trace, request.chain[: request.next], 6 * (len(printed) + len(reason))),
+            printed=self._text_if_it_fits(printed, request.chain[: request.next]),
+            traceback=self._text_if_it_fits(trace, request.chain[: request.next], 6 * (len(printed) + len(reason))),
         )
         if not self._fits(failed):
             failed = replace(failed, chain=())
@@ -139,7 +139,7 @@ class Outcomes:
         return failed if self._fits(failed) else replace(failed, reason_parts=None)
 
     def _fits(self, report: Ended | Failed) -> bool:
-        return len(grammar.encode(report)) + SPARE <= self.max_line
+        return len(grammar.encode(report)) + RESERVED_LINE_BYTES <= self.max_line
 
     def fitting(self, request: Execute) -> Execute:
         """Return the request, without its cached values (`known`) if they make it too long for a line.
@@ -150,7 +150,7 @@ class Outcomes:
             added = request.chain[request.next - 1 : request.next] if request.chain_bytes else request.chain
             size = request.chain_bytes + sum(len(grammar.encode_object(step)) + 1 for step in added)
             request = replace(request, chain_bytes=size)
-            if 2 * size + _most_carried(request) < self.max_line:  # the meta record repeats the steps' keys
+            if 2 * size + _max_carried_bytes(request) < self.max_line:  # the meta record repeats the steps' keys
                 return request
         try:
             self.check(request, request.chain)
@@ -161,20 +161,20 @@ class Outcomes:
 
     def check(self, request: Request, chain: tuple[Assignment, ...]) -> None:
         """Raise LineTooLong if `request`, which carries `chain`, does not fit on a line."""
-        more = _most_carried(request) if isinstance(request, Execute) else 0
-        if _most_bytes(chain) + more < self.max_line:
+        more = _max_carried_bytes(request) if isinstance(request, Execute) else 0
+        if _max_chain_bytes(chain) + more < self.max_line:
             return
-        size = len(grammar.encode(request)) + SPARE
+        size = len(grammar.encode(request)) + RESERVED_LINE_BYTES
         if size > self.max_line:
             too_long = f"{size} bytes, over the line length limit ({self.max_line})"
             raise LineTooLong(f"{too_long}: return less, or raise --max-line")
 
-    def _fitting(self, printed: str, chain: tuple[Assignment, ...], more: int = 0) -> str:
+    def _text_if_it_fits(self, printed: str, chain: tuple[Assignment, ...], more: int = 0) -> str:
         """Return `printed` if it surely fits on a line with the chain and `more` bytes, or else `NO_ROOM`."""
-        return printed if not printed or _most_bytes(chain) + more + 6 * len(printed) < self.max_line else NO_ROOM
+        return printed if not printed or _max_chain_bytes(chain) + more + 6 * len(printed) < self.max_line else NO_ROOM
 
 
-def _most_carried(request: Execute) -> int:
+def _max_carried_bytes(request: Execute) -> int:
     """Return an upper bound on the encoded size of a request's input, cached values and journal entries."""
     size = len(request.input) + (len(str(request.kept)) if request.kept else 0)
     for each in request.known:
@@ -182,7 +182,7 @@ def _most_carried(request: Execute) -> int:
     return 8 * size
 
 
-def _most_bytes(chain: tuple[Assignment, ...]) -> int:
+def _max_chain_bytes(chain: tuple[Assignment, ...]) -> int:
     """Return an upper bound on the encoded size of a chain."""
     size = 0
     for each in chain:

@@ -26,7 +26,7 @@ MAX_STEPS = 16
 """The most steps that run ahead in one turn of a flow."""
 MAX_SECONDS = TURN_WAIT
 """The most time that one turn of a flow may spend running steps ahead."""
-MAX_BYTES = 100_000
+MAX_REPLY_BYTES = 100_000
 """The size limit of a turn's reply that includes steps which ran ahead."""
 
 
@@ -47,7 +47,7 @@ def run_ahead(worker: WorkerState, turn: Turn, first: Turned) -> Work[Turned]:
         now = worker.now()
         if steps and now + 2 * steps[-1].ms / 1000 >= ends:
             break
-        if now < worker.slow.get(call.name, now) or buffer.bytes + len(call.value) > MAX_BYTES // 4:
+        if now < worker.slow.get(call.name, now) or buffer.bytes + len(call.value) > MAX_REPLY_BYTES // 4:
             break
 
         run = call_id(turn.run, turn.ahead.generation, number + len(steps), turn.ahead.id_scheme, call.name, call.value)
@@ -69,7 +69,7 @@ def run_ahead(worker: WorkerState, turn: Turn, first: Turned) -> Work[Turned]:
         if (
             outcome.stop
             or not trial.usable
-            or trial.bytes + len(outcome.output) + len(outcome.printed) > MAX_BYTES // 2
+            or trial.bytes + len(outcome.output) + len(outcome.printed) > MAX_REPLY_BYTES // 2
         ):
             if not steps:
                 worker.set_aside(call.name)
@@ -96,7 +96,7 @@ def run_ahead(worker: WorkerState, turn: Turn, first: Turned) -> Work[Turned]:
         return first
     atomic = AtomicSteps(steps, buffer.checks, buffer.writes, meta.after, reply)
     whole = replace(first, commands=first.commands[:-1], more=True, atomic=atomic)
-    return whole if _fits(whole, min(MAX_BYTES, worker.outcomes.max_line // 2)) else first
+    return whole if _fits(whole, min(MAX_REPLY_BYTES, worker.outcomes.max_line // 2)) else first
 
 
 def _atomic_call(reply: Turned, alone: bool) -> Command | None:

@@ -9,10 +9,10 @@ from attrs import Factory, define
 
 from dida.protocols.wire.logs import LogLine, LogPage
 
-MAX_BYTES, MAX_TOTAL_BYTES = 2**20, 2**25
+MAX_RUN_LOG_BYTES, MAX_TOTAL_BYTES = 2**20, 2**25
 """The size limits of one top-level run's log, and of all logs together. Beyond them, the oldest lines are dropped."""
 MAX_RUNS = 100_000
-LINE_BYTES = 200
+LINE_OVERHEAD_BYTES = 200
 PAGE_BYTES = 100_000
 
 
@@ -47,8 +47,8 @@ class RunLogs:
         self._filled.move_to_end(log)
         self._roots[line.run] = root
         log.lines.append(line)
-        log.bytes, self._bytes = log.bytes + (size := LINE_BYTES + len(line.text)), self._bytes + size
-        while log.bytes > MAX_BYTES:
+        log.bytes, self._bytes = log.bytes + (size := LINE_OVERHEAD_BYTES + len(line.text)), self._bytes + size
+        while log.bytes > MAX_RUN_LOG_BYTES:
             self._drop_line(log)
         while self._bytes > MAX_TOTAL_BYTES:
             self._drop_line(next(iter(self._filled)))
@@ -60,7 +60,7 @@ class RunLogs:
                 self._drop_line(oldest)
 
     def _drop_line(self, log: _Log) -> None:
-        size = LINE_BYTES + len(log.lines.popleft().text)
+        size = LINE_OVERHEAD_BYTES + len(log.lines.popleft().text)
         log.dropped, log.bytes, self._bytes = log.dropped + 1, log.bytes - size, self._bytes - size
         if not log.lines:
             del self._filled[log]
@@ -75,6 +75,6 @@ class RunLogs:
             following += 1
             if run in self._logs or line.run == run:
                 lines.append(line)
-                room -= LINE_BYTES + len(line.text)
+                room -= LINE_OVERHEAD_BYTES + len(line.text)
         more = following < log.dropped + len(log.lines)
         return LogPage(self._incarnation, following, lines, max(0, log.dropped - after), more, self._since)

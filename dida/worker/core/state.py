@@ -7,9 +7,9 @@ from collections.abc import Callable, Iterator
 from attrs import Factory, define
 from msgspec.structs import replace
 
-from dida.base.metrics import LONG_BOUNDS, Durations
+from dida.base.metrics import LONG_BUCKET_BOUNDS, Durations
 from dida.errors import SUPERSEDED, DidaError, Unavailable
-from dida.protocols.wire.chains import LATE_REPORT_WINDOW, MAX_AGO, Adopt, Execute, Superseded
+from dida.protocols.wire.chains import LATE_REPORT_WINDOW, MAX_REPORT_AGE_SECONDS, Adopt, Execute, Superseded
 from dida.protocols.wire.flows import TURN_WAIT
 from dida.protocols.wire.messages import Epoch, Ok
 from dida.worker.core.budget import Budget
@@ -23,9 +23,9 @@ from dida.worker.core.timing import Timing
 
 MAX_OPERATORS_COUNTED = 100
 """The most (operator, outcome) pairs with their own duration metrics. Further ones are counted under "others"."""
-SLOW_FOR = 30.0
+NO_RUN_AHEAD_SECONDS = 30.0
 """The seconds for which an operator is not executed speculatively after it proved too slow or too large for that."""
-MAX_SLOW = 1000
+MAX_SLOW_OPERATORS = 1000
 COUNTS = ("executed", "failed", "retried", "went_back", "passed_on", "handed_elsewhere")
 
 
@@ -84,7 +84,7 @@ class WorkerState:
         """Yield an `Adopt` report for each run of a newly connected scheduler that this worker holds or hands on."""
         for request, at in list(self.steps.requests()):
             if self.leader.scheduler_of(request) == scheduler:
-                yield Report(Adopt(request=request, ago=min(self.now() - at, MAX_AGO)), request)
+                yield Report(Adopt(request=request, ago=min(self.now() - at, MAX_REPORT_AGE_SECONDS)), request)
         for request in list(self.handing_on.values()):
             if self.leader.scheduler_of(request) == scheduler:
                 yield Report(
@@ -102,8 +102,8 @@ class WorkerState:
         return replace(request, epoch=Epoch(request.epoch.number + 1, self.incarnation), ask=True)
 
     def set_aside(self, operator: str) -> None:
-        """Exclude an operator from speculative execution for `SLOW_FOR` seconds."""
-        self.slow = dict(list(self.slow.items())[-MAX_SLOW:]) | {operator: self.now() + SLOW_FOR}
+        """Exclude an operator from speculative execution for `NO_RUN_AHEAD_SECONDS`."""
+        self.slow = dict(list(self.slow.items())[-MAX_SLOW_OPERATORS:]) | {operator: self.now() + NO_RUN_AHEAD_SECONDS}
 
     def took(self, operator: str, outcome: str, seconds: float) -> None:
         """Record a step's duration in the metrics.
@@ -114,7 +114,7 @@ class WorkerState:
             self.set_aside(operator)
         if (operator, outcome) not in self.durations:
             operator = operator if len(self.durations) < MAX_OPERATORS_COUNTED else "others"
-            self.durations.setdefault((operator, outcome), Durations(LONG_BOUNDS))
+            self.durations.setdefault((operator, outcome), Durations(LONG_BUCKET_BOUNDS))
         self.durations[operator, outcome].add(seconds)
 
 

@@ -282,7 +282,7 @@ class StepMachine:
         """
         position = redo.step_to_redo(request, lost.lost)
         request = request.with_step(records=lost.records or request.assignment.records)
-        if position is None or request.round >= redo.MAX_ROUNDS:
+        if position is None or request.round >= redo.MAX_REWINDS:
             named = redo.lost_records(request.chain, lost.lost)
             which = f"that were lost with a storage node{f' ({named})' if named else ''}"
             which = f"from before the run {which}" if position is None else f"{which}, the {request.round + 1}th time"
@@ -311,7 +311,7 @@ class StepMachine:
             yield Report(self._worker.outcomes.completed(following, "", False), following, soon=False)
         if moved.next > request.next:
             return moved
-        if request.round >= redo.MAX_ROUNDS:
+        if request.round >= redo.MAX_REWINDS:
             why = f"{FAILED_WITH}lost-update: depends on updates that were lost, the {request.round + 1}th time"
             yield self._failure_here(request, why, len(FAILED_WITH))
             return None

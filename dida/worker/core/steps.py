@@ -16,7 +16,7 @@ from dida.base.interning import interned
 from dida.protocols.wire.chains import Execute
 from dida.protocols.wire.messages import Epoch
 
-MAX_KNOWN = 50_000
+MAX_REMEMBERED_STEPS = 50_000
 """How many finished steps, and how many cancelled runs, a worker remembers."""
 
 
@@ -73,7 +73,7 @@ class Steps:
             return False
         self._known[key] = _Known(interned(request.life), request.epoch, request, now)
         self.in_hand += 1
-        while len(self._known) - self.in_hand > MAX_KNOWN:
+        while len(self._known) - self.in_hand > MAX_REMEMBERED_STEPS:
             oldest, known = self._known.popitem(last=False)
             if known.request is not None:
                 self._known[oldest] = known
@@ -99,7 +99,7 @@ class Steps:
     def cancel(self, run: str) -> None:
         """Mark a run as cancelled, so that no more of its steps start."""
         self._cancelled[run] = None
-        if len(self._cancelled) > MAX_KNOWN:
+        if len(self._cancelled) > MAX_REMEMBERED_STEPS:
             self._cancelled.popitem(last=False)
 
     def cancelled(self, run: str) -> bool:

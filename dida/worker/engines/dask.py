@@ -15,8 +15,8 @@ from typing import Any
 
 from dida.functions.needs import Amounts, canonical, fits
 from dida.worker.engines.engine import (
-    CONNECT,
-    MAX_LOOKED,
+    CONNECT_TIMEOUT_SECONDS,
+    MAX_PROBED_PROCESSES,
     EngineAway,
     EngineRefused,
     Execute,
@@ -60,15 +60,18 @@ class Dask:
             self._loop = LoopRunner()
             self._loop.start()
         try:
-            self._mismatch = self._loop.run_sync(self._compare_versions, callback_timeout=2 * CONNECT)
+            self._mismatch = self._loop.run_sync(self._compare_versions, callback_timeout=2 * CONNECT_TIMEOUT_SECONDS)
             self._client = Client(
-                self._address, timeout=CONNECT, set_as_default=False, name="dida", loop=self._loop.loop
+                self._address, timeout=CONNECT_TIMEOUT_SECONDS, set_as_default=False, name="dida", loop=self._loop.loop
             )
             self._workers = self._current_workers()
-            workers = list(self._workers)[:MAX_LOOKED]
+            workers = list(self._workers)[:MAX_PROBED_PROCESSES]
             found = {w: self._client.submit(self._look, look, workers=[w], pure=False, retries=0) for w in workers}
             with suppress(TimeoutError):
-                deque(as_completed(list(found.values()), loop=self._client.loop, timeout=CONNECT), maxlen=0)
+                deque(
+                    as_completed(list(found.values()), loop=self._client.loop, timeout=CONNECT_TIMEOUT_SECONDS),
+                    maxlen=0,
+                )
             problems = {worker: _problem(worker, future) for worker, future in found.items() if future.done()}
         except Exception as problem:  # noqa: BLE001 - a scheduler of another version may raise anything
             if self._mismatch and not isinstance(problem, OSError):
@@ -86,7 +89,9 @@ class Dask:
         try:
             workers = self._current_workers()
             if workers.keys() != self._workers.keys():
-                self._mismatch = self._loop.run_sync(self._compare_versions, callback_timeout=2 * CONNECT)
+                self._mismatch = self._loop.run_sync(
+                    self._compare_versions, callback_timeout=2 * CONNECT_TIMEOUT_SECONDS
+                )
             first, self._workers = workers and not self._workers, workers
             for key in [key for key, pinned in self._pinned.items() if workers.keys().isdisjoint(pinned)]:
                 self.abandon(key, begun=False)
@@ -100,7 +105,7 @@ class Dask:
         """Ask the scheduler for its workers. This avoids `Client.scheduler_info`, which would hide a dead scheduler."""
         if self._client.status != "running":
             raise ConnectionError("the connection is lost")
-        return self._client.sync(self._client.scheduler.identity, callback_timeout=CONNECT)["workers"]
+        return self._client.sync(self._client.scheduler.identity, callback_timeout=CONNECT_TIMEOUT_SECONDS)["workers"]
 
     async def _compare_versions(self) -> str:
         """Describe the first Python or Dask version mismatch with the cluster, or return "" if there is none.
@@ -110,7 +115,9 @@ class Dask:
         from distributed import Security, rpc
         from distributed.versions import get_versions
 
-        async with rpc(self._address, timeout=CONNECT, connection_args=Security().get_connection_args("client")) as it:
+        async with rpc(
+            self._address, timeout=CONNECT_TIMEOUT_SECONDS, connection_args=Security().get_connection_args("client")
+        ) as it:
             mine, found = _versions(get_versions()), {"scheduler": await it.versions()}
             with suppress(TimeoutError):
                 replies = await wait_for(it.broadcast(msg={"op": "versions"}, on_error="ignore"), VERSIONS_TIMEOUT)
@@ -142,7 +149,7 @@ class Dask:
             name = f"{key}-{next(self._submissions)}"
             future = self._client.submit(self._execute, task, key=name, pure=False, retries=0, **restrictions)
             self._futures[key] = future
-            future.add_done_callback(partial(_over, key, on_over))
+            future.add_done_callback(partial(_report_task_end, key, on_over))
         except Exception as problem:  # noqa: BLE001 - of a client that has closed itself; its classes differ by version
             raise EngineAway(in_one_line(problem)) from None
 
@@ -192,7 +199,7 @@ def _problem(worker: str, future: Any) -> str:
     return f"the Dask worker {worker} lacks DIDA ({future.exception()}): install it there" if missing else ""
 
 
-def _over(key: str, on_over: OnOver, future: Any) -> None:
+def _report_task_end(key: str, on_over: OnOver, future: Any) -> None:
     if future.status == "error":
         on_over(key, in_one_line(future.exception()))
     elif future.status != "finished":

@@ -7,14 +7,14 @@ from typing import NamedTuple, Protocol
 
 from dida.functions.needs import Amounts
 
-CONNECT = 5.0
+CONNECT_TIMEOUT_SECONDS = 5.0
 """Time-out for a connection to an engine, in seconds."""
 
 Execute = Callable[[str], None]
 """The function that executes a serialized task in an engine's process, which imports it by name."""
 Look = Callable[[str], str]
 """The probe function that runs in an engine's process. It returns why that process cannot execute tasks, or ""."""
-MAX_LOOKED = 100
+MAX_PROBED_PROCESSES = 100
 """The maximum number of an engine's processes that are probed on connecting."""
 OnOver = Callable[[str, str], None]
 """A callback, from any thread, for a task that the engine has failed or lost. It gets the task's key and the error.

@@ -14,7 +14,16 @@ from typing import Any
 
 from dida.functions.needs import Amounts, canonical
 from dida.protocols.clock import monotonic
-from dida.worker.engines.engine import CONNECT, EngineAway, EngineRefused, Execute, Look, OnOver, Survey, in_one_line
+from dida.worker.engines.engine import (
+    CONNECT_TIMEOUT_SECONDS,
+    EngineAway,
+    EngineRefused,
+    Execute,
+    Look,
+    OnOver,
+    Survey,
+    in_one_line,
+)
 
 _OPTIONS = {"cores": "num_cpus", "gpus": "num_gpus", "memory": "memory"}
 GRACE = 1.0
@@ -44,7 +53,9 @@ class Ray:
                 self.close()
                 ray.init(self._address, log_to_driver=False, ignore_reinit_error=True)
                 self._remote = ray.remote(max_retries=0, num_cpus=1)(self._execute)
-            problem = ray.get(ray.remote(max_retries=0, num_cpus=0)(self._look).remote(look), timeout=2 * CONNECT)
+            problem = ray.get(
+                ray.remote(max_retries=0, num_cpus=0)(self._look).remote(look), timeout=2 * CONNECT_TIMEOUT_SECONDS
+            )
         except GetTimeoutError:
             return  # all processes are busy: each step looks for itself
         except RayTaskError as found:
@@ -90,7 +101,7 @@ class Ray:
         try:
             result = remote.remote(task)
             self._results[key] = result, (future := result.future())
-            future.add_done_callback(partial(_over, key, on_over))
+            future.add_done_callback(partial(_report_task_end, key, on_over))
         except Exception as problem:  # noqa: BLE001 - of a client that has lost its cluster; its classes are many
             raise EngineAway(in_one_line(problem)) from None
 
@@ -132,7 +143,7 @@ def _cancel(result: Any, force: bool) -> None:
         ray.cancel(result, force=force)
 
 
-def _over(key: str, on_over: OnOver, future: Future[Any]) -> None:
+def _report_task_end(key: str, on_over: OnOver, future: Future[Any]) -> None:
     problem = future.exception()
     if problem is None:
         return

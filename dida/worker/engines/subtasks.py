@@ -19,8 +19,8 @@ from threading import Lock
 from types import ModuleType, SimpleNamespace
 from typing import Any, NoReturn
 
-_OF_WORKER = ("address", "id", "name", "local_directory")
-_OF_IMPORT = ("__name__", "__spec__", "__loader__", "__builtins__")
+_WORKER_ATTRIBUTES = ("address", "id", "name", "local_directory")
+_IMPORT_ATTRIBUTES = ("__name__", "__spec__", "__loader__", "__builtins__")
 
 parent: ContextVar[Callable[[str], None]] = ContextVar("parent", default=lambda action: None)
 """The function that asks the parent process to call `perform(action)` in the current step's thread."""
@@ -34,7 +34,7 @@ def dask_worker() -> dict[str, Any]:
         return {}
     settings = {name: getattr(worker.security, name) for name in type(worker.security).__slots__}
     return {
-        "members": {name: getattr(worker, name) for name in _OF_WORKER},
+        "members": {name: getattr(worker, name) for name in _WORKER_ATTRIBUTES},
         "scheduler": worker.scheduler.address,
         "security": {name: value for name, value in settings.items() if isinstance(value, str | bool)},
     }
@@ -140,7 +140,7 @@ def _pickler() -> Any:
         name = value.__name__ if type(value) is ModuleType else ""
         if name.partition(".")[0] not in cloudpickle.list_registry_pickle_by_value():
             return cloudpickle.Pickler.reducer_override(self, value)
-        members = {key: each for key, each in vars(value).items() if key not in _OF_IMPORT}
+        members = {key: each for key, each in vars(value).items() if key not in _IMPORT_ATTRIBUTES}
         return ModuleType, (f"copy of {name}",), members
 
     return type("Pickler", (cloudpickle.Pickler,), {"reducer_override": reducer_override})

@@ -17,9 +17,9 @@ from dida.blobs.stalls import stalls
 from dida.protocols.wire import grammar
 from dida.protocols.writing import Writer
 from dida.worker.runner import messages as m
-from dida.worker.runner.process.crashes import MAX_DUMP
+from dida.worker.runner.process.crashes import MAX_DUMP_BYTES
 
-MAX_REST = 64
+MAX_DRAIN_READS = 64
 """The maximum number of reads with which `take_rest` drains one pipe."""
 
 
@@ -84,7 +84,7 @@ class ChildProcess(ProcessProtocol):
         """Read and handle the data that is already waiting in the given pipes."""
         for number in descriptors:
             with suppress(OSError):
-                for _ in range(MAX_REST):
+                for _ in range(MAX_DRAIN_READS):
                     if not ((pipe := self._pipes.get(number)) and (data := os.read(pipe.fd, 65536))):
                         break
                     self.childDataReceived(number, data)
@@ -110,7 +110,7 @@ class ChildProcess(ProcessProtocol):
         if childFD == m.TO_WORKER:
             self._take_lines(data)
         elif childFD == m.CRASH_DUMP:
-            self.dump = (self.dump + data)[:MAX_DUMP]
+            self.dump = (self.dump + data)[:MAX_DUMP_BYTES]
         else:
             self.on_output(data)
 

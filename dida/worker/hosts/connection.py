@@ -32,22 +32,22 @@ from dida.worker.runner import messages as m
 from dida.worker.runner.failures import UnawaitedCalls
 from dida.worker.runner.policy import DEFAULT_TIMEOUT, ExecutionPolicy
 from dida.worker.runner.printing import Printed
-from dida.worker.runner.stacks import MAX_STACK
+from dida.worker.runner.stacks import MAX_STACK_LENGTH
 from dida.worker.runner.storage import ENDED
 from dida.worker.runner.threads import TimedOut, within
 from dida.worker.server.run_storage import RunStorage
 
-MAX_BOUNDED_LINE = 4 * 1024 * 1024
+MAX_UNTRUSTED_LINE_BYTES = 4 * 1024 * 1024
 """The maximum size in bytes of one line from an isolated process or an engine."""
-MAX_BOUNDED_CALLS = 100
+MAX_UNTRUSTED_CALLS = 100
 """The maximum number of storage calls in flight from an isolated or engine process. DIDA's own code makes one at a
 time.
 """
-MAX_BOUNDED_WAIT = 600.0
+MAX_UNTRUSTED_WAIT_SECONDS = 600.0
 """How many seconds in all an isolated or engine step may wait for DIDA before sending a run no longer pauses its
 timeout.
 """
-NOTABLE_WAIT = 1.0
+NOTABLE_WAIT_SECONDS = 1.0
 """A timeout's error message names what the step was waiting for if the wait has lasted more than this many seconds."""
 LAST_STACK_TIMEOUT = 0.5
 """How many seconds the worker waits for the stack trace of an attempt that has timed out."""
@@ -192,8 +192,8 @@ class Connection:
 
         Isolated and engine steps have limits, since untrusted code could claim to be sending for ever.
         """
-        is_modest = len(self._sends) < MAX_BOUNDED_CALLS and self.waited < MAX_BOUNDED_WAIT
-        return is_modest or self._transport != "bounded lines"
+        is_within_limits = len(self._sends) < MAX_UNTRUSTED_CALLS and self.waited < MAX_UNTRUSTED_WAIT_SECONDS
+        return is_within_limits or self._transport != "bounded lines"
 
     def _on_sending(self, message: m.Sending) -> None:
         key = self, message.number
@@ -284,7 +284,7 @@ class Connection:
                 self.on_timeout_change(message.timeout)
         elif isinstance(message, m.Stack):
             self._waited_for_threads = message.waited_for_threads
-            self._on_stack(bounded(message.text, MAX_STACK))
+            self._on_stack(bounded(message.text, MAX_STACK_LENGTH))
         elif isinstance(message, m.Importing):
             self._on_importing(message)
         elif isinstance(message, m.Sending):
@@ -346,7 +346,7 @@ class Connection:
         else:
             cause = "the limit is --operator-timeout"
         text = f"did not return within {seconds:.1f} s, {cause}"
-        if (wait := budget.oldest_wait) and self._now() > wait[0] + NOTABLE_WAIT:
+        if (wait := budget.oldest_wait) and self._now() > wait[0] + NOTABLE_WAIT_SECONDS:
             text += f"; it was waiting for {wait[1]}"
         if (contender := self.storage.contender) is not None and contender.summary:
             text += f"; its transaction had {contender.summary}"
@@ -455,7 +455,7 @@ class Connection:
             self._check_storage()
             mark = _mark_of(history, output)
             if history.long:
-                await self._relieve_journal()
+                await self._offload_journal()
         except StepFailed as problem:
             if self._has_begun or problem.continuation:
                 self.budget.ending = self.interruption
@@ -513,7 +513,7 @@ class Connection:
             return differs
         return problem
 
-    async def _relieve_journal(self) -> None:
+    async def _offload_journal(self) -> None:
         """Move journal entries to the storage when they are too many to send along with the run."""
         try:
             await self.storage.relieve()
@@ -537,8 +537,10 @@ class Connection:
     def _on_call(self, call: m.Call) -> None:
         if self.is_overdue:
             return
-        if self._transport == "bounded lines" and (len(self._calls) >= MAX_BOUNDED_CALLS or call.number in self._calls):
-            self.lose(StepFailed(f"made more than {MAX_BOUNDED_CALLS} storage calls at a time"))
+        if self._transport == "bounded lines" and (
+            len(self._calls) >= MAX_UNTRUSTED_CALLS or call.number in self._calls
+        ):
+            self.lose(StepFailed(f"made more than {MAX_UNTRUSTED_CALLS} storage calls at a time"))
             return
         try:
             asked = self.storage.call(call.request if self._transport == "objects" else _decoded(call.request))

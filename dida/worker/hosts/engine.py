@@ -30,7 +30,7 @@ from dida.protocols.wire.messages import Error, Reply
 from dida.worker.core.budget import Timeout
 from dida.worker.core.effects import StepFailed
 from dida.worker.engines.engine import Engine
-from dida.worker.hosts.connection import MAX_BOUNDED_LINE, Connection
+from dida.worker.hosts.connection import MAX_UNTRUSTED_LINE_BYTES, Connection
 from dida.worker.hosts.engine_link import EngineLink, EngineTask
 from dida.worker.runner import messages as m
 from dida.worker.runner.engine.bundles import EngineBundle
@@ -40,7 +40,7 @@ from dida.worker.runner.storage import ENDED
 
 PREPARING_TIMEOUT = 30.0
 """How many more seconds a step waits to start after an engine's process reports that it is preparing the code."""
-HOLD_REPLY = 0.5
+MAX_REPLY_HOLD_SECONDS = 0.5
 """How many seconds a reply may be held back for a storage call's result. After that, the process polls for it."""
 
 
@@ -56,7 +56,7 @@ class _Step:
         self.parts = parts
         self.task = EngineTask(connection.policy.needs or {}, self.fail)
         self.ending: Deferred[m.Done] = Deferred()
-        self.timer = reactor.callLater(finite(connection.limit), self._late)
+        self.timer = reactor.callLater(finite(connection.limit), self._on_timer)
         self.timeout: Timeout | None = None
         """The execution timeout, or None until a process starts the attempt."""
         self._reactor = reactor
@@ -76,14 +76,14 @@ class _Step:
         if not self.ending.called:
             self.ending.callback(ending)
 
-    def _late(self) -> None:
+    def _on_timer(self) -> None:
         now = self._reactor.seconds()
         if self.timeout is not None and (more := self.timeout.extension(now)):
-            self.timer = self._reactor.callLater(more, self._late)
+            self.timer = self._reactor.callLater(more, self._on_timer)
         elif self.task.begun:
             self._end(Failure(self.connection.timed_out()))
         elif (left := self.connection.budget.left(now)) and (self.link.running or now < self.link.busy_until):
-            self.timer = self._reactor.callLater(min(finite(self.connection.limit), left), self._late)
+            self.timer = self._reactor.callLater(min(finite(self.connection.limit), left), self._on_timer)
         else:
             error = f"{UNAVAILABLE}: {self.link.name} did not start it in time ({self.link.state})"
             self.fail(FAILED_WITH + error, len(FAILED_WITH))
@@ -100,7 +100,7 @@ class _Step:
         if not (self.connection.is_open and any(isinstance(each, m.Call) for each in messages)):
             self._answer()
         elif self._reply is reply:
-            self._held = self._reactor.callLater(HOLD_REPLY, self._answer)
+            self._held = self._reactor.callLater(MAX_REPLY_HOLD_SECONDS, self._answer)
         return reply
 
     def _send(self, message: m.Message) -> None:
@@ -209,7 +209,7 @@ class EngineSteps:
             return Error(BAD_REQUEST, (f"invalid messages: {problem}",))
 
     def _keep_waiting(self, step: _Step, part: int | None, peer: LineServer) -> Reply:
-        peer.admit(MAX_BOUNDED_LINE)
+        peer.admit(MAX_UNTRUSTED_LINE_BYTES)
         step.timer.reset(PREPARING_TIMEOUT)
         step.link.busy_until = max(step.link.busy_until, self._reactor.seconds() + PREPARING_TIMEOUT)
         return ok() if part is None else ok(b64encode(b"".join(step.parts[part : part + 1])).decode())
@@ -233,7 +233,7 @@ class EngineSteps:
                 StepFailed(f"lost its {link.name} worker while it was running", kind=FailureKind.LOST_WORKER)
             )
 
-        peer.admit(MAX_BOUNDED_LINE)
+        peer.admit(MAX_UNTRUSTED_LINE_BYTES)
         peer.on_gone = on_gone
         return ok()
 

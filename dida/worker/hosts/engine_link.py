@@ -87,7 +87,7 @@ class EngineLink:
     def abandon(self, key: str) -> None:
         """Forget a task."""
         _, step = self._tasks.pop(key)
-        self._do(lambda: self._engine.abandon(key, step.begun)).addErrback(_logged)
+        self._call_in_thread(lambda: self._engine.abandon(key, step.begun)).addErrback(_logged)
 
     def stop(self) -> None:
         """Disconnect from the engine in the background."""
@@ -106,7 +106,7 @@ class EngineLink:
         self._cancel_pause()
         self._pause = self._reactor.callLater(seconds, call)
 
-    def _do(self, call: Callable[[], object]) -> Deferred[Any]:
+    def _call_in_thread(self, call: Callable[[], object]) -> Deferred[Any]:
         """Run a blocking call to the engine's client in the link's own thread."""
         result = self._threads.run(call, CLIENT_TIMEOUT, CLIENT_TIMEOUT)
         self._calls.add(result)
@@ -124,16 +124,16 @@ class EngineLink:
             step.held = not self._fits(step)
             if step.held:
                 return
-            over = partial(self._reactor.callFromThread, self._over)
-            self._do(lambda: self._engine.submit(key, msgspec.json.encode(task).decode(), over, step.needs)).addErrback(
-                self._away
-            )
+            over = partial(self._reactor.callFromThread, self._on_task_failed_or_lost)
+            self._call_in_thread(
+                lambda: self._engine.submit(key, msgspec.json.encode(task).decode(), over, step.needs)
+            ).addErrback(self._on_submit_failed)
 
     def _fits(self, step: EngineTask) -> bool:
         return not step.needs or any(fits(step.needs, each) for each in self._capacities)
 
     def _survey(self) -> None:
-        self._do(self._engine.survey).addCallbacks(self._surveyed, self._silent)
+        self._call_in_thread(self._engine.survey).addCallbacks(self._surveyed, self._on_survey_failed)
 
     def _surveyed(self, survey: Survey) -> None:
         if self._connecting:
@@ -141,7 +141,7 @@ class EngineLink:
         self._after(SURVEY_INTERVAL, self._survey)
         self._capacities = survey.capacities
         caveat = survey.mismatch or ("" if survey.capacities else "the cluster has no workers")
-        self._note(f"connected, but {caveat}" if caveat else "connected", False)
+        self._set_state(f"connected, but {caveat}" if caveat else "connected", False)
         for key, (_, step) in list(self._tasks.items()):
             if self._capacities and not (step.begun or self._fits(step)):
                 lack = shortfall(step.needs, self._capacities)
@@ -149,10 +149,10 @@ class EngineLink:
             elif step.held:
                 self._send(key)
 
-    def _silent(self, failure: Failure) -> None:
+    def _on_survey_failed(self, failure: Failure) -> None:
         if self._connecting or self._stopped:
             return
-        self._note(failure.getErrorMessage(), False)
+        self._set_state(failure.getErrorMessage(), False)
         if any(step.begun for _, step in self._tasks.values()):  # Ray ends the tasks of a client that disconnects
             self._after(SURVEY_INTERVAL, self._survey)
             for key in [key for key, (_, step) in self._tasks.items() if step.held]:
@@ -160,14 +160,14 @@ class EngineLink:
         else:
             self._reconnect()
 
-    def _away(self, failure: Failure) -> None:
+    def _on_submit_failed(self, failure: Failure) -> None:
         if not failure.check(EngineAway):
             _logged(failure)
         elif not self._connecting:
-            self._note(failure.getErrorMessage(), False)
+            self._set_state(failure.getErrorMessage(), False)
             self._reconnect()
 
-    def _over(self, key: str, problem: str) -> None:
+    def _on_task_failed_or_lost(self, key: str, problem: str) -> None:
         """Handle a task that the engine has failed or lost.
 
         If no process has started it, fail its step, or arrange to resend a lost task.
@@ -195,7 +195,7 @@ class EngineLink:
             self._engine.connect(self._look)
             return self._engine.survey()
 
-        self._do(connect).addCallbacks(self._connected, self._failed)
+        self._call_in_thread(connect).addCallbacks(self._connected, self._failed)
 
     def _connected(self, survey: Survey) -> None:
         self._connecting = False
@@ -206,10 +206,10 @@ class EngineLink:
     def _failed(self, failure: Failure) -> None:
         if failure.check(CancelledError):
             return
-        self._note(" ".join(failure.getErrorMessage().split()), failure.check(EngineRefused) is not None)
+        self._set_state(" ".join(failure.getErrorMessage().split()), failure.check(EngineRefused) is not None)
         self._after(REFUSED_PAUSE if self._refused else RECONNECT_PAUSE, self._connect)
 
-    def _note(self, state: str, refused: bool) -> None:
+    def _set_state(self, state: str, refused: bool) -> None:
         if state != self.state:
             self.state = state
             log = _log.info if state == "connected" else _log.warn

@@ -23,7 +23,7 @@ from dida.worker.runner.code.lifecycle import is_forking
 from dida.worker.runner.code.source import CodeSource
 from dida.worker.runner.policy import ExecutionPolicy
 
-THREADS_IDLE_TIMEOUT = 3.0
+SHARED_RUNNER_IDLE_SECONDS = 3.0
 """The idle seconds after which the shared, threaded runner is closed, if the application uses only the process pool."""
 
 ReadFiles = Callable[[], dict[str, bytes]]
@@ -220,7 +220,9 @@ class ForkedRunners(Runners):
         return any(each is not self._parent or not each.usable for each in self._all)
 
     def _review(self, runner: RunnerProcess) -> None:
-        is_idle = runner.usable and not runner.busy and self._reactor.seconds() > runner.used + THREADS_IDLE_TIMEOUT
+        is_idle = (
+            runner.usable and not runner.busy and self._reactor.seconds() > runner.used + SHARED_RUNNER_IDLE_SECONDS
+        )
         if isinstance(runner, ParentProcess):
             runner.kill_if_blocked()
         elif runner is self._shared and is_idle and self._has_only_pooled_operators():

@@ -21,7 +21,7 @@ from dida.protocols.shortage import lack_of
 from dida.protocols.wire.app import import_timeout, import_timeout_on_worker
 from dida.protocols.wire.deployments import Manifest
 from dida.worker.core.effects import NotLoaded, RunnerLost, StepFailed
-from dida.worker.hosts.process import KILL_MARGIN, RunnerProcess
+from dida.worker.hosts.process import KILL_MARGIN_SECONDS, RunnerProcess
 from dida.worker.hosts.slots import Slots
 from dida.worker.runner import messages as m
 from dida.worker.runner.code.source import CodeSource, file_variables
@@ -30,7 +30,7 @@ from dida.worker.runner.threads import Threads, within
 from dida.worker.server.step_log import LogOfSteps
 
 MIN_IMPORT_TIMEOUT = 20.0
-IMPORT_MARGIN = 5
+IMPORT_MARGIN_SECONDS = 5
 """The default import timeout is at least this many seconds longer than `RunnerSettings.timeout`."""
 RETRY_IMPORT_AFTER = 5.0
 """Seconds for which a failed import is not tried again."""
@@ -43,7 +43,7 @@ If `import-timeout` is set, steps do not wait for a retry at all.
 """
 ANNOUNCEMENT_TIMEOUT = 1.0
 """How many seconds a stopping worker without steps waits for its runners to acknowledge the shutdown notice."""
-TICK = 0.5
+HEALTH_CHECK_INTERVAL_SECONDS = 0.5
 """The seconds between two health checks of the runners."""
 
 _log = Logger()
@@ -140,7 +140,7 @@ class RunnerGroup:
     @property
     def import_timeout(self) -> float:
         """The seconds that one of its processes may take to import the code."""
-        own = max(self._settings.timeout + IMPORT_MARGIN, MIN_IMPORT_TIMEOUT)
+        own = max(self._settings.timeout + IMPORT_MARGIN_SECONDS, MIN_IMPORT_TIMEOUT)
         return import_timeout_on_worker(self.source.app, own)
 
     @property
@@ -253,7 +253,7 @@ class RunnerGroup:
 
     def _start_ticks(self) -> None:
         if not self._ticks.running:
-            self._ticks.start(TICK, now=False)
+            self._ticks.start(HEALTH_CHECK_INTERVAL_SECONDS, now=False)
 
     def _needs_ticks(self) -> bool:
         """Return True while the runners need periodic checks."""
@@ -300,7 +300,7 @@ class RunnerGroup:
     def _tick(self) -> None:
         for runner in list(self._all):
             runner.end_if_stalled()
-            if runner.is_overdue(KILL_MARGIN):
+            if runner.is_overdue(KILL_MARGIN_SECONDS):
                 runner.kill_late()
             else:
                 self._review(runner)

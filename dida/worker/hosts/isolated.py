@@ -25,7 +25,7 @@ from dida.protocols.wire.app import import_timeout
 from dida.worker.core.budget import MIN_EXTENSION
 from dida.worker.core.effects import NotLoaded, StepFailed
 from dida.worker.hosts.child import ChildProcess
-from dida.worker.hosts.connection import MAX_BOUNDED_LINE, Connection
+from dida.worker.hosts.connection import MAX_UNTRUSTED_LINE_BYTES, Connection
 from dida.worker.hosts.environment import environment, further_variables
 from dida.worker.hosts.forks import Forks
 from dida.worker.hosts.slots import Slots
@@ -65,7 +65,7 @@ class IsolatedProcess(ChildProcess):
     """The process of one attempt. `on_end` is called once, when the process has ended or could not be started."""
 
     def __init__(self, reactor: Any, launch: m.Launch, connection: Connection, on_end: Callable[[], None]) -> None:
-        super().__init__(launch, MAX_BOUNDED_LINE)
+        super().__init__(launch, MAX_UNTRUSTED_LINE_BYTES)
         assert launch.confinement is not None
         self.loaded: Deferred[None] = Deferred()
         """Fires when the process has imported the code, or has exited."""

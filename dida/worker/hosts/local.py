@@ -26,12 +26,12 @@ from dida.worker.runner.holdups import Holdups
 from dida.worker.runner.imports import imports
 from dida.worker.runner.lifetimes import ResourceLifetimes
 from dida.worker.runner.loader import Loader
-from dida.worker.runner.loops import BLOCKED_AFTER, Loop, loop_in_thread
+from dida.worker.runner.loops import BLOCKED_AFTER_SECONDS, Loop, loop_in_thread
 from dida.worker.runner.policy import Operator
 from dida.worker.runner.programs import watch_programs
 from dida.worker.runner.threads import Threads, TimedOut
 
-MAX_BLOCKED = 8
+MAX_BLOCKED_LOOPS = 8
 """The maximum number of blocked asyncio loops that a worker tolerates. At this limit, it starts no new loop."""
 
 
@@ -42,7 +42,7 @@ class Loops:
     """
 
     def __init__(self) -> None:
-        self.blocked_after = BLOCKED_AFTER
+        self.blocked_after = BLOCKED_AFTER_SECONDS
         self.executor_threads = 0
         """The size of each loop's default executor, or 0 for asyncio's own."""
         self._loop: Loop | None = None
@@ -68,7 +68,7 @@ class Loops:
             self._blocked.remove(loop)
         blocked = self.blocked
         if self._loop is None:
-            if blocked >= MAX_BLOCKED:
+            if blocked >= MAX_BLOCKED_LOOPS:
                 raise StepFailed(f"found {blocked} asyncio loops blocked: operators must not block their loop")
             self._loop = loop_in_thread(self.executor_threads)
         return self._loop
@@ -121,7 +121,7 @@ class LocalHost:
         self._operators: dict[str, Operator] = {}
         self._checked: set[str] = set()
         """The operators whose files were already checked for changes during the current `moment` of `known`."""
-        self._checked_in: object = None
+        self._checked_moment: object = None
         watch_programs()
 
     def stop(self) -> None:
@@ -148,8 +148,8 @@ class LocalHost:
 
         The files are checked only once for each value of `moment`.
         """
-        if moment != self._checked_in:
-            self._checked_in = moment
+        if moment != self._checked_moment:
+            self._checked_moment = moment
             self._checked.clear()
         operator = self._operators.get(name)
         if operator is not None and name not in self._checked:

@@ -19,7 +19,7 @@ from twisted.python.failure import Failure
 from dida.base.platforms import EMPTY_THREAD_CONTEXTS
 from dida.base.signal_masks import blocked_signals
 from dida.functions.resources import CLOSE_TIMEOUT
-from dida.protocols.progress import STRETCH, Activity, ProgressDeadline, activity
+from dida.protocols.progress import MAX_EXTENSION_FACTOR, Activity, ProgressDeadline, activity
 from dida.protocols.wire import grammar
 from dida.protocols.wire.deployments import Manifest
 from dida.worker.core.effects import RunnerLost, StepFailed
@@ -28,7 +28,7 @@ from dida.worker.hosts.connection import AttachedTurn, Connection
 from dida.worker.runner import messages as m
 from dida.worker.runner.holdups import runs_text
 from dida.worker.runner.policy import finite
-from dida.worker.runner.printing import MAX_LOGGED
+from dida.worker.runner.printing import MAX_LOG_LINE_LENGTH
 from dida.worker.runner.process.crashes import (
     STALL_SIGNAL,
     ending,
@@ -44,9 +44,9 @@ STUCK_AFTER = 2.0
 """The seconds past its timeout after which a step counts as stuck."""
 SILENT_AFTER = 5.0
 """The seconds without a message after which a runner counts as unresponsive."""
-BUSY_AFTER = 1.0
+NOT_STARVED_CPU_SECONDS = 1.0
 """A silent runner that has used this many CPU seconds counts as blocked, not as starved of CPU."""
-KILL_MARGIN = 1.0
+KILL_MARGIN_SECONDS = 1.0
 """The extra seconds that a runner gets past its exit deadline before it is killed."""
 
 _log = Logger()
@@ -162,7 +162,8 @@ class RunnerProcess(ChildProcess):
     def is_blocked(self, seconds: float = SILENT_AFTER) -> bool:
         """Return True if the runner has sent nothing for `seconds`.
 
-        One that is starved of CPU gets `STRETCH` times as long. Call this at every tick, since it samples the CPU use.
+        One that is starved of CPU gets `MAX_EXTENSION_FACTOR` times as long. Call this at every tick, since it samples
+        the CPU use.
         """
         if not self.is_silent(seconds / 2):
             self._silence = None
@@ -171,8 +172,8 @@ class RunnerProcess(ChildProcess):
         first, last = self._silence or (seen, None)
         self._silence = first, seen
         is_trying = last is None or seen.runnable or seen.cpu_seconds > last.cpu_seconds
-        is_starved = is_trying and seen.cpu_seconds < first.cpu_seconds + BUSY_AFTER
-        return self.is_silent(STRETCH * seconds if is_starved else seconds)
+        is_starved = is_trying and seen.cpu_seconds < first.cpu_seconds + NOT_STARVED_CPU_SECONDS
+        return self.is_silent(MAX_EXTENSION_FACTOR * seconds if is_starved else seconds)
 
     def is_stuck(self) -> bool:
         """Return True if the runner has a thread that may never finish, or if a step has blocked its loop."""
@@ -320,13 +321,13 @@ class RunnerProcess(ChildProcess):
         return self._stalled_at is not None and bool(now >= self._stalled_at + seconds)
 
     def end_by(self, ends: float) -> None:
-        """Block until the runner exits, and kill it if it is more than `KILL_MARGIN` seconds late.
+        """Block until the runner exits, and kill it if it is more than `KILL_MARGIN_SECONDS` late.
 
         The deadline is the time `ends` or the runner's own exit deadline, whichever is earlier.
         """
         closed = self._reactor.seconds() if self._closed is None else self._closed
         self.time_to_end = min(self.time_to_end, ends - closed)
-        if self.wait_for_end(closed + self.time_to_end + KILL_MARGIN):
+        if self.wait_for_end(closed + self.time_to_end + KILL_MARGIN_SECONDS):
             self.kill()  # its programs
         else:
             self.kill_late()
@@ -404,9 +405,9 @@ class RunnerProcess(ChildProcess):
 
     def on_output(self, data: bytes) -> None:
         *lines, rest = (self._printed + data).split(b"\n")
-        self._printed = rest[: 4 * MAX_LOGGED]
+        self._printed = rest[: 4 * MAX_LOG_LINE_LENGTH]
         if lines := list(filter(None, lines)):
-            self._last_line = lines[-1][:MAX_LOGGED].decode(errors="replace")
+            self._last_line = lines[-1][:MAX_LOG_LINE_LENGTH].decode(errors="replace")
             self._log(lines)
 
     def on_violation(self, why: str) -> None:

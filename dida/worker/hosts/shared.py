@@ -23,7 +23,7 @@ from twisted.logger import Logger
 
 from dida.base.failure_kinds import FailureKind
 from dida.errors import DidaError, Unavailable
-from dida.protocols.progress import STRETCH, ProgressTimer, activity
+from dida.protocols.progress import MAX_EXTENSION_FACTOR, ProgressTimer, activity
 from dida.protocols.wire.bundles import app_in
 from dida.protocols.wire.flows import Turn
 from dida.worker.core.budget import Budget
@@ -34,39 +34,39 @@ from dida.worker.hosts.forks import Forks
 from dida.worker.hosts.group import RunnerGroup, RunnerSettings
 from dida.worker.hosts.pool import Pool
 from dida.worker.hosts.process import RunnerProcess
-from dida.worker.hosts.silences import GEVENT, Silences
+from dida.worker.hosts.silences import GEVENT_ADVICE, Silences
 from dida.worker.runner import messages as m
 from dida.worker.runner.code.source import CodeSource
 from dida.worker.runner.code.temporary import own_folder, remove
 from dida.worker.runner.code.unpacked import write_files
 from dida.worker.runner.failures import CodeLacking, refusal_of_turn
-from dida.worker.runner.holdups import LONG_HOLD, runs_text
+from dida.worker.runner.holdups import LONG_HOLD_SECONDS, runs_text
 from dida.worker.runner.policy import ExecutionPolicy
 from dida.worker.runner.threads import TimedOut, within
 
-MAX_ALONE = 8
+MAX_SINGLE_STEP_RUNNERS = 8
 """The maximum number of single-step runners per code version. Further steps wait for one of them.
 
 A step whose shared runner was lost is rerun alone in such a runner.
 """
-MAX_STARTING = 2
+MAX_STARTING_RUNNERS = 2
 """The maximum number of single-step runners that import the code at the same time."""
-MAX_RETIRED = 4
+MAX_RETIRED_RUNNERS = 4
 """How many replaced runners per version may still be finishing steps before a stuck runner is no longer replaced.
 
-With a step or memory limit on runners, `MAX_USED_UP` is added to this.
+With a step or memory limit on runners, `MAX_USED_UP_RUNNERS` is added to this.
 """
-MAX_USED_UP = 8
+MAX_USED_UP_RUNNERS = 8
 """A runner at its step or memory limit is replaced only while fewer than this many replaced ones are still busy."""
 IDLE_TIMEOUT = 30.0
 """The idle seconds after which a runner other than the shared one is closed."""
-BLAMELESS_AFTER = 1.5
+BLOCKED_RUNNER_SILENCE_SECONDS = 1.5
 """If a shared runner has been silent for this many seconds, a step that times out there may have been blocked by
 another.
 """
 COMMAND_TIMEOUT = 600.0
 """The seconds for which the worker waits for the reply to a remote command."""
-MAX_REMEMBERED = 10_000
+MAX_CACHE_ENTRIES = 10_000
 """The size limit of the policy cache, and of the record of flows that have lost a runner."""
 
 _log = Logger()
@@ -138,7 +138,9 @@ class Runners(RunnerGroup):
         runner = await self._take(budget)
         try:
             seconds = self._settings.timeout
-            question = partial(m.Find, name=name, file=file, seconds=STRETCH * seconds)  # it notices a stall itself
+            question = partial(
+                m.Find, name=name, file=file, seconds=MAX_EXTENSION_FACTOR * seconds
+            )  # it notices a stall itself
             answer = await self._ask_patiently(runner, question, seconds + 5)
         except Overdue:
             why = f"could not be loaded in time: its runner does not answer{_cause_of_silence(runner)}"
@@ -152,7 +154,7 @@ class Runners(RunnerGroup):
             failed.lack = answer.lack
             failed.wait_kind = answer.wait_kind or failed.wait_kind
             raise failed
-        if len(self._policies) >= MAX_REMEMBERED:
+        if len(self._policies) >= MAX_CACHE_ENTRIES:
             self._policies.clear()
         policy: ExecutionPolicy = answer.policy
         return self._policies.setdefault((name, file), policy)
@@ -164,7 +166,7 @@ class Runners(RunnerGroup):
         """
         budget, threads = connection.budget, self._settings.threads
         is_alone = bool(budget.runners_lost)
-        if connection.abort and self._shared is not None and self._shared.is_silent(BLAMELESS_AFTER):
+        if connection.abort and self._shared is not None and self._shared.is_silent(BLOCKED_RUNNER_SILENCE_SECONDS):
             self._retire_silent(self._shared)  # the aborted step may be holding the GIL
         while True:
             runner = self._shared
@@ -213,7 +215,7 @@ class Runners(RunnerGroup):
         connection.ask_for_stack()  # first, because giving it up cancels a coroutine
         failed = connection.timed_out(remark)
         has_company = len(runner.steps) > 1 or runner.open_turns
-        if not connection.budget.runners_lost and has_company and runner.is_silent(BLAMELESS_AFTER):
+        if not connection.budget.runners_lost and has_company and runner.is_silent(BLOCKED_RUNNER_SILENCE_SECONDS):
             self._retire_silent(runner)
             return RunnerLost("timed out while its runner was blocked", kind=FailureKind.TIMEOUT)
         await connection.add_stack(failed, self._deadlines)
@@ -239,7 +241,7 @@ class Runners(RunnerGroup):
     async def _ask_patiently(self, runner: RunnerProcess, question: Callable[[int], m.Message], seconds: float) -> Any:
         """Send a request to a runner and return its answer. Raises RunnerLost and Overdue.
 
-        While the runner makes progress, the timeout is extended to at most `STRETCH` times `seconds`.
+        While the runner makes progress, the timeout is extended to at most `MAX_EXTENSION_FACTOR` times `seconds`.
         """
         asked = runner.ask(question)
         timer = ProgressTimer(self._reactor, lambda: activity(runner.pid), seconds, asked.cancel)
@@ -264,17 +266,17 @@ class Runners(RunnerGroup):
                 if turn.number:
                     return None
                 runner = await self._started("_shared")
-            return await self._turn_in(runner, turn)
+            return await self._run_turn_in(runner, turn)
         ends = self._reactor.seconds() + 0.25 * turn.deadline
         await self._turn_lock.acquire()
         try:
             if self._reactor.seconds() > ends:
                 raise Unavailable("its turn has waited too long behind other flows that have lost their runner")
-            return await self._turn_in(await self._started("_for_turns"), turn)
+            return await self._run_turn_in(await self._started("_for_turns"), turn)
         finally:
             self._reactor.callLater(0, self._turn_lock.release)  # or a long line of turns would recurse
 
-    async def _turn_in(self, runner: RunnerProcess, turn: Turn) -> dict[str, Any] | None:
+    async def _run_turn_in(self, runner: RunnerProcess, turn: Turn) -> dict[str, Any] | None:
         runner.open_turns += 1
         try:
             answer = await self._ask(runner, lambda id: m.TakeTurn(id, turn), 0.75 * turn.deadline)
@@ -283,7 +285,7 @@ class Runners(RunnerGroup):
                 runner.kill()
             why = str(problem) if isinstance(problem, RunnerLost) else "blocked its process"
             losses = self._suspects[turn.run] = self._suspects.pop(turn.run, 0) + 1
-            if len(self._suspects) > MAX_REMEMBERED:
+            if len(self._suspects) > MAX_CACHE_ENTRIES:
                 self._suspects.popitem(last=False)
             if losses > 2:
                 del self._suspects[turn.run]
@@ -444,7 +446,10 @@ class Runners(RunnerGroup):
                 self._alone[free] = True
                 return free
             starting = sum(each.manifest is None for each in self._alone)
-            if starting <= min(len(self._waiting_alone), MAX_STARTING - 1) and len(self._alone) < MAX_ALONE:
+            if (
+                starting <= min(len(self._waiting_alone), MAX_STARTING_RUNNERS - 1)
+                and len(self._alone) < MAX_SINGLE_STEP_RUNNERS
+            ):
                 self._check_import()
                 if runner := self._spawn(is_spare=True):
                     self._alone[runner] = False
@@ -473,7 +478,7 @@ class Runners(RunnerGroup):
             self._shared = None if runner is self._shared else self._shared
             self._for_turns = None if runner is self._for_turns else self._for_turns
         super()._on_change(runner)
-        self._wake_alone(len(self._waiting_alone) if self.problem else MAX_STARTING)
+        self._wake_alone(len(self._waiting_alone) if self.problem else MAX_STARTING_RUNNERS)
 
     def _review(self, runner: RunnerProcess) -> None:
         unused = not (runner.busy or runner is self._shared or self._alone.get(runner))
@@ -498,18 +503,19 @@ class Runners(RunnerGroup):
                 f" wait for {awaited}: cancel those that hang"
             )
 
-        since = self._reactor.seconds() - LONG_HOLD
-        if self._waiting_alone and sum(each.used <= since for each in self._alone) >= MAX_ALONE:
+        since = self._reactor.seconds() - LONG_HOLD_SECONDS
+        if self._waiting_alone and sum(each.used <= since for each in self._alone) >= MAX_SINGLE_STEP_RUNNERS:
             awaited = runs_text(run for each in self._alone for run in each.runs())
             texts.append(f"tasks that have lost their runner wait for {awaited}, which fill the spare runners")
         return texts + self._silences.problems(self._reactor.seconds())
 
     def _retire_if_used_up(self, runner: RunnerProcess) -> None:
-        """Retire a runner that has reached its step or memory limit, unless `MAX_USED_UP` retired ones are still busy.
+        """Retire a runner that has reached its step or memory limit, unless `MAX_USED_UP_RUNNERS` retired ones are
+        still busy.
 
         That cap leaves room for replacing stuck runners.
         """
-        if not runner.retired and self._retired() < MAX_USED_UP and self._is_used_up(runner):
+        if not runner.retired and self._retired() < MAX_USED_UP_RUNNERS and self._is_used_up(runner):
             runner.retired = True
             self._shared = None if runner is self._shared else self._shared
 
@@ -517,7 +523,7 @@ class Runners(RunnerGroup):
         return sum(each.retired and each.busy for each in self._all)
 
     def _may_retire(self) -> bool:
-        return self._retired() < MAX_RETIRED + MAX_USED_UP * self._has_limits
+        return self._retired() < MAX_RETIRED_RUNNERS + MAX_USED_UP_RUNNERS * self._has_limits
 
     def _retire(self, runner: RunnerProcess, why: str) -> None:
         if not runner.retired and self._may_retire():
@@ -563,4 +569,4 @@ class Runners(RunnerGroup):
 
 
 def _cause_of_silence(runner: RunnerProcess) -> str:
-    return f" ({GEVENT})" if runner.has_green_threads else ""
+    return f" ({GEVENT_ADVICE})" if runner.has_green_threads else ""

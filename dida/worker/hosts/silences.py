@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections import deque
 
-REPEATED = 3
-WINDOW = 600.0
-"""The period, in seconds, within which `REPEATED` runner replacements are reported as a problem."""
-GEVENT = "gevent has patched threading, which blocks a runner: call monkey.patch_all(thread=False)"
+REPLACEMENTS_TO_REPORT = 3
+REPORT_WINDOW_SECONDS = 600.0
+"""The period, in seconds, within which `REPLACEMENTS_TO_REPORT` runner replacements are reported as a problem."""
+GEVENT_ADVICE = "gevent has patched threading, which blocks a runner: call monkey.patch_all(thread=False)"
 
 
 class Silences:
@@ -17,7 +17,7 @@ class Silences:
     """
 
     def __init__(self) -> None:
-        self._times: deque[float] = deque(maxlen=REPEATED)
+        self._times: deque[float] = deque(maxlen=REPLACEMENTS_TO_REPORT)
         self._blames_gevent = False
 
     def note(self, has_green_threads: bool, now: float) -> None:
@@ -30,10 +30,13 @@ class Silences:
 
         With gevent, once is enough, as every runner will hang.
         """
-        recent = sum(now < time + WINDOW for time in self._times)
+        recent = sum(now < time + REPORT_WINDOW_SECONDS for time in self._times)
         if recent and self._blames_gevent:
-            return [f"its runners stop answering, because {GEVENT}"]
-        if recent < REPEATED:
+            return [f"its runners stop answering, because {GEVENT_ADVICE}"]
+        if recent < REPLACEMENTS_TO_REPORT:
             return []
         remedy = 'see its log, and give a task that holds the GIL or blocks the reactor isolation="pool"'
-        return [f"its runners stop answering again and again, {REPEATED} or more in {WINDOW / 60:g} min: {remedy}"]
+        return [
+            "its runners stop answering again and again, "
+            f"{REPLACEMENTS_TO_REPORT} or more in {REPORT_WINDOW_SECONDS / 60:g} min: {remedy}"
+        ]

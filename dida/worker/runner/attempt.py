@@ -53,7 +53,7 @@ from dida.worker.runner.sends import Sends
 from dida.worker.runner.stacks import stack_text
 from dida.worker.runner.storage import BlockingCalls, StorageCalls
 
-MAX_GATHERED = 256 * 1024
+MAX_BUFFERED_CHARACTERS = 256 * 1024
 """The size, in characters, at which buffered stream items are sent at once."""
 NOT_A_STEP = "it is a flow, which the scheduler did not know yet: try again, or upgrade the scheduler"
 _ERRORS: dict[m.Interruption, type[Exception]] = {
@@ -204,13 +204,13 @@ class Attempt:
     def _step(self, operator: Operator, storage: StorageCalls) -> str:
         """Call the operator and return its encoded output, or raise the error that the middleware should see."""
         try:
-            output = self._call_operator(operator, storage, *self._texts(operator))
+            output = self._call_operator(operator, storage, *self._load_inputs(operator))
         except Stop as end:
             self._check_return(storage, end)
             end.output = self._stored(operator, end.output)
             raise
         except BaseException as problem:
-            self._check_raise(problem)
+            self._check_timeout(problem)
             raise
         self._check_return(storage, None)
         return output_of(output) if is_small(self._link, output) else self._stored(operator, output)
@@ -218,7 +218,11 @@ class Attempt:
     async def _step_async(self, operator: Operator, storage: StorageCalls) -> str:
         """Await the operator and return its encoded output, like `_step`. Blob store access runs in a thread."""
         try:
-            texts = await in_thread(partial(self._texts, operator)) if self._has_references else self._texts(operator)
+            texts = (
+                await in_thread(partial(self._load_inputs, operator))
+                if self._has_references
+                else self._load_inputs(operator)
+            )
             output = await self._call_operator(operator, storage, *texts)
         except Stop as end:
             self._check_return(storage, end)
@@ -226,7 +230,7 @@ class Attempt:
                 end.output = await in_thread(partial(self._stored, operator, end.output))
             raise
         except BaseException as problem:
-            self._check_raise(problem)
+            self._check_timeout(problem)
             raise
         self._check_return(storage, None)
         if is_small(self._link, output):
@@ -248,7 +252,7 @@ class Attempt:
         call = kind(target, storage, self._link, meta.run, meta.position, input)
         return call.execute(previous_output if meta.position else input)
 
-    def _texts(self, operator: Operator) -> tuple[str, str]:
+    def _load_inputs(self, operator: Operator) -> tuple[str, str]:
         """Return the run's input and the previous output, loading from the blob store what the operator
         needs. Blocks.
         """
@@ -323,13 +327,13 @@ class Attempt:
 
     def _check_return(self, storage: StorageCalls, stop: Stop | None) -> None:
         """Raise if a step that has returned was late, was interrupted, or left storage calls unanswered."""
-        self._check_raise(stop)
+        self._check_timeout(stop)
         if self._interruption:
             raise _ERRORS[self._interruption]("the step was cancelled")
         if storage.unanswered:
             raise UnawaitedCalls(storage.unanswered)
 
-    def _check_raise(self, problem: BaseException | None) -> None:
+    def _check_timeout(self, problem: BaseException | None) -> None:
         """Raise TimeoutError if the step has finished after its timeout, whatever it returned or raised."""
         if os.getpid() != self._pid:
             end_forked_child(None if isinstance(problem, Stop) else problem)
@@ -393,7 +397,7 @@ class Attempt:
             self._gathered += len(value) + sum(map(len, once)) + 10
             if len(self._items) == 1:
                 self._channel.soon(self._flush)
-            elif self._gathered >= MAX_GATHERED:
+            elif self._gathered >= MAX_BUFFERED_CHARACTERS:
                 self._flush()
 
     def _on_progress(self, done: float, total: float | None) -> None:

@@ -7,12 +7,12 @@ from collections.abc import Callable
 from threading import Lock, Thread
 
 from dida.protocols.clock import monotonic
-from dida.protocols.wire.control import MAX_JSON
+from dida.protocols.wire.control import MAX_JSON_CHARACTERS
 from dida.worker.runner import messages as m
 from dida.worker.runner.code.lifecycle import Lifecycle
 
-MAX_WAITING = 100
-TOO_MANY = f"was not run: {MAX_WAITING} commands are waiting behind a slow one"
+MAX_WAITING_COMMANDS = 100
+TOO_MANY = f"was not run: {MAX_WAITING_COMMANDS} commands are waiting behind a slow one"
 
 
 def announce_stop(channel: m.Channel, message: m.Stopping, announce: Callable[[], None]) -> None:
@@ -49,7 +49,7 @@ class CommandThread:
     def submit(self, command: m.Command) -> None:
         """Run a command after the earlier ones. It is answered by `Answered` or `Refused`."""
         with self._lock:
-            if len(self._waiting) >= MAX_WAITING:
+            if len(self._waiting) >= MAX_WAITING_COMMANDS:
                 self._channel.send(m.Refused(command.id, TOO_MANY))
                 return
             if not self._is_working:
@@ -90,6 +90,8 @@ class CommandThread:
             return m.Refused(command.id, f"raised {type(problem).__name__}")
         if reply is None:
             return m.Refused(command.id, "was not run: the application takes no commands")
-        if len(reply) > MAX_JSON:
-            return m.Refused(command.id, f"has run, but its reply exceeds {MAX_JSON:,} characters: return less")
+        if len(reply) > MAX_JSON_CHARACTERS:
+            return m.Refused(
+                command.id, f"has run, but its reply exceeds {MAX_JSON_CHARACTERS:,} characters: return less"
+            )
         return m.Answered(command.id, {"reply": reply})

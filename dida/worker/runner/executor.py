@@ -30,7 +30,7 @@ from dida.protocols.clock import monotonic, sleep
 
 T = TypeVar("T")
 
-MAX_SPARE = 1000
+MAX_SPARE_THREADS = 1000
 """The maximum number of spare threads, beyond the executor's regular size. They start on demand."""
 STALL_SECONDS = 0.5
 """If none of a task's calls starts or ends for this long, one of its runs may get a spare thread."""
@@ -97,13 +97,13 @@ class SharedExecutor(ThreadPoolExecutor):
         """The run id of each running or waiting call."""
         self.threads_freed = 0
         """The number of calls that have finished in regular threads, as opposed to spare ones."""
-        self._spare = ThreadPoolExecutor(MAX_SPARE, f"{thread_name_prefix}-spare")
+        self._spare = ThreadPoolExecutor(MAX_SPARE_THREADS, f"{thread_name_prefix}-spare")
         self._lock = Lock()
         self._numbers = count()
         self._running = 0
         self._free = self.size
         """The number of idle regular threads, not counting spare ones."""
-        self._at_work: Counter[str] = Counter()
+        self._active_calls: Counter[str] = Counter()
         self._waiting: dict[str, deque[_Call]] = {}
         self._admitted: deque[_Call] = deque()
         """The calls that start even if the executor is full."""
@@ -161,10 +161,10 @@ class SharedExecutor(ThreadPoolExecutor):
             return self._admitted.popleft()
 
         has_room = self._running < self.size
-        allowed = [calls[0] for task, calls in self._waiting.items() if has_room or not self._at_work[task]]
+        allowed = [calls[0] for task, calls in self._waiting.items() if has_room or not self._active_calls[task]]
         if not allowed:
             return None
-        call = min(allowed, key=lambda each: (self._at_work[each.caller.task] > 0, each.number))
+        call = min(allowed, key=lambda each: (self._active_calls[each.caller.task] > 0, each.number))
         self._dequeue(call)
         return call
 
@@ -201,7 +201,7 @@ class SharedExecutor(ThreadPoolExecutor):
         """
         with self._lock:
             for task, calls in list(self._waiting.items()):
-                excess = max(0, self._at_work[task] - self.size)
+                excess = max(0, self._active_calls[task] - self.size)
                 if (now - self._last_progress.get(task, now)) / STALL_SECONDS < 4**excess:
                     continue
                 candidates = [call for call in calls if call.caller.has_called and not call.caller.running]
@@ -215,7 +215,7 @@ class SharedExecutor(ThreadPoolExecutor):
     def _count(self, call: _Call, is_usual: bool, change: int) -> None:
         self._running += change
         self._free -= change * is_usual
-        self._at_work[call.caller.task] += change
+        self._active_calls[call.caller.task] += change
         call.caller.running += change
         call.caller.has_called = True
         if call.caller.spare_call is None:  # a run with a thread of its own says nothing about the others
@@ -232,7 +232,7 @@ class SharedExecutor(ThreadPoolExecutor):
 
     def _on_wait(self, task: str, change: int) -> None:
         with self._lock:
-            self._at_work[task] -= change
+            self._active_calls[task] -= change
         self._start_calls()
 
 

@@ -18,13 +18,13 @@ from dida.worker.runner.executor import SharedExecutor
 from dida.worker.runner.loops import Loop
 from dida.worker.runner.stacks import frames_of_task, module_of
 
-LONG_BLOCK = 5.0
+LOOP_BLOCKED_SECONDS = 5.0
 """The seconds after which an asyncio loop that has not reacted counts as blocked."""
-LONG_HOLD = 30.0
+LONG_HOLD_SECONDS = 30.0
 """The seconds after which a wait for something shared, such as an import lock or an executor thread, is reported."""
-MAX_NAMED = 8
+MAX_NAMED_RUNS = 8
 """The maximum number of runs that one warning names."""
-_LONG = f"for over {LONG_HOLD:g} s"
+_LONG = f"for over {LONG_HOLD_SECONDS:g} s"
 
 Holds = Iterator[tuple[Hashable, str]]
 """An iterator of (key, warning), one for each shared thing that tasks are waiting for.
@@ -38,9 +38,9 @@ def runs_text(runs: Iterable[str]) -> str:
     names = list(dict.fromkeys(filter(None, runs)))
     if not names:
         return "background work"
-    text = ", ".join(names[:MAX_NAMED])
-    if len(names) > MAX_NAMED:
-        text += f" and {len(names) - MAX_NAMED} more"
+    text = ", ".join(names[:MAX_NAMED_RUNS])
+    if len(names) > MAX_NAMED_RUNS:
+        text += f" and {len(names) - MAX_NAMED_RUNS} more"
     return f"run {text}" if len(names) == 1 else f"runs {text}"
 
 
@@ -59,9 +59,9 @@ class Holdups:
         """
         holds = dict([*_resources(), *_imports(attempts), *_executor(loop), *_sync_thread(attempts)])
         self._since = {key: self._since.get(key, now) for key in holds}
-        texts = [text for key, text in holds.items() if now >= self._since[key] + LONG_HOLD]
+        texts = [text for key, text in holds.items() if now >= self._since[key] + LONG_HOLD_SECONDS]
 
-        self.is_loop_blocked = loop is not None and self._delay_of(loop, now) >= LONG_BLOCK
+        self.is_loop_blocked = loop is not None and self._delay_of(loop, now) >= LOOP_BLOCKED_SECONDS
         if loop is not None and self.is_loop_blocked:
             texts += _blocked_loop(attempts, loop)
         return texts

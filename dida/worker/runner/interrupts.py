@@ -15,11 +15,11 @@ from typing import Any, TypeVar
 
 from dida.worker.runner.code.packages import PREFIX
 
-LOOK = 1.5
+CHECK_INTERVAL_SECONDS = 1.5
 """The seconds between two timer checks. Code that has not reached an await between two checks is interrupted."""
-SOON = 0.01
+RECHECK_INTERVAL_SECONDS = 0.01
 """The seconds until the next check when a blocking operator is in code that is unsafe to interrupt."""
-SHARED = ("dida", "twisted")
+UNINTERRUPTIBLE_PACKAGES = ("dida", "twisted")
 
 _T = TypeVar("_T")
 
@@ -67,7 +67,7 @@ class Interrupts:
         self._running = self._pieces
         if not signal.getitimer(signal.ITIMER_REAL)[0]:  # it has run out, or an operator has used it
             signal.signal(signal.SIGALRM, self._look)
-            signal.setitimer(signal.ITIMER_REAL, LOOK)
+            signal.setitimer(signal.ITIMER_REAL, CHECK_INTERVAL_SECONDS)
         try:
             return call(*arguments)
         finally:
@@ -76,16 +76,18 @@ class Interrupts:
     def _look(self, number: int, frame: FrameType | None) -> None:
         if not self._running:
             return
-        signal.setitimer(signal.ITIMER_REAL, LOOK)  # from now on: this look is late if the process was paused
+        signal.setitimer(
+            signal.ITIMER_REAL, CHECK_INTERVAL_SECONDS
+        )  # from now on: this look is late if the process was paused
         if self._seen != self._running:
             self._seen = self._running
-        elif self._may_end(frame):
+        elif self._is_safe_to_interrupt(frame):
             raise Blocked("blocked the event loop: await slow calls, or use a plain `def`")
         else:
-            signal.setitimer(signal.ITIMER_REAL, SOON)
+            signal.setitimer(signal.ITIMER_REAL, RECHECK_INTERVAL_SECONDS)
 
     @staticmethod
-    def _may_end(frame: FrameType | None) -> bool:
+    def _is_safe_to_interrupt(frame: FrameType | None) -> bool:
         """Return True if the operator can be interrupted safely at `frame`, because it is not inside DIDA or Twisted
         code.
         """
@@ -93,7 +95,9 @@ class Interrupts:
         while frame is not None and frame.f_code is not Interrupts._piece.__code__:
             names.append(frame.f_globals.get("__name__", ""))
             frame = frame.f_back
-        shared = any(name.partition(".")[0] in SHARED and not name.startswith(PREFIX) for name in names[:-1])
+        shared = any(
+            name.partition(".")[0] in UNINTERRUPTIBLE_PACKAGES and not name.startswith(PREFIX) for name in names[:-1]
+        )
         return bool(names) and not shared
 
     def stop(self) -> None:

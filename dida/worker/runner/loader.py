@@ -12,7 +12,7 @@ from twisted.internet.defer import Deferred
 from dida.base.failure_kinds import FailureKind
 from dida.functions.definition import Target
 from dida.protocols.deadlines import Deadlines
-from dida.protocols.progress import STRETCH, Activity, ProgressDeadline
+from dida.protocols.progress import MAX_EXTENSION_FACTOR, Activity, ProgressDeadline
 from dida.protocols.shortage import Lacking
 from dida.worker.core.budget import MIN_EXTENSION
 from dida.worker.core.effects import StepFailed
@@ -24,7 +24,7 @@ from dida.worker.runner.policy import finite
 from dida.worker.runner.thread_times import thread_times
 from dida.worker.runner.threads import Threads, TimedOut, within
 
-STUCK_IMPORTS = 50
+MAX_STUCK_IMPORTS = 50
 """The most stuck import threads that are replaced. Beyond that, no further file is loaded."""
 
 
@@ -37,7 +37,7 @@ class Loader:
         self._deadlines = Deadlines(reactor)
         self._extended_until = 0.0
         """Until this time, the latest slow import counts as making progress, so queued imports keep waiting."""
-        self.threads = Threads(reactor, 1, spare=STUCK_IMPORTS)
+        self.threads = Threads(reactor, 1, spare=MAX_STUCK_IMPORTS)
 
     def run(self, load: Callable[[], object]) -> Deferred[Any]:
         """Call a function that may import users' code in the import thread. Return its result, or TimedOut."""
@@ -60,7 +60,7 @@ class Loader:
         The timeout is extended, up to a limit, while the thread makes progress on this import or on one ahead of it.
         """
         seconds = finite(self.timeout)
-        ends = self._now() + min(left, STRETCH * seconds)
+        ends = self._now() + min(left, MAX_EXTENSION_FACTOR * seconds)
         due = self._now() + seconds
         progress: ProgressDeadline | None = None
 

@@ -13,7 +13,7 @@ from dida.worker.runner.redraws import RedrawnLine, whole_characters
 
 MAX_LINE = 4000
 """The most bytes of a line. A longer one is wrapped."""
-BURST, PER_SECOND = 5000, 1000
+MAX_BURST_LINES, MAX_LINES_PER_SECOND = 5000, 1000
 """How many lines a step may print at once, and in each second in the long run. Further ones are only counted."""
 
 _EMIT = logging.StreamHandler.emit.__code__
@@ -66,8 +66,8 @@ class LineCutter:
         self._level = ""
         self._redrawn: dict[str, RedrawnLine] = {}
         """The line that is being redrawn, such as a progress bar, by log level. Other levels do not finish it."""
-        self._allowance = float(BURST)
-        self._counted = 0.0
+        self._allowance = float(MAX_BURST_LINES)
+        self._allowance_updated_at = 0.0
         self._skipped = 0
 
     def write(self, data: bytes, level: str) -> None:
@@ -116,8 +116,11 @@ class LineCutter:
 
     def _line(self, line: bytes, level: str) -> None:
         now = monotonic()
-        self._allowance, self._counted = min(BURST, self._allowance + (now - self._counted) * PER_SECOND), now
-        if self._allowance < (PER_SECOND / 10 if self._skipped else 1):
+        self._allowance, self._allowance_updated_at = (
+            min(MAX_BURST_LINES, self._allowance + (now - self._allowance_updated_at) * MAX_LINES_PER_SECOND),
+            now,
+        )
+        if self._allowance < (MAX_LINES_PER_SECOND / 10 if self._skipped else 1):
             self._skipped += 1
             return
         self._report_gap()
@@ -127,7 +130,7 @@ class LineCutter:
     def _report_gap(self) -> None:
         skipped, self._skipped = self._skipped, 0
         if skipped:
-            self._take(GAP, f"{skipped:,} lines came faster than {PER_SECOND:,} a second, and were dropped")
+            self._take(GAP, f"{skipped:,} lines came faster than {MAX_LINES_PER_SECOND:,} a second, and were dropped")
 
     def end(self) -> None:
         """Flush the unfinished lines, and report how many lines were dropped, if any."""

@@ -34,9 +34,9 @@ from dida.worker.runner.failures import lacking
 from dida.worker.runner.policy import Operator
 from dida.worker.runner.storage import StorageCalls
 
-BLOCKED_AFTER = 1.0
+BLOCKED_AFTER_SECONDS = 1.0
 """The seconds within which a loop must process the cancellation of a step. Otherwise it counts as blocked."""
-SETTLING = 8
+SETTLE_ITERATIONS = 8
 """How many loop iterations a step's tasks get to react to one storage result."""
 
 _in_step: ContextVar[bool] = ContextVar("in_step", default=False)
@@ -80,7 +80,7 @@ class AsyncioCalls(StorageCalls, AsyncStorage):
         """Deliver a storage result through the loop, so that a step never sees it before it yields to the loop."""
         _call_soon(self.task.get_loop(), super().on_result, result)
 
-    def after_effects(self, then: Callable[[], None], rounds: int = SETTLING) -> None:
+    def after_effects(self, then: Callable[[], None], rounds: int = SETTLE_ITERATIONS) -> None:
         if rounds:
             _call_soon(self.task.get_loop(), self.after_effects, then, rounds - 1)
         else:

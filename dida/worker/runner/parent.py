@@ -52,13 +52,13 @@ from dida.worker.runner.process.launch import (
     print_in_order,
 )
 
-PRELOADED = ("dida.blobs.store", "dida.blobs.timed", "encodings.idna")
+PRELOADED_MODULES = ("dida.blobs.store", "dida.blobs.timed", "encodings.idna")
 """Modules to import before forking, which a step or its client would otherwise import on first use."""
 MAIN_MODULES = {"pool": "dida.worker.runner.single", "shared": "dida.worker.runner.shared", "relay": RELAY_MODULE}
 """The module that a child runs if it needs a fresh interpreter, by role."""
 STOPPING_TIMEOUT = 1.0
 """The most seconds that an exiting pool process waits for the parent to announce the shutdown."""
-COMMAND_PATIENCE = 0.25
+COMMAND_WAIT_SECONDS = 0.25
 """How long a fork waits for a running remote command to finish, in seconds from the command's start."""
 UNKNOWN_STATUS = 255 << 8
 """The wait status to report for a child that the application's own code has reaped."""
@@ -143,7 +143,7 @@ class Parent:
                 self._pipes.send(m.Exited(self._children.pop(pid), status))
 
     def _fork(self, request: m.Fork) -> None:
-        may_inherit = self._commands.has_ended(COMMAND_PATIENCE)
+        may_inherit = self._commands.has_ended(COMMAND_WAIT_SECONDS)
         if may_inherit:
             self._code.before_fork(is_pooled=request.role == "pool")
             flush_streams()
@@ -274,7 +274,7 @@ def main() -> None:
     pipes.keep_from_children(m.CRASH_DUMP, m.FORK_SOCKET)
     Streams().start()
     keep_s3_usable_in_forks()
-    for name in PRELOADED:
+    for name in PRELOADED_MODULES:
         import_module(name)
     code = load_code(launch, m.CRASH_DUMP, lambda why: pipes.send(m.Refused(0, why)), "parent")
     assert isinstance(code, AppCode)

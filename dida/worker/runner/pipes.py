@@ -14,7 +14,7 @@ from dida.protocols.clock import sleep
 from dida.protocols.wire import grammar
 from dida.worker.runner import messages as m
 
-GATHER = 0.02
+BATCH_DELAY_SECONDS = 0.02
 """How long emitted items and progress updates are batched before they are sent, in seconds."""
 
 
@@ -26,7 +26,7 @@ class Flusher:
         self._has_thread = False
 
     def soon(self, flush: Callable[[], None]) -> None:
-        """Call `flush` within GATHER seconds, or at once if no thread can be started."""
+        """Call `flush` within BATCH_DELAY_SECONDS, or at once if no thread can be started."""
         try:
             if not self._has_thread:
                 Thread(target=self._work, name="flush", daemon=True).start()
@@ -39,7 +39,7 @@ class Flusher:
     def _work(self) -> None:
         while True:
             first = self._due.get()
-            sleep(GATHER)
+            sleep(BATCH_DELAY_SECONDS)
             others = self._due.qsize()
             first()
             del first  # an idle thread must not keep an attempt's values
@@ -58,17 +58,17 @@ class Pipes:
         self._writing = writing
         self._lock = RLock()
         self._buffer = grammar.LineBuffer(m.MAX_LINE)
-        self._early: list[bytes] = []
+        self._unread_lines: list[bytes] = []
         self._decode = grammar.decoder_of(m.ToRunner).decode
         self._flusher = Flusher()
 
     def read_launch(self) -> m.Launch:
         """Read the `Launch` settings from the worker's first line. This uses `json`, since paths need not be UTF-8."""
-        while not self._early:
+        while not self._unread_lines:
             if not (data := os.read(self.reading, 65536)):
                 os._exit(1)
-            self._early += self._buffer.take(data)
-        return decoding.convert(json.loads(self._early.pop(0)), m.Launch)
+            self._unread_lines += self._buffer.take(data)
+        return decoding.convert(json.loads(self._unread_lines.pop(0)), m.Launch)
 
     def report_stalls(self, launch: m.Launch) -> None:
         """From now on, tell the worker of calls that hang in the blob store."""
@@ -80,12 +80,12 @@ class Pipes:
     @property
     def has_unread(self) -> bool:
         """True if messages arrived together with the `Launch` line, and `read` has not returned them yet."""
-        return bool(self._early)
+        return bool(self._unread_lines)
 
     def read(self) -> list[m.ToRunner] | None:
         """Block until the worker sends data, and return the complete messages, or None once it has closed the pipe."""
-        if self._early:
-            lines, self._early = self._early, []
+        if self._unread_lines:
+            lines, self._unread_lines = self._unread_lines, []
         elif data := os.read(self.reading, 262144):
             lines = self._buffer.take(data)
         else:

@@ -22,9 +22,9 @@ from dida.worker.runner.log_lines import LineCutter, level_of_write, with_level
 from dida.worker.runner.redirection import Switch, forget_redirections, install_streams
 from dida.worker.runner.replayed_logs import drop_records_while
 
-MAX_PRINTED = 64 * 1024
+MAX_PRINTED_BYTES = 64 * 1024
 """The most bytes of a step's output that are stored."""
-MAX_LOGGED = 1000
+MAX_LOG_LINE_LENGTH = 1000
 """The most characters of a line in the log."""
 
 _step: ContextVar[Printed | None] = ContextVar("step", default=None)
@@ -48,7 +48,7 @@ class Printed:
         self._kept = bytearray()
         self._logged = 0
         """How many bytes of the stored output have been logged."""
-        self._more = 0
+        self._skipped_bytes = 0
 
     def write(self, data: bytes, level: str = STDOUT) -> None:
         """Store a piece of output, and pass the lines that it completes to `on_line`."""
@@ -58,17 +58,17 @@ class Printed:
         self.keep(data)
 
     def keep(self, data: bytes) -> None:
-        """Store output, up to MAX_PRINTED bytes in all, and log its complete lines."""
-        room = MAX_PRINTED - len(self._kept)
+        """Store output, up to MAX_PRINTED_BYTES bytes in all, and log its complete lines."""
+        room = MAX_PRINTED_BYTES - len(self._kept)
         self._kept += data[:room]
-        self._more += max(0, len(data) - room)
+        self._skipped_bytes += max(0, len(data) - room)
         end = self._kept.rfind(b"\n", self._logged) + 1
         if end:
             self._log_until(end)
 
     def skip(self, count: int) -> None:
         """Count bytes of output that the sender has left out."""
-        self._more += count
+        self._skipped_bytes += count
 
     def end(self) -> str:
         """Log the last, unfinished line, and return the step's stored output. Call this when the step has finished."""
@@ -84,15 +84,15 @@ class Printed:
     def text(self) -> str:
         """What was printed so far."""
         text = bytes(self._kept).decode(errors="replace")
-        return f"{text}… {self._more:,} bytes more" if self._more else text
+        return f"{text}… {self._skipped_bytes:,} bytes more" if self._skipped_bytes else text
 
     def on_line(self, level: str, text: str) -> None:
-        """Handle a line of output. It is also called for lines beyond MAX_PRINTED."""
+        """Handle a line of output. It is also called for lines beyond MAX_PRINTED_BYTES."""
         if self._on_line is not None:
             self._on_line(level, text)
 
     def on_kept_line(self, line: str) -> None:
-        """Hook for subclasses, called with each line within MAX_PRINTED, truncated for a log."""
+        """Hook for subclasses, called with each line within MAX_PRINTED_BYTES, truncated for a log."""
 
     def on_attempt_start(self, attempt: int) -> None:
         """Hook for subclasses, called when the attempt with that number has got its thread or process."""
@@ -105,7 +105,7 @@ class Printed:
     def _log_until(self, end: int) -> None:
         begin, self._logged = self._logged, end
         for line in bytes(self._kept[begin:end]).decode(errors="replace").splitlines():
-            self.on_kept_line(line[:MAX_LOGGED])
+            self.on_kept_line(line[:MAX_LOG_LINE_LENGTH])
 
     def enter(self) -> Token[Printed | None]:
         """Start capturing what the current context prints. Return the token for `leave`."""
@@ -154,7 +154,7 @@ class ForwardedPrinted(Printed):
         if self._cutter is None:
             channel, id = self._channel, self._id
             self._cutter = LineCutter(lambda level, text: channel.send(m.PrintLine(id, level, text)))
-        if kept := data[: max(0, MAX_PRINTED - self._bytes)]:
+        if kept := data[: max(0, MAX_PRINTED_BYTES - self._bytes)]:
             self._channel.send(m.Print(self._id, kept))
         self._bytes += len(data)
         self._cutter.write(data, level)
@@ -163,8 +163,8 @@ class ForwardedPrinted(Printed):
         super().on_attempt_end()
         if self._cutter is not None:
             self._cutter.end()
-        if self._bytes > MAX_PRINTED:
-            self._channel.send(m.Print(self._id, b"", self._bytes - MAX_PRINTED))
+        if self._bytes > MAX_PRINTED_BYTES:
+            self._channel.send(m.Print(self._id, b"", self._bytes - MAX_PRINTED_BYTES))
 
 
 class DescriptorPrinted(Printed):
@@ -233,7 +233,7 @@ class _Stream(io.TextIOBase):
         self.fallback = fallback
         self.echo = echo
         self.buffer = _Bytes(self, behind)
-        self._behind = behind
+        self._original = behind
         self._number = number
         self.level = STDOUT if number == 1 else STDERR
         self.name = "<stdout>" if number == 1 else "<stderr>"
@@ -245,7 +245,7 @@ class _Stream(io.TextIOBase):
         if step is not None:
             step.write(text.encode(errors="backslashreplace"), level_of_write(self.level))
         if step is None or self.echo:
-            self._behind.write(text)
+            self._original.write(text)
         return len(text)
 
     def writable(self) -> bool:
@@ -255,11 +255,11 @@ class _Stream(io.TextIOBase):
         return self._number
 
     def isatty(self) -> bool:
-        return _step.get() is None and bool(self._behind.isatty())
+        return _step.get() is None and bool(self._original.isatty())
 
     def flush(self) -> None:
         if self.echo or _step.get() is None:  # a step's text is not buffered
-            self._behind.flush()
+            self._original.flush()
 
     def close(self) -> None:
         """Do nothing: all steps share the stream."""
@@ -277,7 +277,7 @@ class _Bytes(io.BufferedIOBase):
 
     def __init__(self, text: _Stream, behind: Any) -> None:
         self._text = text
-        self._behind = behind
+        self._original = behind
 
     def write(self, data: Any) -> int:
         taken = bytes(data)
@@ -289,10 +289,10 @@ class _Bytes(io.BufferedIOBase):
         return len(taken)
 
     def _write_behind(self, data: bytes) -> None:
-        if (buffer := getattr(self._behind, "buffer", None)) is not None:
+        if (buffer := getattr(self._original, "buffer", None)) is not None:
             buffer.write(data)
         else:
-            self._behind.write(data.decode(errors="backslashreplace"))
+            self._original.write(data.decode(errors="backslashreplace"))
 
     def writable(self) -> bool:
         return True

@@ -21,11 +21,11 @@ from typing import Any
 from dida.protocols.clock import monotonic
 from dida.worker.runner.process.table import kill_with_descendants, start_time
 
-PRUNE_AT = 256
+PRUNE_AT_PROCESS_COUNT = 256
 """The number of tracked child processes at which those that have exited are forgotten."""
 GRACE = 2.0
 """How many seconds an abandoned step can still run new programs, for instance to clean up."""
-POOLS = ("billiard", "concurrent", "joblib", "loky", "multiprocessing")
+POOL_PACKAGES = ("billiard", "concurrent", "joblib", "loky", "multiprocessing")
 """The packages that start processes on demand and keep them for later callers."""
 
 current: ContextVar[Programs | None] = ContextVar("programs", default=None)
@@ -49,7 +49,7 @@ class Programs:
         """Track a new child process, unless an asyncio task other than the step's main one has started it."""
         if self.main_task is not None and _current_task() not in (None, self.main_task):
             return
-        if len(self._started) >= PRUNE_AT:
+        if len(self._started) >= PRUNE_AT_PROCESS_COUNT:
             self._started = dict(self._running())
         self._started[pid] = start_time(pid)
         if self._killed_at is not None:
@@ -100,7 +100,11 @@ def _noting(start: Callable[..., Any], pid_of: Callable[[tuple[Any, ...], Any], 
         result = start(*arguments, **options)
         programs = current.get()
         caller = sys._getframe(1).f_globals.get("__name__", "")
-        if programs is not None and caller.partition(".")[0] not in POOLS and (pid := pid_of(arguments, result)):
+        if (
+            programs is not None
+            and caller.partition(".")[0] not in POOL_PACKAGES
+            and (pid := pid_of(arguments, result))
+        ):
             programs.note(pid)
         return result
 

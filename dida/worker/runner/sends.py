@@ -18,7 +18,7 @@ from dida.worker.core.budget import BRIEF_WAIT
 from dida.worker.runner import messages as m
 from dida.worker.runner.executor import not_at_work
 
-PATIENCE = 600.0
+DURABLE_SEND_RETRY_SECONDS = 600.0
 """The seconds for which a durable step's client tries to send a run, unless it was given a deadline."""
 
 
@@ -36,7 +36,7 @@ class Sends:
         self._id = id
         self._channel = channel
         self._pid = pid
-        self._patience = PATIENCE if is_durable else 0.0
+        self._patience = DURABLE_SEND_RETRY_SECONDS if is_durable else 0.0
         self._numbers = count()
 
     @contextmanager

@@ -30,7 +30,7 @@ from twisted.python.failure import Failure
 from dida.errors import DidaError
 from dida.protocols.clock import cpu_time, monotonic, steady
 from dida.protocols.forks import leave_nothing_to_children, open_descriptors
-from dida.protocols.progress import STRETCH
+from dida.protocols.progress import MAX_EXTENSION_FACTOR
 from dida.protocols.wire.deployments import Manifest
 from dida.protocols.wire.flows import turn_after
 from dida.worker.core.effects import StepFailed
@@ -46,7 +46,7 @@ from dida.worker.runner.finding import check_origin, operator_in
 from dida.worker.runner.holdups import Holdups
 from dida.worker.runner.imports import imports
 from dida.worker.runner.loader import Loader
-from dida.worker.runner.loops import BLOCKED_AFTER, Loop, loop_in_thread
+from dida.worker.runner.loops import BLOCKED_AFTER_SECONDS, Loop, loop_in_thread
 from dida.worker.runner.pipes import Pipes
 from dida.worker.runner.policy import Operator, finite
 from dida.worker.runner.printing import ForwardedPrinted, Streams
@@ -126,7 +126,7 @@ class SharedRunner:
         self._decline_if_blocked()
         self._turns.interrupt_late()
         self._turns.trim()
-        was_blocked = self._loop is not None and max(self._loop.delay, self._loop.longest_delay) > BLOCKED_AFTER
+        was_blocked = self._loop is not None and max(self._loop.delay, self._loop.longest_delay) > BLOCKED_AFTER_SECONDS
         is_stuck = bool(was_blocked or self._loader.threads.stuck or self._turns.stuck)
         holdups = self._holdups.look(list(self._attempts.values()), self._loop, self._beats * m.BEAT_INTERVAL)
         self._beats += 1
@@ -145,7 +145,7 @@ class SharedRunner:
     async def _find_and_run(self, attempt: Attempt) -> None:
         name = attempt.start.name
         try:
-            await self._find(m.Find(0, name, "", STRETCH * finite(self._loader.timeout)))
+            await self._find(m.Find(0, name, "", MAX_EXTENSION_FACTOR * finite(self._loader.timeout)))
         except StepFailed as problem:
             self._finish(attempt.fail(problem))
         else:
@@ -190,7 +190,7 @@ class SharedRunner:
         without_core = self._last_look[0] - then - m.BEAT_INTERVAL - (self._last_look[1] - used)
         if without_core > m.BEAT_INTERVAL:  # this thread was late too, so no step is to blame
             self._loop.excuse(without_core)
-        if self._loop.delay > BLOCKED_AFTER:
+        if self._loop.delay > BLOCKED_AFTER_SECONDS:
             self._decline_waiting()
 
     def _decline_waiting(self) -> None:

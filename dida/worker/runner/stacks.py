@@ -13,12 +13,12 @@ from typing import Any
 from dida.base.adapters import CALLING_MODULES
 from dida.functions.texts import MAX_TRACE, bounded
 
-MAX_STACK = MAX_TRACE - 1000
+MAX_STACK_LENGTH = MAX_TRACE - 1000
 """The most characters of a stack. It leaves room for the other lines of a traceback."""
 _CALLERS = ("dida.worker.runner", "dida.functions", "contextlib", *CALLING_MODULES)
 """The modules whose frames lie between the start of an attempt and the user's code."""
 _collector_lock = Lock()
-_ENTRANCES = ("dida.worker.runner.attempt", "dida.worker.runner.single")
+_ENTRY_MODULES = ("dida.worker.runner.attempt", "dida.worker.runner.single")
 
 
 def stack_text(thread: int | None, task: Any, coroutine: Any) -> str:
@@ -30,10 +30,10 @@ def stack_text(thread: int | None, task: Any, coroutine: Any) -> str:
     else:
         frames = _frames_of_thread(thread)
 
-    entrance = max((at for at, frame in enumerate(frames) if module_of(frame) in _ENTRANCES), default=0)
+    entrance = max((at for at, frame in enumerate(frames) if module_of(frame) in _ENTRY_MODULES), default=0)
     own = list(dropwhile(lambda frame: module_of(frame).startswith(_CALLERS), frames[entrance:]))
     places = ((frame, frame.f_lineno or 0) for frame in own or frames)
-    return bounded("".join(traceback.StackSummary.extract(places).format()).rstrip(), MAX_STACK)
+    return bounded("".join(traceback.StackSummary.extract(places).format()).rstrip(), MAX_STACK_LENGTH)
 
 
 def module_of(frame: FrameType) -> str:

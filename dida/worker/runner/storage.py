@@ -23,7 +23,7 @@ from dida.protocols.wire.grammar import MAX_LINE
 from dida.protocols.wire.messages import Request
 from dida.worker.runner import messages as m
 
-MARGIN = 2.0
+REPLY_MARGIN_SECONDS = 2.0
 """How many seconds past a storage call's deadline a thread waits before it checks if a reply can still come."""
 MAX_LATE_CALLS = 100
 """The most storage calls that fail with an error after an async step has ended. Later ones never return."""
@@ -129,7 +129,7 @@ class BlockingCalls(StorageCalls, Storage):
         """
         while True:
             try:
-                return results.get(timeout=self.deadline + MARGIN)
+                return results.get(timeout=self.deadline + REPLY_MARGIN_SECONDS)
             except Empty:
                 if self.is_closed or os.getpid() != self._pid:
-                    raise DidaError(TIMED_OUT, f"no reply within {self.deadline + MARGIN:g} s") from None
+                    raise DidaError(TIMED_OUT, f"no reply within {self.deadline + REPLY_MARGIN_SECONDS:g} s") from None

@@ -5,7 +5,7 @@ from __future__ import annotations
 from threading import get_native_id, local
 from typing import NamedTuple
 
-REREAD_AFTER = 0.25
+MAX_READING_AGE_SECONDS = 0.25
 """How many seconds a thread's last reading is reused as the baseline for new measurements."""
 
 
@@ -46,7 +46,7 @@ class StarvationMeter(local):
 
     def start(self, now: float) -> Starvation:
         """Begin to measure the calling thread."""
-        if self._latest is None or now > self._latest.began + REREAD_AFTER:
+        if self._latest is None or now > self._latest.began + MAX_READING_AGE_SECONDS:
             native_id = get_native_id()
             self._latest = Starvation(native_id, thread_times(native_id).starved, now)
         return self._latest

@@ -94,7 +94,7 @@ class Threads:
         self._wake: SimpleQueue[bool] = SimpleQueue()
         """Wakes idle threads. A thread that gets True checks for calls, and one that gets False exits."""
         self._done: deque[tuple[Task, Any]] = deque()
-        self._told = False
+        self._is_collect_scheduled = False
         """True if the reactor is about to collect the results."""
         self._threads = 0
         self._busy = 0
@@ -175,7 +175,7 @@ class Threads:
 
     def _give_up(self, task: Task) -> None:
         """Abandon a call. A queued one is removed, and the thread of a running one counts as stuck."""
-        self._met(task)
+        self._cancel_deadline(task)
         task.given_up = True
         if task.ended:
             return
@@ -185,7 +185,7 @@ class Threads:
         elif task in self._waiting:
             self._waiting.remove(task)
 
-    def _met(self, task: Task) -> None:
+    def _cancel_deadline(self, task: Task) -> None:
         if task.deadline is not None:
             self._deadlines.cancel(task.deadline)
             task.deadline = None
@@ -207,11 +207,11 @@ class Threads:
             limit = task.limit if task.budget is not None and task.budget.flexible else min(task.limit, task.ends - now)
             if limit <= 0 and task.deadline is not None:
                 continue  # its timer is about to fire
-            if not task.remote and self._busy - self._remote == self._threads and not self._one_more():
+            if not task.remote and self._busy - self._remote == self._threads and not self._add_thread():
                 if self._busy:
                     self._waiting.appendleft(task)  # for the next thread that is free
                     return
-                self._met(task)
+                self._cancel_deadline(task)
                 task.ended = True
                 task.result.errback(Failure(Lacking("threads (ulimit -u)")))
                 continue
@@ -222,7 +222,7 @@ class Threads:
                 if task.budget.queued:
                     task.budget.set_queued(False, now)
                 task.timeout = Timeout(task.budget, limit, now)
-            self._met(task)
+            self._cancel_deadline(task)
             task.deadline = self._deadlines.add(limit, partial(self._too_late, task))
             if task.remote:
                 self._remote += 1
@@ -249,11 +249,11 @@ class Threads:
         self._done.append((task, result))
         if not self._dispatching:
             self._collect()
-        elif not self._told:  # a long line of calls that fail at once would recurse
-            self._told = True
+        elif not self._is_collect_scheduled:  # a long line of calls that fail at once would recurse
+            self._is_collect_scheduled = True
             self._reactor.callLater(0, self._collect)
 
-    def _one_more(self) -> bool:
+    def _add_thread(self) -> bool:
         """Start a thread; return False if the machine refuses."""
         try:
             self.start_thread(Thread(target=self._work, name=f"operators-{self._threads + 1}", daemon=True))
@@ -280,13 +280,13 @@ class Threads:
                     result = Failure()
                 self._done.append((task, result))
                 del task, result  # an idle thread must not hold large values
-                if not self._told:
-                    self._told = True
+                if not self._is_collect_scheduled:
+                    self._is_collect_scheduled = True
                     self._reactor.callFromThread(self._collect)
 
     def _collect(self) -> None:
         """Collect the results, and start the next calls."""
-        self._told = False
+        self._is_collect_scheduled = False
         done = []
         while self._done:
             done.append(self._done.popleft())
@@ -295,7 +295,7 @@ class Threads:
             self._running.remove(task)
             self.stuck -= task.given_up
             task.ended = True
-            self._met(task)
+            self._cancel_deadline(task)
         self._dispatch()
         for task, result in done:
             if not task.given_up:

@@ -45,13 +45,13 @@ from dida.worker.runner.threads import Threads, TimedOut
 T = TypeVar("T")
 
 THREADS = 8
-STALL = 1.0
+MAX_TIMEOUT_DRIFT_SECONDS = 1.0
 """If a turn's timeout fires more than this many seconds late or early, the worker's load is blamed, not the flow."""
-MAX_CONVERTING = 25.0
+MAX_CONVERSION_SECONDS = 25.0
 """The most seconds of encoding and decoding that are exempt from a turn's time limit. Its deadline still applies."""
-MIN_STARVATION = 0.25
+MIN_STARVATION_SECONDS = 0.25
 """A turn that waits over this many seconds for a CPU gets that time back, so that load cannot fail a flow."""
-TRIMMED_AT_ONCE = 200
+MAX_EVICTIONS_PER_TRIM = 200
 """The most cached flows that one call of `trim` evicts."""
 CLOSE_DEADLINE = 40.0
 """How many seconds a flow that `trim` has evicted may wait for a thread to close it."""
@@ -108,7 +108,9 @@ class Turns:
     @property
     def stuck(self) -> int:
         """The number of threads in which a flow has run out of time and has not ended."""
-        return self._threads.stuck + sum(self._now() > since + MAX_CONVERTING for since in list(self._late.values()))
+        return self._threads.stuck + sum(
+            self._now() > since + MAX_CONVERSION_SECONDS for since in list(self._late.values())
+        )
 
     def stop(self) -> None:
         """Let the threads end."""
@@ -189,7 +191,7 @@ class Turns:
     def trim(self) -> None:
         """Evict some surplus cached flows that have expired or do not fit in memory. Call this periodically."""
         with self._lock:
-            self._sessions.trim(TRIMMED_AT_ONCE)
+            self._sessions.trim(MAX_EVICTIONS_PER_TRIM)
         self._close_evicted(CLOSE_DEADLINE)
 
     def _close_evicted(self, deadline: float) -> None:
@@ -227,7 +229,9 @@ class Turns:
         def time_left() -> float:
             began = self._running.get(replay, (0, -inf))[1]
             starved = starvation.seconds if starvation is not None else 0.0
-            excused = min(converting.seconds, MAX_CONVERTING) + (starved if starved > MIN_STARVATION else 0.0)
+            excused = min(converting.seconds, MAX_CONVERSION_SECONDS) + (
+                starved if starved > MIN_STARVATION_SECONDS else 0.0
+            )
             return began + self._limit + excused - self._now()
 
         def extension() -> float:
@@ -252,11 +256,13 @@ class Turns:
             if running := self._running.get(replay):
                 frames = list(traceback.walk_stack(current_frames()[running[0]]))
                 _interrupt(running[0])
-        if running is None or abs(left) > STALL:
+        if running is None or abs(left) > MAX_TIMEOUT_DRIFT_SECONDS:
             raise Unavailable("the worker was too busy for the turn")
         where = place(reversed(frames), replay.file)
-        if converting.seconds >= MAX_CONVERTING:
-            return Turned(fatal=f"took over {MAX_CONVERTING:g} s to encode or decode values{where}: pass a dida.Blob")
+        if converting.seconds >= MAX_CONVERSION_SECONDS:
+            return Turned(
+                fatal=f"took over {MAX_CONVERSION_SECONDS:g} s to encode or decode values{where}: pass a dida.Blob"
+            )
         return Turned(
             fatal=f"ran for {self._limit:g} s without waiting{where}: end the loop, or move the work into a task"
         )

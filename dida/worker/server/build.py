@@ -18,15 +18,17 @@ from dida.errors import UserError
 from dida.protocols.wire.app import App
 from dida.worker.server.own_app import AppOrigin
 
-MAX_LENGTH = 200
+MAX_BUILD_ID_LENGTH = 200
 HASH_LENGTH = 12
 
 
 def build_of(origin: AppOrigin, variables: Mapping[str, str]) -> str:
     """Return an application's build id: `DIDA_BUILD` if it is set, or else a hash of the code. Raises UserError."""
     given = variables.get("DIDA_BUILD", "").strip()
-    if len(given) > MAX_LENGTH or not given.isprintable():
-        raise UserError(f"DIDA_BUILD must be one line of at most {MAX_LENGTH} characters: use a tag or a commit")
+    if len(given) > MAX_BUILD_ID_LENGTH or not given.isprintable():
+        raise UserError(
+            f"DIDA_BUILD must be one line of at most {MAX_BUILD_ID_LENGTH} characters: use a tag or a commit"
+        )
     if given:
         return given
     roots = [os.path.normpath(os.path.join(origin.directory, root)) for root in origin.app.path]

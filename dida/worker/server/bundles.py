@@ -43,17 +43,19 @@ from dida.worker.runner.failures import CodeLacking
 from dida.worker.runner.process.inspection import inspect_code
 from dida.worker.runner.threads import Threads, TimedOut, within
 
-MAX_IDLE = 5
+MAX_IDLE_VERSIONS = 5
 """The most versions that are kept beside the current one while no step uses them."""
-MAX_LIVE = 8
-"""The most versions besides the current one that have runners. Steps of a further one wait up to ROOM_TIMEOUT."""
+MAX_LIVE_VERSIONS = 8
+"""The most versions besides the current one that have runners. Steps of a further one wait up to
+VERSION_ADMISSION_TIMEOUT.
+"""
 MAX_INSTALLING = 4
 """The most versions whose requirements are installed at a time."""
-ROOM_TIMEOUT = 60.0
+VERSION_ADMISSION_TIMEOUT = 60.0
 """How many seconds a step waits because too many versions are live, before it is passed to another worker."""
 DOWNLOAD_TIMEOUT = 20.0
 """Seconds for which a download is retried, which covers a failover."""
-AGAIN = 0.25
+POLL_SECONDS = 0.25
 
 _log = Logger()
 T = TypeVar("T")
@@ -68,7 +70,7 @@ class Version:
     environment: Environment | None = None
     """The virtual environment with the version's requirements, if it has any."""
     admitted: bool = False
-    """True once the version has been admitted as live, and so counts towards MAX_LIVE."""
+    """True once the version has been admitted as live, and so counts towards MAX_LIVE_VERSIONS."""
     lock: DeferredLock = Factory(DeferredLock)
     users: int = 0
     used: float = 0.0
@@ -168,7 +170,7 @@ class Bundles:
             while progress := self._prepare(version):
                 if budget is None:
                     raise Unavailable(f"its requirements are being installed ({progress})")
-                await deferLater(self._reactor, AGAIN)
+                await deferLater(self._reactor, POLL_SECONDS)
             return runners
         except DidaError as problem:
             raise CodeLacking(code, " ".join(problem.words)) from None
@@ -182,7 +184,7 @@ class Bundles:
         try:
             if version.runners is None:
                 write = partial(
-                    _written, code, await self._fetch(code, url, ends), self._own_folder, self._install_timeout
+                    _write_bundle, code, await self._fetch(code, url, ends), self._own_folder, self._install_timeout
                 )
                 source, version.environment = await self._in_thread(write, DOWNLOAD_TIMEOUT)
                 source = replace(source, worker=self.worker, labels=self._settings.labels)
@@ -220,17 +222,17 @@ class Bundles:
             self.leave(version)
         return Ok((progress,) if progress else ())
 
-    async def _await_room(self, code: str, version: Version, seconds: float = ROOM_TIMEOUT) -> None:
+    async def _await_room(self, code: str, version: Version, seconds: float = VERSION_ADMISSION_TIMEOUT) -> None:
         ends = self._reactor.seconds() + seconds
         while not (version.admitted or code == self._current):
-            if len(others := self._live()) < MAX_LIVE:
+            if len(others := self._live()) < MAX_LIVE_VERSIONS:
                 version.admitted = True
             elif idle := [(each.used, code) for code, each in others.items() if not each.busy]:
                 self._remove(min(idle)[1])
             elif self._reactor.seconds() >= ends:
-                raise CodeLacking(code, f"this worker is already running {MAX_LIVE} other old versions")
+                raise CodeLacking(code, f"this worker is already running {MAX_LIVE_VERSIONS} other old versions")
             else:
-                await deferLater(self._reactor, AGAIN)
+                await deferLater(self._reactor, POLL_SECONDS)
 
     def _live(self) -> dict[str, Version]:
         return {code: each for code, each in self._versions.items() if each.admitted and code != self._current}
@@ -245,7 +247,7 @@ class Bundles:
                 raise
             except DidaError as problem:
                 why = str(problem)
-            await deferLater(self._reactor, AGAIN)
+            await deferLater(self._reactor, POLL_SECONDS)
             url = self._leader() or url
         _log.warn("cannot download bundle {code} from {url}: {why}", code=code, url=url, why=why)
         raise Unavailable(f"the download from {url} failed: {why}")
@@ -363,7 +365,7 @@ class Bundles:
         idle = sorted(((each.used, code) for code, each in self._versions.items() if not each.busy), reverse=True)
         for rank, (used, code) in enumerate(idle):
             runners = self._versions[code].runners
-            old = rank >= MAX_IDLE or self._reactor.seconds() > used + IDLE_TIMEOUT
+            old = rank >= MAX_IDLE_VERSIONS or self._reactor.seconds() > used + IDLE_TIMEOUT
             if (old and code != self._current) or runners is None or not os.path.isdir(runners.source.directory):
                 self._remove(code)
         for runners in [each for each in self._closing if not each.pids]:
@@ -379,7 +381,7 @@ class Bundles:
             self._closing.append(runners)
 
 
-def _written(code: str, bundle: bytes, own: str, install_timeout: float) -> tuple[CodeSource, Environment | None]:
+def _write_bundle(code: str, bundle: bytes, own: str, install_timeout: float) -> tuple[CodeSource, Environment | None]:
     files = unpack(bundle)
     app = app_in(files)
     path = os.path.realpath(mkdtemp(prefix=f"{code}-", dir=own_folder()))

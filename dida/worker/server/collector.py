@@ -28,7 +28,7 @@ class DebugReporter:
         self.dropped = 0
         self._worker = worker
         self._pool = pool
-        self._under_way = 0
+        self._in_flight = 0
 
     def show(self, request: Execute, output: str) -> None:
         """Log a step, and report it to the collector."""
@@ -44,10 +44,10 @@ class DebugReporter:
         )
         if self.to is None:
             return
-        if self._under_way >= MAX_REPORTS:
+        if self._in_flight >= MAX_REPORTS:
             self.dropped += 1
             return
-        self._under_way += 1
+        self._in_flight += 1
         report = Output(
             run=request.meta.run,
             position=step.position,
@@ -59,6 +59,6 @@ class DebugReporter:
         self._pool.ask(self.to.host, self.to.port, report, TIMEOUT).addBoth(self._shown)
 
     def _shown(self, result: object) -> None:
-        self._under_way -= 1
+        self._in_flight -= 1
         if isinstance(result, Failure):
             self.dropped += 1

@@ -15,10 +15,10 @@ from dida.protocols.lines import ok
 from dida.protocols.wire.control import AwaitCommand, StartCommand
 from dida.protocols.wire.messages import No, Ok, Reply
 from dida.worker.core.effects import StepFailed
-from dida.worker.runner.commands import MAX_WAITING, TOO_MANY
+from dida.worker.runner.commands import MAX_WAITING_COMMANDS, TOO_MANY
 from dida.worker.runner.threads import within
 
-MAX_KEPT = 256
+MAX_CACHED_COMMANDS = 256
 """The most commands that are remembered. At the limit, the oldest finished one is evicted."""
 MAX_WATCHERS = 100
 """The most requests that wait for one command."""
@@ -55,9 +55,9 @@ class Commands:
         if request.id in self._known:
             return Ok()
         ended = [id for id, each in self._known.items() if each.has_ended]
-        if len(self._known) - len(ended) >= MAX_WAITING:
+        if len(self._known) - len(ended) >= MAX_WAITING_COMMANDS:
             raise Unavailable(TOO_MANY)
-        if len(self._known) >= MAX_KEPT:
+        if len(self._known) >= MAX_CACHED_COMMANDS:
             del self._known[ended[0]]
         command = self._known[request.id] = _Command()
         command.work = Deferred.fromCoroutine(self._carry_out(request, command))

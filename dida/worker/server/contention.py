@@ -23,9 +23,9 @@ from dida.base.versions import Version
 from dida.functions.transactions import describe_conflicts
 from dida.protocols.wire.messages import Commit
 
-TURN_MARGIN = 1.0
+KEY_HOLD_MARGIN_SECONDS = 1.0
 """A transaction's hold on its keys expires after twice the duration of its last try, plus this many seconds."""
-MAX_WAIT = 300.0
+MAX_KEY_WAIT_SECONDS = 300.0
 """The most seconds that a transaction queues for its keys before it tries anyway."""
 
 
@@ -58,13 +58,13 @@ class Contender:
     def __init__(self, contention: Contention, start: float, number: int, timeout: float) -> None:
         self.awaited: dict[str, Version | None] = {}
         """The keys for which the step must queue in the ledger (`dida.base.conflicts`). Usually empty."""
-        self._has_lines = False
+        self._queues_in_ledger = False
         self._held: Collection[str] = ()
         self._reserved: Collection[str] = ()
         self._contention = contention
         self._reactor = contention.reactor
         self._age = start, number
-        self._held_for = min(timeout, MAX_WAIT)
+        self._held_for = min(timeout, MAX_KEY_WAIT_SECONDS)
         self._conflicts = 0
         self._stale: Collection[str] = ()
         self._wanted: frozenset[str] = frozenset()
@@ -87,7 +87,7 @@ class Contender:
         it holds them, if the leader limits that.
         """
         self._held_for = seconds or self._held_for
-        self._has_lines = True
+        self._queues_in_ledger = True
         self._held = held
         self._reserved = reserved
         self._wanted = frozenset(held)
@@ -121,12 +121,12 @@ class Contender:
         self._stale = stale
         if stale and commit.writes:
             self._wanted = self._wanted.intersection([*commit.checks, *commit.writes]).union(stale)
-            if is_atomic and self._has_lines:
+            if is_atomic and self._queues_in_ledger:
                 self.awaited = dict.fromkeys(fitting_keys(chain(sorted(stale), sorted(self._wanted))), OUTDATED)
         else:
             self.leave()
 
-    def pause(self, backoff: float, longest: float = MAX_WAIT) -> Deferred[None]:
+    def pause(self, backoff: float, longest: float = MAX_KEY_WAIT_SECONDS) -> Deferred[None]:
         """Queue for the conflicting keys for up to `longest` seconds, or sleep `backoff` seconds if there are none."""
         if not self._wanted or (self._wakeup is not None and self._wakeup.active()):
             return deferLater(self._reactor, backoff)
@@ -139,7 +139,7 @@ class Contender:
     def on_turn(self) -> None:
         """Wake the attempt, which now holds its keys. The hold expires, so that a stuck step does not block others."""
         seconds = self._held_for if self._held else 2 * self._try_seconds  # its last try was elsewhere
-        self._expiry = self._reactor.callLater(TURN_MARGIN + seconds, self.leave)
+        self._expiry = self._reactor.callLater(KEY_HOLD_MARGIN_SECONDS + seconds, self.leave)
         self._wake()
 
     def leave(self) -> None:

@@ -27,10 +27,10 @@ from dida.worker.server.patience import Patience
 
 MAX_SCHEDULERS = 10
 """The most schedulers that are notified."""
-MAX_NAMED = 20
+MAX_NAMED_STEPS = 20
 """The most steps of each kind that are listed by name in a shutdown's status."""
-LOOK_INTERVAL = 0.5
-REPORT_TIME = 2.0
+POLL_INTERVAL = 0.5
+FINAL_REPORT_SECONDS = 2.0
 """The seconds that a shutdown allows for the outcome of the last unrepeatable step to reach its scheduler."""
 
 _log = Logger()
@@ -62,12 +62,12 @@ class Draining:
         self.begun = False
         self.finishes_all = False
         """If True, no step is interrupted, and the time limit applies to reporting the last outcomes."""
-        self._within = 0.0
+        self._limit_seconds = 0.0
         self._ends = 0.0
         self._patience: Patience | None = None
         self._began = 0.0
         self._has_own_limit = True
-        """False if the time limit `_within` is only a default, which tasks may exceed."""
+        """False if the time limit `_limit_seconds` is only a default, which tasks may exceed."""
         self._has_waited = False
         """True while the timer only polls for the end of steps that get extra time."""
         self._deadlocked: list[str] = []
@@ -82,7 +82,7 @@ class Draining:
         self._notifying = 0
         self._in_hand = in_hand
         self._schedulers: dict[Address, None] = {}
-        self._late: IDelayedCall | None = None
+        self._timer: IDelayedCall | None = None
         self._waiting: list[Deferred[Reply]] = []
 
     @property
@@ -91,8 +91,8 @@ class Draining:
         members: dict[str, Any] = {}
         if names := self._unrepeatable():
             members["unrepeatable"] = names
-        if self._late is not None and self._in_hand() > len(names) and not self.finishes_all:
-            members["drain_left"] = max(0, round(self._interrupts_at(self._late) - self._reactor.seconds()))
+        if self._timer is not None and self._in_hand() > len(names) and not self.finishes_all:
+            members["drain_left"] = max(0, round(self._interrupts_at(self._timer) - self._reactor.seconds()))
         if self._patience is not None:
             members["working"] = self._patience.is_working
         if self._deadlocked:
@@ -119,7 +119,7 @@ class Draining:
             return timer.getTime()
         if self._awaits_tasks():
             return self._tasks_end
-        return timer.getTime() + (REPORT_TIME if self._has_waited else 0.0)
+        return timer.getTime() + (FINAL_REPORT_SECONDS if self._has_waited else 0.0)
 
     def _unrepeatable(self) -> list[str]:
         return [] if self._deadlocked else self._all_unrepeatable()
@@ -131,14 +131,14 @@ class Draining:
             if (name := step_name(request)) not in unrepeatable:
                 names.setdefault("durable_steps" if request.parent else "plain_steps", []).append(name)
         for some in names.values():
-            if len(some) > MAX_NAMED:
-                some[MAX_NAMED:] = [f"and {len(some) - MAX_NAMED} more"]
+            if len(some) > MAX_NAMED_STEPS:
+                some[MAX_NAMED_STEPS:] = [f"and {len(some) - MAX_NAMED_STEPS} more"]
         return names
 
     @property
     def time_left(self) -> float:
         """The seconds that remain of the shutdown's time limit. The runners may use them to exit."""
-        return max(0.0, min(self._within, float(self._tasks_end - self._reactor.seconds())))
+        return max(0.0, min(self._limit_seconds, float(self._tasks_end - self._reactor.seconds())))
 
     def be_patient(self, patience: Patience, uses_default: bool) -> None:
         """Make the coming shutdown wait for running tasks, unless `patience` detects a deadlock.
@@ -164,7 +164,7 @@ class Draining:
         if len(self._schedulers) > MAX_SCHEDULERS:
             del self._schedulers[next(iter(self._schedulers))]
         if self.begun:
-            self._take_leave(scheduler)
+            self._notify_leaving(scheduler)
 
     def begin(self, request: Drain, ends: bool = False) -> Deferred[Reply]:
         """Begin or join the shutdown. Reply `drained` when it is over, or `draining` at the request's deadline.
@@ -173,30 +173,30 @@ class Draining:
         """
         if ends:
             self._on_end = None
-        if self.begun and self._late is None:
+        if self.begun and self._timer is None:
             return succeed(Ok(("drained",)))
         answer: Deferred[Reply] = Deferred()
         self._waiting.append(answer)
         if not self.begun:
             self.begun = True
-            self._within = request.seconds
+            self._limit_seconds = request.seconds
             self._began = self._reactor.seconds()
             self._ends = self._began + request.seconds
-            self._late = self._reactor.callLater(request.seconds, self._on_late)
+            self._timer = self._reactor.callLater(request.seconds, self._on_late)
             _log.info("draining: {count} active steps", count=self._in_hand())
             if self._awaits_tasks():
                 limit = "" if self.finishes_all else f" for up to {LONG_DRAIN:g} s"
                 for name in chain(*self._repeatable(set()).values()):
                     _log.info("waiting{limit} for {name}", limit=limit, name=name)
             for scheduler in self._schedulers:
-                self._take_leave(scheduler)
+                self._notify_leaving(scheduler)
         self._name_unrepeatable()
-        if self.finishes_all and self._late is not None and not self._deadlocked:
-            self._late.cancel()
+        if self.finishes_all and self._timer is not None and not self._deadlocked:
+            self._timer.cancel()
             self._on_late(has_waited=True)
-        elif ends and self._late is not None and self._late.getTime() > self._reactor.seconds() + request.seconds:
-            self._late.reset(request.seconds)
-            self._ends = self._late.getTime()
+        elif ends and self._timer is not None and self._timer.getTime() > self._reactor.seconds() + request.seconds:
+            self._timer.reset(request.seconds)
+            self._ends = self._timer.getTime()
         if ends:
             return answer
 
@@ -228,13 +228,13 @@ class Draining:
 
     def stop(self) -> None:
         """Cancel the shutdown's timer and its deadlock detection."""
-        if self._late is not None and self._late.active():
-            self._late.cancel()
-        self._late = None
+        if self._timer is not None and self._timer.active():
+            self._timer.cancel()
+        self._timer = None
         if self._patience is not None:
             self._patience.stop()
 
-    def _take_leave(self, scheduler: Address) -> None:
+    def _notify_leaving(self, scheduler: Address) -> None:
         def answered(reply: Reply | DidaError) -> None:
             if isinstance(reply, DidaError):
                 _log.info("{to} was not notified that {id} is leaving", to=scheduler, id=self._me)
@@ -268,23 +268,27 @@ class Draining:
 
     def _on_deadlock(self) -> None:
         assert self._patience is not None
-        self._deadlocked = sorted(step_name(each.request) for each in self._patience.tasks)[:MAX_NAMED]
-        if self._late is None or not self._deadlocked:
+        self._deadlocked = sorted(step_name(each.request) for each in self._patience.tasks)[:MAX_NAMED_STEPS]
+        if self._timer is None or not self._deadlocked:
             return
         for name in self._deadlocked:
             _log.warn("interrupting {name}: it waits for work that no worker can do during this stop", name=name)
-        self._late.cancel()
-        self._late = self._reactor.callLater(REPORT_TIME, self.end)  # so that a supervisor sees the reason
+        self._timer.cancel()
+        self._timer = self._reactor.callLater(FINAL_REPORT_SECONDS, self.end)  # so that a supervisor sees the reason
 
     def _on_late(self, has_waited: bool = False) -> None:
         self._has_waited = self._is_held_up()
         if self._has_waited:
             self._name_unrepeatable()
-            self._late = self._reactor.callLater(LOOK_INTERVAL, self._on_late, True)
+            self._timer = self._reactor.callLater(POLL_INTERVAL, self._on_late, True)
         elif has_waited:
             has_only_reports = not (self._has_own_limit or self._in_hand())
-            seconds = max(self._within, REPORT_TIME) if self.finishes_all or has_only_reports else REPORT_TIME
-            self._late = self._reactor.callLater(seconds, self._on_late)
+            seconds = (
+                max(self._limit_seconds, FINAL_REPORT_SECONDS)
+                if self.finishes_all or has_only_reports
+                else FINAL_REPORT_SECONDS
+            )
+            self._timer = self._reactor.callLater(seconds, self._on_late)
         else:
             if count := self._in_hand():
                 for name in chain(*self._repeatable(set()).values()):
@@ -295,7 +299,7 @@ class Draining:
 
     def end(self) -> None:
         """End a shutdown that has begun, whatever is left to do."""
-        if self._late is None:
+        if self._timer is None:
             return  # it has ended before
         self.stop()
         waiting, self._waiting = self._waiting, []

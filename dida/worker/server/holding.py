@@ -28,15 +28,15 @@ from dida.worker.core.budget import Budget
 from dida.worker.core.state import WorkerState
 from dida.worker.server.live import REFUSALS
 
-INTERVAL = 0.25
+SNAPSHOT_INTERVAL = 0.25
 """Seconds between two snapshots."""
 SHORT_DEADLINE = 5.0
 """A run with fewer seconds left has its deadline extended at once, since the next snapshot may come too late."""
-STALL = 3.0
+STALL_WARNING_SECONDS = 3.0
 """A gap of more than this many seconds between snapshots is logged as an unresponsive worker."""
 LONG_WAIT = 10.0
 """The seconds after which a wait for the storage or the leader is a problem in the worker's status."""
-WAIT_DELAY = 0.005
+WAIT_BATCH_SECONDS = 0.005
 """How long new waits for other runs are batched before they are reported, in seconds."""
 ENTRY_BYTES = 4000
 """The most bytes that one step adds to a snapshot message."""
@@ -70,13 +70,13 @@ class HeldSteps:
         self._leader = state.leader
         self._latest = ""
         self._timer: IDelayedCall | None = None
-        self._looked = 0.0
+        self._last_snapshot_at = 0.0
 
     def watch(self, request: Execute) -> None:
         """Note that a step is about to begin, and send snapshots until no step is left."""
         self._latest = request.assignment.operator
         if self._timer is None:
-            self._plan()
+            self._schedule_snapshot()
 
     def on_run_wait(self, budget: Budget) -> None:
         """Report a step's wait for other runs ahead of the next snapshot, since its slot is idle until then."""
@@ -84,7 +84,7 @@ class HeldSteps:
         budget.lends_until = min(budget.lends_until, self.lends_until)
         self._new_waits[budget] = None
         if self._wait_timer is None and self._timer is not None:
-            self._wait_timer = self._reactor.callLater(WAIT_DELAY, self._report_waits)
+            self._wait_timer = self._reactor.callLater(WAIT_BATCH_SECONDS, self._report_waits)
 
     def _report_waits(self) -> None:
         self._wait_timer = None
@@ -124,7 +124,7 @@ class HeldSteps:
                 ):
                     raise
                 else:
-                    await deferLater(self._reactor, INTERVAL)
+                    await deferLater(self._reactor, SNAPSHOT_INTERVAL)
         return budget.defaults
 
     def problems(self) -> list[str]:
@@ -144,13 +144,13 @@ class HeldSteps:
             timer.cancel()
         self._timer = self._wait_timer = None
 
-    def _plan(self) -> None:
-        self._looked = self._reactor.seconds()
-        self._timer = self._reactor.callLater(INTERVAL, self._report)
+    def _schedule_snapshot(self) -> None:
+        self._last_snapshot_at = self._reactor.seconds()
+        self._timer = self._reactor.callLater(SNAPSHOT_INTERVAL, self._report)
 
     def _note_stall(self) -> None:
-        stalled = self._reactor.seconds() - self._looked
-        if stalled > STALL:
+        stalled = self._reactor.seconds() - self._last_snapshot_at
+        if stalled > STALL_WARNING_SECONDS:
             running = (each.assignment.operator for budget, each in self._steps.items() if not budget.queued)
             names = sorted({self._latest, *running})
             _log.warn(
@@ -166,8 +166,8 @@ class HeldSteps:
         self.on_look()
         if not self._steps:
             return
-        self._plan()
-        now = self._looked
+        self._schedule_snapshot()
+        now = self._last_snapshot_at
         self._send(
             [each for each in self._steps if each.waited(now) or each.changed or each.retry or each.progress], now
         )

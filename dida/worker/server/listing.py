@@ -77,7 +77,7 @@ class FolderListing:
         self._deadlines = Deadlines(reactor)
         self._folder = folder
         self._run = run
-        self._meanwhile: OperatorNames | None = None
+        self._interim_listing: OperatorNames | None = None
         """The listing to return while the import thread is busy completing specs; None at other times."""
 
     async def names(self, engines: Collection[str], labels: Collection[str], request: ListOperators) -> OperatorNames:
@@ -96,10 +96,10 @@ class FolderListing:
 
         if needed is None:
             return await self._read(complete)
-        found = self._meanwhile or await self._read(listing)
+        found = self._interim_listing or await self._read(listing)
         wanted = self._to_import(found, needed)
-        if wanted and self._meanwhile is None:
-            self._meanwhile = found
+        if wanted and self._interim_listing is None:
+            self._interim_listing = found
             completed = await within(self._deadlines, self._run(complete).addBoth(self._on_imported), IMPORT_WAIT)
             if isinstance(completed, OperatorNames):
                 return completed
@@ -121,7 +121,7 @@ class FolderListing:
         return found
 
     def _on_imported(self, result: object) -> object:
-        self._meanwhile = None
+        self._interim_listing = None
         return result
 
 

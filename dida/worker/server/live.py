@@ -27,7 +27,7 @@ T = TypeVar("T")
 
 LEADER_TIMEOUT = 10.0
 """How many seconds a finished step waits for its last items to be stored, before it checks whether to wait longer."""
-LINGER = 0.1
+BATCH_SECONDS = 0.1
 """How many seconds items are batched after each message, unless the step is waiting. Each message costs a commit."""
 RETRY_INTERVAL = 0.1
 REFUSALS = (errors.BAD_REQUEST, errors.LINE_TOO_LONG, errors.FORBIDDEN)
@@ -86,7 +86,7 @@ class LiveChannel:
                 self._release()
                 await deferLater(self._reactor, pause)
                 if not self._waiting:
-                    self._lingering = deferLater(self._reactor, LINGER)
+                    self._lingering = deferLater(self._reactor, BATCH_SECONDS)
                     await self._lingering.addErrback(self._hurried)
         except DidaError as problem:
             self._problem = plain(problem)

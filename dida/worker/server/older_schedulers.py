@@ -12,7 +12,7 @@ from dida.protocols.wire.live import NEEDS_UPGRADE, SHARING_FORMAT
 from dida.protocols.wire.runs import ListOperators
 from dida.protocols.wire.sensitive import OLDER_NODES
 
-RECENTLY = 10.0
+PRESENCE_SECONDS = 10.0
 """How many seconds an older scheduler counts as present after its request. A leader asks just before it deploys."""
 NOT_HIDDEN = OLDER_NODES.format("an older scheduler")
 
@@ -62,4 +62,4 @@ class OlderSchedulers:
     @property
     def are_present(self) -> bool:
         """True if an older scheduler has asked for the operators recently."""
-        return self._now() - self._asked_at < RECENTLY
+        return self._now() - self._asked_at < PRESENCE_SECONDS

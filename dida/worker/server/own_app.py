@@ -34,10 +34,10 @@ from dida.worker.runner.code.watch import Watch
 from dida.worker.runner.failures import lacking
 from dida.worker.runner.process.inspection import Check, check_code
 from dida.worker.runner.threads import Threads, within
-from dida.worker.server.bundles import MAX_LIVE, ROOM_TIMEOUT
+from dida.worker.server.bundles import MAX_LIVE_VERSIONS, VERSION_ADMISSION_TIMEOUT
 from dida.worker.server.listing import OperatorNames, names_in_manifest
 
-RESCAN_EVERY = 5.0
+RESCAN_INTERVAL = 5.0
 """The seconds between two scans of all files, for file systems that do not report changes."""
 RECHECK_WAIT = 0.25
 """How many seconds a listing waits for invalid operators to be rechecked. A later result goes in the next listing."""
@@ -105,7 +105,7 @@ class OwnApp:
         self._deadlines = Deadlines(self._reactor)
         self._origin = origin
         self._moment = moment
-        self._checked_in: object = None
+        self._file_check_token: object = None
         self._rescanned = 0.0
         self._invalid = ""
         """The current error in `dida.toml`, if any."""
@@ -240,25 +240,27 @@ class OwnApp:
 
         Pass it to `leave` afterwards. Raises StepFailed.
         """
-        if (moment := self._moment()) != self._checked_in:
-            self._checked_in = moment
+        if (moment := self._moment()) != self._file_check_token:
+            self._file_check_token = moment
             self._refresh()
         if self._invalid:
             raise NotLoaded(self._invalid)
-        if len(self._old) >= MAX_LIVE and not self._current.runners.pids and self._is_crowded():
+        if len(self._old) >= MAX_LIVE_VERSIONS and not self._current.runners.pids and self._is_crowded():
             return None
         self._current.users += 1
         return self._current
 
     def _is_crowded(self) -> bool:
-        return sum(bool(each.users) for each in self._old) >= MAX_LIVE
+        return sum(bool(each.users) for each in self._old) >= MAX_LIVE_VERSIONS
 
     async def wait(self) -> Generation:
-        """Wait until few enough old generations are in use, then `enter`. Raises StepFailed after ROOM_TIMEOUT."""
-        ends = self._reactor.seconds() + ROOM_TIMEOUT
+        """Wait until few enough old generations are in use, then `enter`. Raises StepFailed after
+        VERSION_ADMISSION_TIMEOUT.
+        """
+        ends = self._reactor.seconds() + VERSION_ADMISSION_TIMEOUT
         while (generation := self.enter()) is None:
             if self._reactor.seconds() >= ends:
-                raise lacking(f"room for another version of the code: {MAX_LIVE} are running")
+                raise lacking(f"room for another version of the code: {MAX_LIVE_VERSIONS} are running")
             await deferLater(self._reactor, 0.1)
         return generation
 
@@ -322,7 +324,7 @@ class OwnApp:
         def compare(stamps: object) -> None:
             watch.suspect |= isinstance(stamps, dict) and stamps != watch.stamps
 
-        if self._origin.reloads and self._reactor.seconds() >= self._rescanned + RESCAN_EVERY:
+        if self._origin.reloads and self._reactor.seconds() >= self._rescanned + RESCAN_INTERVAL:
             self._rescanned, watch = self._reactor.seconds(), self._watch
-            scanned: Deferred[Any] = self._settings.loading.run(watch.snapshot, self._settings.timeout, RESCAN_EVERY)
+            scanned: Deferred[Any] = self._settings.loading.run(watch.snapshot, self._settings.timeout, RESCAN_INTERVAL)
             scanned.addBoth(compare)

@@ -21,7 +21,7 @@ from dida.protocols.wire.runs import ListWorkers
 if TYPE_CHECKING:
     from dida.worker.hosts.connection import Connection
 
-LOOK_INTERVAL = 1.0
+POLL_INTERVAL = 1.0
 LONG_WAIT = 5.0
 """Seconds after which a step that gets no reply from the storage or the leader counts as waiting."""
 
@@ -80,7 +80,7 @@ class Patience:
     async def _await_deadlock(self) -> None:
         self.on_progress()
         while self._reactor.seconds() < self._last_progress_at + DRAIN:
-            await deferLater(self._reactor, LOOK_INTERVAL)
+            await deferLater(self._reactor, POLL_INTERVAL)
             if not self.tasks or self.is_working or await self._others_work():
                 self.on_progress()
 

@@ -14,7 +14,7 @@ from twisted.logger import Logger
 
 from dida.protocols.wire.runs import ListOperators
 from dida.worker.hosts.forked import ForkedRunners
-from dida.worker.hosts.group import TICK, RunnerSettings
+from dida.worker.hosts.group import HEALTH_CHECK_INTERVAL_SECONDS, RunnerSettings
 from dida.worker.hosts.relay import ForkedRelayHost, RelayHost
 from dida.worker.hosts.shared import Runners
 from dida.worker.runner.code.loading import OperatorFolder
@@ -139,7 +139,7 @@ class Relays:
         else:
             self._current = RelayHost(self._settings, source, self._bundles.project) if source else None
         if not self._ticks.running:
-            self._ticks.start(TICK)
+            self._ticks.start(HEALTH_CHECK_INTERVAL_SECONDS)
 
     def _tick(self) -> None:
         current = self._current

@@ -25,7 +25,7 @@ from dida.base.addresses import Address
 from dida.errors import DidaError
 from dida.protocols.link_pool import ConnectionPool
 from dida.protocols.links import Taker
-from dida.protocols.wire.chains import MAX_AGO, Ended, Execute, Failed, adoption, aged
+from dida.protocols.wire.chains import MAX_REPORT_AGE_SECONDS, Ended, Execute, Failed, adoption, aged
 from dida.protocols.wire.messages import Error, Reply, Request, verb_of
 
 MAX_WAITING = 20_000
@@ -34,13 +34,13 @@ REPORT_TIMEOUT = 5.0
 """Time-out for a report, in seconds."""
 MAX_OUTCOMES = 1000
 """The most acknowledged outcomes that are retained for the next scheduler."""
-MAX_BYTES = 8 * 2**20
+MAX_OUTCOME_BYTES = 8 * 2**20
 """The approximate limit on the memory of the outcomes that are retained for the next scheduler."""
-AT_ONCE = 500
+MAX_REPORTS_IN_FLIGHT = 500
 """The most reports in flight."""
-PAUSES = (0.05, 0.1, 0.2, 0.5, 1.0)
+RETRY_PAUSES = (0.05, 0.1, 0.2, 0.5, 1.0)
 """Pauses between attempts to reach a scheduler, in seconds; the last one repeats."""
-AT_THE_MOMENT = 0.001
+FRESH_REPORT_SECONDS = 0.001
 """A report up to this many seconds old counts as fresh, and is sent without its age."""
 
 _log = Logger()
@@ -86,7 +86,7 @@ class ReportQueue:
         choose_timeout: float = 0.0,  # unused; released callers pass it
         max_outcomes: int = MAX_OUTCOMES,
         max_waiting: int = MAX_WAITING,
-        at_once: int = AT_ONCE,
+        at_once: int = MAX_REPORTS_IN_FLIGHT,
     ) -> None:
         self.max_outcomes = max_outcomes
         self.max_waiting = max_waiting
@@ -191,7 +191,7 @@ class ReportQueue:
             self._bytes -= self._outcomes.pop(run)[1].bytes
         self._outcomes[run] = (to, report)
         self._bytes += report.bytes
-        while len(self._outcomes) > self.max_outcomes or self._bytes > MAX_BYTES:
+        while len(self._outcomes) > self.max_outcomes or self._bytes > MAX_OUTCOME_BYTES:
             _, (_, oldest) = self._outcomes.popitem(last=False)
             self._bytes -= oldest.bytes
 
@@ -208,10 +208,10 @@ class ReportQueue:
 
     def _ago(self, report: Report) -> float:
         now: float = self._reactor.seconds()
-        return min(max(0.0, now - report.at), MAX_AGO)
+        return min(max(0.0, now - report.at), MAX_REPORT_AGE_SECONDS)
 
     def _dated(self, report: Report) -> Request:
-        fresh = self._reactor.seconds() - report.at <= AT_THE_MOMENT
+        fresh = self._reactor.seconds() - report.at <= FRESH_REPORT_SECONDS
         return report.message if fresh else aged(report.message, self._ago(report))
 
     def _ask(self, report: Report, message: Request, take: Taker) -> None:
@@ -279,7 +279,7 @@ class ReportQueue:
         if not scheduler.failures or scheduler.sending is None:
             if scheduler.sending is not None:
                 scheduler.sending.cancel()
-            pause = PAUSES[min(scheduler.failures, len(PAUSES) - 1)]
+            pause = RETRY_PAUSES[min(scheduler.failures, len(RETRY_PAUSES) - 1)]
             scheduler.failures += 1
             scheduler.sending = self._reactor.callLater(pause, self._send_again, scheduler)
 

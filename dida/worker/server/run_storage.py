@@ -34,14 +34,23 @@ from dida.functions.storage import AsyncStorage
 from dida.functions.transactions import Backoff
 from dida.interfaces import IStorage
 from dida.protocols.wire import grammar
-from dida.protocols.wire.journal import HOW, MAX_NOTED, Call, History, commit_text, fold, versions_in, versions_text
+from dida.protocols.wire.journal import (
+    ACCESS_BY_VERB,
+    MAX_CARRIED_BYTES,
+    Call,
+    History,
+    commit_text,
+    fold,
+    versions_in,
+    versions_text,
+)
 from dida.protocols.wire.messages import Commit, Create, Delete, Epoch, Read, Replace, Request, UpdateIf, Write
 from dida.protocols.wire.records import KnownValue, Meta
-from dida.protocols.wire.texts import ENVELOPE, plain
+from dida.protocols.wire.texts import ENVELOPE_BYTES, plain
 from dida.worker.core.budget import Awaited, Budget
 from dida.worker.server.contention import Contender
 
-AT_ONCE = 100
+MAX_DELIVERIES_PER_ITERATION = 100
 """The most results that are delivered in one reactor iteration, since an operator may read cached records endlessly."""
 _LETTERS: dict[type[Request], str] = {Write: "w", UpdateIf: "c", Replace: "v", Create: "a", Delete: "d"}
 """The letter that stands for each kind of update in the journal."""
@@ -138,7 +147,7 @@ class RunStorage(AsyncStorage):
         self._calling = False
         """True while a call is being queued, when no result may be delivered."""
         self._begins = False
-        self._planned = False
+        self._is_delivery_scheduled = False
         """True if a delivery is scheduled for the next reactor iteration."""
         self._busy = False
         """True while the operator is still reacting to the last delivered result."""
@@ -220,15 +229,15 @@ class RunStorage(AsyncStorage):
         first = key not in self._versions or version not in (None, self._versions[key])
         call = self._made("r", key, *(() if version is None else (str(version),)))
         if call.answered:
-            return self._again(call, self._read_again, self._has_read_again)
+            return self._answer_from_journal(call, self._read_again, self._has_read_again)
         known = self._seen.known(key, version)
         if known is not None:
-            return self._really(call, succeed(known), self._has_read)
+            return self._deliver_new(call, succeed(known), self._has_read)
         if turn is None:
             asked = maybeDeferred(self._ask, self._in_flight(), request)
         else:
             asked = Deferred.fromCoroutine(self._read_in_turn(turn, request))
-        return self._really(call, asked, self._has_read_first if first else self._has_read)
+        return self._deliver_new(call, asked, self._has_read_first if first else self._has_read)
 
     async def _read_in_turn(self, turn: Deferred[None], request: Read) -> Any:
         await self._as_wait(turn, "a turn")
@@ -274,7 +283,7 @@ class RunStorage(AsyncStorage):
         if words and not isinstance(words[0], str):
             texts = texts[1:]  # a version is part of the line's envelope
         if call.answered:
-            return self._again(call, self._update_again, self._has_updated_again)
+            return self._answer_from_journal(call, self._update_again, self._has_updated_again)
         seen = self._in_flight()
 
         def work() -> Deferred[Version | None]:
@@ -282,7 +291,7 @@ class RunStorage(AsyncStorage):
 
         fits = self._fits(key, *texts)
         asked = maybeDeferred(work) if fits else Deferred.fromCoroutine(self._after_notes(work, key, *texts))
-        return self._really(call, asked, partial(self._updated, seen))
+        return self._deliver_new(call, asked, partial(self._updated, seen))
 
     def _commit(self, commit: Commit, outcome: tuple[Any, ...]) -> Deferred[Committed]:
         """Commit a transaction, or answer it from the journal.
@@ -292,7 +301,7 @@ class RunStorage(AsyncStorage):
         text, key = commit_text(commit), route_of(commit)
         call = self._made("t", "", text)
         if call.answered:
-            return self._again(call, self._commit_again, partial(self._has_committed, commit))
+            return self._answer_from_journal(call, self._commit_again, partial(self._has_committed, commit))
         overtaken = self.contender.overtaken_keys(commit) if outcome and self.contender else []
 
         def work() -> Deferred[Committed]:
@@ -309,13 +318,13 @@ class RunStorage(AsyncStorage):
                 self._history.checked(call, result.stale, unpinned)
 
         if overtaken:  # all of its reads count as stale, so that it repeats them in its turn
-            return self._really(call, succeed(Committed(stale=commit.checks)), note)
+            return self._deliver_new(call, succeed(Committed(stale=commit.checks)), note)
         call.outcome = outcome
         self._history.committing |= bool(outcome)
         texts = (key, text, *outcome[:1])
         fits = not commit.writes or self._fits(*texts)
         asked = maybeDeferred(work) if fits else Deferred.fromCoroutine(self._after_notes(work, *texts))
-        return self._really(call, asked, note)
+        return self._deliver_new(call, asked, note)
 
     async def _commit_again(self, call: Call, entry: Any) -> Committed:
         return Committed(versions_in(entry[4])) if entry[0] == "u" else Committed(stale=versions_in(entry[3]))
@@ -362,12 +371,14 @@ class RunStorage(AsyncStorage):
     def _room(self, *texts: str) -> int:
         """Return how many bytes of journal entries surely fit in an update's message beside `texts`, once quoted."""
         most = self._storage_client.max_line
-        if sum(map(len, texts)) < (most - ENVELOPE) // 12:
-            return min(MAX_NOTED, (most - ENVELOPE) // 14)  # at most 6 bytes a character are half a line
+        if sum(map(len, texts)) < (most - ENVELOPE_BYTES) // 12:
+            return min(MAX_CARRIED_BYTES, (most - ENVELOPE_BYTES) // 14)  # at most 6 bytes a character are half a line
         taken = sum(len(grammar.quote(text).encode(errors="surrogatepass")) for text in texts)
-        return min(MAX_NOTED, (most - ENVELOPE - taken) // 7)
+        return min(MAX_CARRIED_BYTES, (most - ENVELOPE_BYTES - taken) // 7)
 
-    async def _note_ahead(self, shard: int, key: str, keeps_trying: Callable[[], bool], room: int = MAX_NOTED) -> None:
+    async def _note_ahead(
+        self, shard: int, key: str, keeps_trying: Callable[[], bool], room: int = MAX_CARRIED_BYTES
+    ) -> None:
         while (note := self._history.note(shard, room, self._room(key))) is not None:
             journal, some = note
             ids = RunUpdate(self._history.run, self._history.next_number, journal)
@@ -388,7 +399,7 @@ class RunStorage(AsyncStorage):
             self._history.refused(call, None, self._seen.unpin(call.key))
 
     def _has_updated(self, call: Call, version: Version) -> None:
-        self._seen.on_version(HOW.get(call.verb, "updated"), call.key, version)
+        self._seen.on_version(ACCESS_BY_VERB.get(call.verb, "updated"), call.key, version)
         if call.verb == "d":
             self._seen.drop(call.key)
         else:
@@ -489,7 +500,7 @@ class RunStorage(AsyncStorage):
     def _outside_journal(self, asked: Deferred[_T], what: Awaited) -> Deferred[_T]:
         return self._in_order(self._as_wait(asked, what), lambda result: None)
 
-    def _really(self, call: Call, asked: Deferred[_T], note: Callable[[Call, Any], None]) -> Deferred[_T]:
+    def _deliver_new(self, call: Call, asked: Deferred[_T], note: Callable[[Call, Any], None]) -> Deferred[_T]:
         """Deliver the result of a new call in call order, and have `note` record it in the journal at that moment."""
         self._as_wait(asked, "the storage")
         if self._slots or self.after_effects is not None or asked.called:
@@ -510,7 +521,7 @@ class RunStorage(AsyncStorage):
             self._deliver_soon()
         return result
 
-    def _again(
+    def _answer_from_journal(
         self,
         call: Call,
         answered: Callable[[Call, Any], Coroutine[Any, Any, _T]],
@@ -589,16 +600,16 @@ class RunStorage(AsyncStorage):
 
     def _deliver_soon(self) -> None:
         def deliver() -> None:
-            self._planned = False
+            self._is_delivery_scheduled = False
             self._deliver()
 
-        if not self._planned:
-            self._planned = True
+        if not self._is_delivery_scheduled:
+            self._is_delivery_scheduled = True
             self._storage_client.reactor.callLater(0, deliver)
 
     def _deliver(self) -> None:
         """Deliver the ready results in call order, each once the operator has finished reacting to the one before."""
-        for _ in range(AT_ONCE):
+        for _ in range(MAX_DELIVERIES_PER_ITERATION):
             if not self._slots or not self._slots[0].here or self._busy:
                 return
             slot = self._slots.popleft()

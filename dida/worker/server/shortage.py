@@ -8,7 +8,7 @@ from twisted.logger import Logger
 
 from dida.protocols.shortage import lack_of_descriptors
 
-LACKING_TOLD = 10.0
+SHORTAGE_LOG_INTERVAL = 10.0
 """Shortest interval between two log lines about a shortage, in seconds."""
 
 _log = Logger()
@@ -29,7 +29,7 @@ class Shortage:
         now = self._reactor.seconds()
         self._what = what
         self._until = now + self.lasts
-        if now >= self._logged + LACKING_TOLD:
+        if now >= self._logged + SHORTAGE_LOG_INTERVAL:
             self._logged = now
             _log.warn("no more {what}: steps are passed on to other workers", what=what)
 

@@ -13,7 +13,7 @@ from dida.protocols.wire.control import STACK_TIMEOUT as TIMEOUT
 from dida.protocols.wire.messages import Ok
 from dida.worker.hosts.connection import Connection
 
-SILENT = "its runner does not answer: a task may be holding the GIL, or blocking the reactor"
+RUNNER_SILENT_MESSAGE = "its runner does not answer: a task may be holding the GIL, or blocking the reactor"
 
 
 async def report_stacks(reactor: Any, attempts: Iterable[Connection], run: str) -> Ok:
@@ -35,7 +35,7 @@ async def _entry(attempt: Connection, deadlines: Deadlines) -> dict[str, str]:
     elif not attempt.is_open:
         entry["problem"] = "its attempt has just ended"
     elif stack is None:
-        entry["problem"] = SILENT
+        entry["problem"] = RUNNER_SILENT_MESSAGE
     else:
         entry["problem"] = "it has not begun: it is waiting for a thread, an import or a blocked event loop"
     return entry

@@ -12,11 +12,11 @@ from dida.protocols.wire.chains import Execute
 from dida.protocols.wire.flows import Turn
 from dida.protocols.wire.logs import LogLine
 from dida.protocols.wire.work_events import WorkEvent
-from dida.worker.runner.printing import MAX_LOGGED
+from dida.worker.runner.printing import MAX_LOG_LINE_LENGTH
 from dida.worker.server.flow_events import FlowEvents
 from dida.worker.server.work_feed import WorkFeed
 
-LINES_A_SECOND = 200
+MAX_LINES_PER_SECOND = 200
 """The most lines of output from users' code that a worker logs in one second."""
 
 _log = Logger()
@@ -72,7 +72,9 @@ class LogOfSteps:
                     WorkEvent(time_of_day(), "output", turn.run, turn.flow, root=turn.root, level=level, text=text)
                 )
             if self.show is None and self._has_room():
-                _log.info("run {run}: {flow} printed: {line}", run=turn.run, flow=turn.flow, line=text[:MAX_LOGGED])
+                _log.info(
+                    "run {run}: {flow} printed: {line}", run=turn.run, flow=turn.flow, line=text[:MAX_LOG_LINE_LENGTH]
+                )
         if self.is_wanted:
             self.flows.log_end(turn, members)
 
@@ -82,13 +84,13 @@ class LogOfSteps:
             if not self._has_room():
                 self._lines += len(lines) - number
                 return
-            _log.info("{name}: {line}", name=name, line=line[:MAX_LOGGED].decode(errors="replace"))
+            _log.info("{name}: {line}", name=name, line=line[:MAX_LOG_LINE_LENGTH].decode(errors="replace"))
 
     def _has_room(self) -> bool:
         second = int(self._seconds())
         if second != self._second:
-            left_out, self._second, self._lines = self._lines - LINES_A_SECOND, second, 0
+            left_out, self._second, self._lines = self._lines - MAX_LINES_PER_SECOND, second, 0
             if left_out > 0:
                 _log.warn("{lines} more lines that operators printed are not in this log", lines=left_out)
         self._lines += 1
-        return self._lines <= LINES_A_SECOND
+        return self._lines <= MAX_LINES_PER_SECOND

@@ -13,7 +13,7 @@ from dida.protocols.shortage import Lacking
 from dida.worker.runner.threads import Threads
 from dida.worker.server.execution import Operators
 
-MAX_AGE = 5.0
+MAX_MEASUREMENT_AGE_SECONDS = 5.0
 """The seconds for which a measurement of the memory is reused."""
 TIMEOUT = 1.0
 """The seconds for which a request waits for a new measurement."""
@@ -77,7 +77,7 @@ class Usage:
         }
 
     async def _refresh(self) -> None:
-        if self._now() >= self._measured_at + MAX_AGE:
+        if self._now() >= self._measured_at + MAX_MEASUREMENT_AGE_SECONDS:
             self._measured_at = self._now()
             with suppress(Lacking):  # the last measurement stands
                 await self._thread.run(self._measure, TIMEOUT, TIMEOUT)

@@ -21,12 +21,12 @@ from dida.protocols.wire.logs import ReadWorkLog
 from dida.protocols.wire.messages import Ok, Reply
 from dida.protocols.wire.work_events import WorkEvent, WorkPage
 
-LINGER = 10.0
-LAST_READ = 0.2
+RECORDING_LINGER_SECONDS = 10.0
+FINAL_READ_SECONDS = 0.2
 """How many seconds a drained worker stays alive, so that followers can fetch its last events."""
-MAX_BYTES = 4 * 1024 * 1024
+MAX_BUFFER_BYTES = 4 * 1024 * 1024
 EVENT_BYTES = 200
-"""The fixed overhead that each event counts towards MAX_BYTES, besides its texts."""
+"""The fixed overhead that each event counts towards MAX_BUFFER_BYTES, besides its texts."""
 
 
 class WorkFeed:
@@ -51,7 +51,7 @@ class WorkFeed:
             self._events.append(event)
             self._next += 1
             self._bytes += _size(event)
-            while self._bytes > MAX_BYTES:
+            while self._bytes > MAX_BUFFER_BYTES:
                 self._bytes -= _size(self._events.popleft())
             must_wake, self._must_wake = self._must_wake, False
         if must_wake:
@@ -82,7 +82,7 @@ class WorkFeed:
 
     def await_last_read(self, result: Reply) -> Deferred[Reply]:
         """Return `result` after a short delay in which followers can fetch the last events, if there are any."""
-        return deferLater(self._reactor, LAST_READ, lambda: result) if self._events else succeed(result)
+        return deferLater(self._reactor, FINAL_READ_SECONDS, lambda: result) if self._events else succeed(result)
 
     def stop(self) -> None:
         """Stop recording, and discard the buffered events."""
@@ -101,7 +101,7 @@ class WorkFeed:
     def _on_woken(self, result: Any, woken: Deferred[None]) -> Any:
         self._waiting.remove(woken)
         if not self._waiting:
-            self._expiry = self._reactor.callLater(LINGER, self.stop)
+            self._expiry = self._reactor.callLater(RECORDING_LINGER_SECONDS, self.stop)
         return result
 
     def _cancel_expiry(self) -> None:

@@ -12,7 +12,7 @@ import pytest_twisted
 from twisted.internet.protocol import Factory, Protocol
 
 from dida.base.addresses import Address
-from dida.console.puppetmaster.attaching import ASK_TIME, RunningSystem, who_listens
+from dida.console.puppetmaster.attaching import REQUEST_TIMEOUT_SECONDS, RunningSystem, who_listens
 from dida.console.puppetmaster.checking import check
 from dida.errors import UserError
 from dida.machine.pcs.messages import NodeEntry
@@ -106,7 +106,9 @@ async def running() -> AsyncIterator[Running]:
     await made.close()
 
 
-async def found_from(running: Running, *named: Address, pcs: bool = True, ask_time: float = ASK_TIME) -> RunningSystem:
+async def found_from(
+    running: Running, *named: Address, pcs: bool = True, ask_time: float = REQUEST_TIMEOUT_SECONDS
+) -> RunningSystem:
     found = RunningSystem(the_reactor(), named, [running.pcs.address] if pcs else [], ask_time)
     await found.find()
     return found

@@ -11,7 +11,7 @@ import pytest_twisted
 from dida.base.addresses import StorageAddress
 from dida.client.storage.storage_client import StorageClient
 from dida.console.data_files import Row
-from dida.console.puppetmaster.populate import AT_ONCE, populate
+from dida.console.puppetmaster.populate import MAX_CONCURRENT_WRITES, populate
 from dida.errors import UserError
 from dida.protocols.wire.messages import Error, Reply, Request, Write
 from tests.support.fakes import FakeCluster, the_reactor, until
@@ -85,7 +85,7 @@ async def test_without_storage_it_ends_after_one_deadline(storage_client: Storag
     for node in cluster.nodes:
         node.answer = lambda request: Error("unavailable", ("no quorum",))
     told = await problem_of(storage_client, rows(*[(f"k{n}", "v") for n in range(2000)]))
-    assert len({request.key for node in cluster.nodes for request in node.requests}) <= AT_ONCE
+    assert len({request.key for node in cluster.nodes for request in node.requests}) <= MAX_CONCURRENT_WRITES
     assert told[0] == "2000 of 2000 records were not confirmed by every live replica of their group"
     assert told[1].startswith("data line 1: key k0: ")
     assert told[-1] == "data: nor lines 21-2000"
@@ -116,7 +116,7 @@ async def test_a_crash_right_behind_it_loses_nothing(tmp_path: Path, factor: int
     storage_client = StorageClient(reactor, members, deadline=20.0)
     try:
         storage_client.start()
-        given = rows(*[(f"k{n}", f"value {n}") for n in range(3 * AT_ONCE)])
+        given = rows(*[(f"k{n}", f"value {n}") for n in range(3 * MAX_CONCURRENT_WRITES)])
         await populate(storage_client, "data", given[:-5])
         nodes.nodes[2].pause()
         await populate(storage_client, "data", given[-5:])

@@ -10,7 +10,7 @@ WORKERS = "worker w1 localhost:4001 0\nworker w2 localhost:4002 0\n"
 
 async def play(folder, monkeypatch, slow_nodes):
     """Start two workers that miss their deadline, and return the ids of those that were killed."""
-    monkeypatch.setattr(cluster, "PROGRESS_TIME", 0.1)
+    monkeypatch.setattr(cluster, "PROGRESS_TIMEOUT_SECONDS", 0.1)
     scene = Scene(folder, deadline=1.0)
     scene.table.ready_at_once = False
     scene.pcs_commands.slow_nodes = lambda: slow_nodes(scene.table) if len(scene.table.rows) == 2 else {}

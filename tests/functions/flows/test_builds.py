@@ -279,7 +279,7 @@ def test_a_worker_gets_no_steps_before_it_has_listed_its_operators():
 
 @pytest.mark.parametrize("seed", range(examples(30)))
 def test_every_flow_ends_after_any_order_of_rollouts_outages_and_failovers(seed, monkeypatch):
-    monkeypatch.setattr(builds, "MAX_CHANGED", 2)
+    monkeypatch.setattr(builds, "MAX_FLOWS_CHANGED_PER_SCAN", 2)
     random = Random(seed)
     fleet = Fleet("old-1", "new-1")
     runs = [fleet.start(steps=1) for _ in range(6)]

@@ -83,7 +83,7 @@ def test_an_oversized_history_fails_and_compensates(d, monkeypatch):
         while True:
             await flow.sleep(1)
 
-    monkeypatch.setattr(flows, "MAX_BYTES", 5000)
+    monkeypatch.setattr(flows, "MAX_HISTORY_BYTES", 5000)
     assert "use flow.restart" in reason(d.submit(endless))
     assert log(d) == ["-a"]
 
@@ -146,7 +146,7 @@ def test_results_alone_can_overflow_a_history(d, monkeypatch):
     async def greedy(flow):
         await flow.map(echo, ["x" * 3000] * 5)
 
-    monkeypatch.setattr(flows, "MAX_BYTES", 5000)
+    monkeypatch.setattr(flows, "MAX_HISTORY_BYTES", 5000)
     assert "limit of its history" in reason(d.submit(greedy))
 
 

@@ -112,14 +112,14 @@ def test_a_full_cache_gives_a_freed_place_to_another_flow(process):
 
 
 def test_the_newest_further_flow_goes_for_the_size_of_events(process, monkeypatch):
-    monkeypatch.setattr(limits, "MAX_BYTES", 800)
+    monkeypatch.setattr(limits, "MAX_CACHED_BYTES", 800)
     process.start("abcdefgh")
     assert process.kept == "abgh"
 
 
 def test_a_further_flow_whose_turn_never_comes_expires(process):
     process.start("abc")
-    process.now = limits.EXTRA_SECONDS - 1
+    process.now = limits.EXTRA_FLOW_TTL_SECONDS - 1
     process.start("d")
     process.now += 1
     process.sessions.trim(10)
@@ -133,7 +133,7 @@ def test_a_further_flow_takes_no_turn_of_another_session(process):
 
 
 def test_further_flows_are_the_first_to_go_for_the_size_of_events(process, monkeypatch):
-    monkeypatch.setattr(limits, "MAX_BYTES", 600)
+    monkeypatch.setattr(limits, "MAX_CACHED_BYTES", 600)
     process.start("abc")
     process.start("de", "sleep")
     assert process.kept == "cde"
@@ -141,7 +141,7 @@ def test_further_flows_are_the_first_to_go_for_the_size_of_events(process, monke
 
 @pytest.mark.parametrize("max_bytes", [200, 600, 10_000])
 def test_further_flows_never_displace_recent_ones(process, monkeypatch, max_bytes):
-    monkeypatch.setattr(limits, "MAX_BYTES", max_bytes)
+    monkeypatch.setattr(limits, "MAX_CACHED_BYTES", max_bytes)
     random, without_room = Random(1), Process(has_room=False)
     for _ in range(200):
         run, how = random.choice("abcdefgh"), random.choice(["call", "sleep"])

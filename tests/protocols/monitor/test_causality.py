@@ -83,7 +83,7 @@ def test_a_storage_node_that_a_worker_has_just_learned_of_has_its_id():
 
 
 def test_a_late_monitor_sees_the_end_of_the_oldest_holds(group, monkeypatch):
-    monkeypatch.setattr(holds, "MAX_FOLLOWED", 2)
+    monkeypatch.setattr(holds, "MAX_INSPECTED_PER_QUEUE", 2)
     for key in "abc":
         group.ask("s1", f"write {key} 1 {AFTER}")
     monitor = group.monitor("s2")

@@ -11,7 +11,7 @@ from twisted.internet.defer import Deferred
 
 from dida.errors import FORBIDDEN, Unavailable
 from dida.protocols.monitor.audience import CHECK_INTERVAL, MAX_READERS
-from dida.protocols.monitor.readers import MAX_UNREAD, PATIENCE
+from dida.protocols.monitor.readers import MAX_UNREAD, STALLED_READER_TIMEOUT
 from dida.protocols.wire.messages import Error, Read
 from tests.support.monitored import Group
 
@@ -59,7 +59,7 @@ def test_an_unknown_topic_is_refused_with_the_list(group):
 def test_a_half_closed_reader_stays_until_its_place_is_needed(group):
     first = group.monitor("s1")
     first.server.readConnectionLost()
-    group.network.run(2 * PATIENCE)
+    group.network.run(2 * STALLED_READER_TIMEOUT)
     read(group)
     assert first.take() == READ
 
@@ -83,7 +83,7 @@ def test_a_reader_that_falls_behind_is_told_how_much_it_has_missed(group):
 def test_a_reader_that_reads_nothing_for_a_minute_is_disconnected(group):
     monitor = group.monitor("s1")
     monitor.server.pauseProducing()
-    group.network.run(PATIENCE - 5)
+    group.network.run(STALLED_READER_TIMEOUT - 5)
     assert monitor.is_open
     group.network.run(10)
     assert not monitor.is_open
@@ -110,7 +110,7 @@ def test_a_poll_ends_empty_at_its_deadline_and_a_poller_that_stops_is_dropped(gr
     poller.ask('#1 monitor {"deadline":5}')
     group.network.run(6)
     assert [events_of(line) for line in poller.take()] == [{"events": [], "skipped": 0}]
-    group.network.run(PATIENCE + 2)
+    group.network.run(STALLED_READER_TIMEOUT + 2)
     assert not poller.is_open
 
 

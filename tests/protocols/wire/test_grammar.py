@@ -290,7 +290,7 @@ def test_characters_that_were_taken_back(typed: str, meant: str) -> None:
 
 def test_only_what_may_have_been_typed_is_taken_back() -> None:
     """Characters are taken back in lines as long as a terminal's; a longer line was not typed, and is refused."""
-    half = grammar.MAX_TYPED // 2 - 4
+    half = grammar.MAX_TYPED_LINE_BYTES // 2 - 4
     assert grammar.decode(b"x" * half + b"\x7f" * half + b"ping", STORAGE) == (None, messages.Ping())
     with pytest.raises(BadRequest):
         grammar.decode(b"x" * 500_000 + b"\x7f" * 500_000 + b"ping", STORAGE)

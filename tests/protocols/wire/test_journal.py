@@ -207,12 +207,12 @@ def test_long_values(monkeypatch: pytest.MonkeyPatch) -> None:
     (entry,) = decoded(storage.write(history, "b", "y").entries)
     assert entry[:5] == ("r", 1, "a", "3.1", None)
     assert len(str(entry)) < 60
-    monkeypatch.setattr(journal_module, "MAX_VALUES", history.bytes)
+    monkeypatch.setattr(journal_module, "MAX_BYTES_WITH_VALUES", history.bytes)
     storage.read(history, "c", "short" * 10)
     assert history.kept[-1].entry[4] is not None
     storage.read(history, "d", "short")
     assert history.kept[-1].entry[4] is None
-    monkeypatch.setattr(journal_module, "MAX_JOURNAL", history.bytes - 1)
+    monkeypatch.setattr(journal_module, "MAX_JOURNAL_BYTES", history.bytes - 1)
     storage.read(history, "e", "short")
     storage.write(history, "b", "z")
     with pytest.raises(Hole):

@@ -7,7 +7,7 @@ import pytest
 from dida.base.addresses import Address, NodeAddress, StorageAddress
 from dida.errors import BadRequest
 from dida.protocols.wire.messages import SchedulerAt
-from dida.protocols.wire.whole import MAX_SCHEDULERS, REMEMBERED, Schedulers, whole
+from dida.protocols.wire.whole import MAX_SCHEDULERS, SCHEDULER_EXPIRY_SECONDS, Schedulers, whole
 from tests.support.simnet import Hand
 
 
@@ -34,7 +34,7 @@ def test_schedulers_that_fall_silent_are_forgotten() -> None:
     known.note(scheduler(2), 20.0)
     known.note(scheduler(1), 21.0)
     assert known.living(21.0) == [scheduler(2), scheduler(1)]
-    assert known.living(20.0 + REMEMBERED + 0.5) == [scheduler(1)]
+    assert known.living(20.0 + SCHEDULER_EXPIRY_SECONDS + 0.5) == [scheduler(1)]
     assert known.living(1000.0) == []
     for number in range(100):
         known.note(scheduler(number), 1000.0)

@@ -78,7 +78,7 @@ def test_retried_and_deleted_runs_no_longer_count(archive):
 
 
 def test_the_entries_of_earlier_releases_get_the_same_causes(archive, monkeypatch):
-    monkeypatch.setattr(failures, "AT_ONCE", 2)
+    monkeypatch.setattr(failures, "MAX_CLASSIFIED_PER_CALL", 2)
     archive.open().executescript("DROP TRIGGER failure_added; DROP TRIGGER failure_removed; DROP TABLE failures")
     archive.put([without_cause(each) for each in FAILURES[:3]])
     archive.close()
@@ -139,7 +139,7 @@ def test_a_sensitive_error_that_was_archived_in_full_is_hidden(archive, is_sensi
 
 
 def test_only_the_newest_runs_of_a_cause_are_read_for_their_workers(archive, monkeypatch):
-    monkeypatch.setattr(failures, "NEWEST_RUNS", 2)
+    monkeypatch.setattr(failures, "MAX_EXAMINED_RUNS", 2)
     archive.put(FAILURES)
     cause = archive.causes(search(), [])["failures"][0]["cause"]
     outcome = json.loads(FAILURES[-1].detail)["outcome"]

@@ -12,7 +12,7 @@ from dida.protocols.wire.durable import Tree
 from dida.protocols.wire.history import DELETED, Entry
 from dida.protocols.wire.records import Assignment, Step
 from dida.protocols.wire.runs import ListRuns, Result
-from dida.scheduler.archive.history import NEWEST, Archive
+from dida.scheduler.archive.history import SPARED_SUCCESSES, Archive
 from dida.scheduler.runs import archived
 from dida.scheduler.runs.run_view import RunView
 from dida.supervisor.backup import history_backup
@@ -95,14 +95,14 @@ def test_a_full_archive_drops_failures_last(archive):
         it.put([replace(order(n, NOW + n), ending=2 * (n < 100)) for n in range(at, at + 100)])
         it.trim(NOW)
     assert len(found(it, state="failed")) == 100
-    assert NEWEST <= len(found(it, state="done")) < 1000
+    assert SPARED_SUCCESSES <= len(found(it, state="done")) < 1000
     it.close()
     assert it.path.stat().st_size < 1.5 * 2**19
 
 
 def test_a_lower_limit_is_reached_without_much_free_space(archive, monkeypatch):
     """The limit is often lowered because the disk is nearly full, so the log must not hold all that is dropped."""
-    monkeypatch.setattr("dida.scheduler.archive.history.AT_ONCE", 20)
+    monkeypatch.setattr("dida.scheduler.archive.history.MAX_EXPIRED_PER_TRIM", 20)
     (it := archive(2**18)).put([order(n, NOW + n) for n in range(3500)])
     it.close()
     (pages,) = it.open().execute("PRAGMA wal_autocheckpoint").fetchone()
@@ -117,7 +117,7 @@ def test_a_cut_output_is_shown_but_never_returned_as_the_result(archive):
     run = RunView("r1-a", NOW, "done", "done", "x\0" * 9000, [Assignment("a", 0, "w1", "", 0)] * 900, [step] * 90)
     (it := archive()).put([archived.entry_of(run, 0, NOW, keyed=False)])
     entry = it.get("r1-a")
-    assert len(entry.detail.encode()) <= archived.MAX_ENTRY
+    assert len(entry.detail.encode()) <= archived.MAX_DETAIL_BYTES
     assert found(it, record="k\0") == ["r1-a"]
     assert len(archived.listed(entry, "k\0")["wrote"]) == 90
     with pytest.raises(NoSuchRun) as caught:
@@ -137,7 +137,7 @@ def test_a_large_tree_costs_neither_the_output_nor_the_failed_calls():
     step = Step("a", "w1", "o" * 3000, 1.0, NOW)
     run = RunView("r1-a", NOW, "done", "done", "i" * 3000, [Assignment("a", 0, "w1", "", 0)], [step])
     entry = archived.entry_of(run, 0, NOW, False, {"children": calls})
-    assert len(entry.detail.encode()) <= archived.MAX_ENTRY
+    assert len(entry.detail.encode()) <= archived.MAX_DETAIL_BYTES
     reply = archived.answer(entry, Result("r1-a"), NOW)
     assert (reply.words[1], reply.object["input"]) == ("o" * 3000, "i" * 3000)
     assert len(archived.answer(entry, Tree("r1-a", limit=1000, phase="failed"), NOW).object["children"]) == 100

@@ -28,7 +28,7 @@ def test_the_newest_state_of_each_run(table: RunTable) -> None:
 
 def test_old_runs_make_room(table: RunTable, monkeypatch: pytest.MonkeyPatch) -> None:
     """Of the oldest that have ended the ids stay for a while; one that goes on stays whole."""
-    monkeypatch.setattr(run_table, "MAX_NAMES", 50)
+    monkeypatch.setattr(run_table, "MAX_ID_ONLY_ROWS", 50)
     for number in range(100):
         table.save([Row(f"r{number}", number != 5, "x")])
     rows = {row.id: row for row in table.load()}
@@ -54,7 +54,7 @@ def test_a_full_disk(table: RunTable) -> None:
 
 def test_somebody_writes_to_it(table: RunTable, monkeypatch: pytest.MonkeyPatch) -> None:
     """A transaction by hand holds saves up, and spoils none."""
-    monkeypatch.setattr(run_table, "WAIT", 0.01)
+    monkeypatch.setattr(run_table, "LOCK_TIMEOUT_SECONDS", 0.01)
     table.save([Row("r1", False, "a")])
     table._disconnect()
     with sqlite3.connect(table.path) as other:

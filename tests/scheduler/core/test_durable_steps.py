@@ -18,7 +18,7 @@ from dida.scheduler.core.effects import (
     RunEnded,
     TellWorkers,
 )
-from dida.scheduler.ledger.leading.leadership import HEARTBEAT, POLL, TAKEOVER
+from dida.scheduler.ledger.leading.leadership import HEARTBEAT, POLL_SECONDS, TAKEOVER
 from dida.scheduler.ledger.life import cancellation
 from dida.scheduler.ledger.store.effects import Release
 from tests.support.leaders import LeadingScheduler, failure_of
@@ -191,7 +191,7 @@ def test_a_fence_that_is_refused_is_repeated_above_the_epoch_that_the_storage_na
     leader.result_of(FenceRun(request.meta.run, later, 1.0))
     refusal = write(leader, request)
     leader.answer(leader.to_storage[0], DidaError(refusal.code, object=refusal.object))
-    leader.tick(POLL)
+    leader.tick(POLL_SECONDS)
     assert leader.to_storage[0].epoch > later
 
 

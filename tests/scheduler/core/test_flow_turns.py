@@ -12,7 +12,7 @@ from dida.protocols.wire.live import ReadStream, Upgrade
 from dida.protocols.wire.messages import Error, No
 from dida.protocols.wire.runs import Cancel
 from dida.scheduler.core.effects import FenceRun
-from dida.scheduler.ledger.replay.turns import DEADLINE, MAX_LOSSES
+from dida.scheduler.ledger.replay.turns import MAX_LOSSES, TURN_DEADLINE_SECONDS
 from dida.scheduler.ledger.steps.step_times import StepTimes
 from tests.support.leaders import LeadingScheduler
 from tests.support.specs import offer
@@ -179,7 +179,7 @@ def test_a_paused_flow_gets_its_turn_when_it_is_resumed_or_the_pause_expires(lea
     assert len(leader.asked(Turn)) == 1
     if is_resumed:
         leader.ledger.turns.resume(job)
-    leader.tick(0 if is_resumed else DEADLINE)
+    leader.tick(0 if is_resumed else TURN_DEADLINE_SECONDS)
     assert len(leader.asked(Turn)) == 2
 
 

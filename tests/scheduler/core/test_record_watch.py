@@ -7,8 +7,8 @@ from dida.base.versions import Version
 from dida.errors import Unavailable
 from dida.protocols.wire.chains import Execute
 from dida.scheduler.core.effects import ReadVersion, WatchRecords
-from dida.scheduler.core.record_watch import READERS
-from dida.scheduler.ledger.leading.leadership import POLL
+from dida.scheduler.core.record_watch import MAX_CONCURRENT_READS
+from dida.scheduler.ledger.leading.leadership import POLL_SECONDS
 from tests.support.leaders import LeadingScheduler, failure_of
 
 AFTER = {"1:a": 1}
@@ -34,7 +34,7 @@ class Watching(LeadingScheduler):
 
     def feed(self, result):
         self.tasks.resume(self.performed(WatchRecords)[-1], result)
-        self.tick(2 * POLL)
+        self.tick(2 * POLL_SECONDS)
         self.read()
 
 
@@ -76,7 +76,7 @@ def test_a_change_outside_the_prefix_of_the_watch_wakes_its_step(leader):
 def test_a_read_that_fails_is_repeated(leader):
     job = leader.wait_for("key")
     leader.tasks.resume(leader.performed(ReadVersion)[0], Unavailable("it is down"))
-    leader.tick(POLL)
+    leader.tick(POLL_SECONDS)
     _, again = leader.performed(ReadVersion)
     leader.tasks.resume(again, Version(1, 1))
     leader.settle()
@@ -84,7 +84,7 @@ def test_a_read_that_fails_is_repeated(leader):
 
 
 def test_the_watch_and_its_readers_start_again_for_each_new_wait(leader):
-    for number in range(READERS + 1):
+    for number in range(MAX_CONCURRENT_READS + 1):
         job = leader.wait_for(key := f"key{number}")
         leader.read()
         leader.versions[key] = Version(1, 1)

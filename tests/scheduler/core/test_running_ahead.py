@@ -122,7 +122,7 @@ def test_the_second_attempt_at_a_batch_is_not_taken_for_the_first_when_its_reply
     leader.result_of(second)
     leader.answer(second, UnknownOutcome("no reply"))
     leader.release()
-    leader.tick(leadership.POLL)
+    leader.tick(leadership.POLL_SECONDS)
     assert (calls_of(leader, job), leader.asked(Execute)) == ([], [])
 
 

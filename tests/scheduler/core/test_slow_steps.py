@@ -6,7 +6,7 @@ from dida.errors import TIMED_OUT, UNAVAILABLE, DidaError, Unavailable
 from dida.protocols.wire.chains import HOP_TIMEOUT, Adopt, Execute
 from dida.protocols.wire.messages import Error, Ok
 from dida.scheduler.core.effects import AskLedger, FenceRun, Introduce
-from dida.scheduler.ledger.queueing.rates import MAX_PAUSE, Starts
+from dida.scheduler.ledger.queueing.rates import MAX_FAILOVER_PAUSE_SECONDS, Starts
 from tests.support.leaders import LeadingScheduler
 
 
@@ -174,4 +174,4 @@ def test_a_stall_does_not_hold_back_a_rate_for_as_long_again():
     starts = Starts(0.0)
     starts.set("a", 100.0)  # noted after a stall from 5 to 100, before the stalled commit has ended
     starts.postpone(5.0, 95.0)
-    assert 100.0 <= starts.last("a") <= 100.0 + MAX_PAUSE
+    assert 100.0 <= starts.last("a") <= 100.0 + MAX_FAILOVER_PAUSE_SECONDS

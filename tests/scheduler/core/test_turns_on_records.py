@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from dida.base.conflicts import OUTDATED
 from dida.protocols.wire.chains import Execute, Holding, Postponement
 from dida.protocols.wire.durable import ChangeQueue
-from dida.scheduler.ledger.steps.record_lines import TURN_MARGIN
+from dida.scheduler.ledger.steps.record_lines import TURN_MARGIN_SECONDS
 from tests.scheduler.core.test_running_ahead import run_ahead
 from tests.scheduler.core.test_slow_steps import executions, wait
 from tests.support.leaders import LeadingScheduler, failure_of
@@ -105,4 +105,4 @@ def test_the_time_with_a_lost_worker_does_not_lengthen_a_turn(leader):
     request = leader.reply(executions(leader)[-1])
     leader.tick(3)
     leader.report(replace(failure_of(request), awaited={"key": OUTDATED}, epoch=request.epoch))
-    assert executions(leader)[-1].request.parent.turn_seconds == pytest.approx(TURN_MARGIN + 2 * 3, abs=0.5)
+    assert executions(leader)[-1].request.parent.turn_seconds == pytest.approx(TURN_MARGIN_SECONDS + 2 * 3, abs=0.5)

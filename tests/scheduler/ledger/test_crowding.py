@@ -42,22 +42,22 @@ def test_successes_go_first_and_their_keys_hold(it):
 
 
 def test_no_more_goes_until_the_storage_could_say_that_it_was_enough(it, monkeypatch):
-    monkeypatch.setattr(retention, "AT_ONCE", 3)
+    monkeypatch.setattr(retention, "MAX_DELETIONS_PER_TICK", 3)
     it.advance(CROWDED_AGE)
-    it.advance(crowding.INTERVAL / 2)
+    it.advance(crowding.DELETION_INTERVAL_SECONDS / 2)
     it.ledger.storage = {}
-    it.advance(crowding.INTERVAL)
+    it.advance(crowding.DELETION_INTERVAL_SECONDS)
     assert kept(it, it.successes) == it.successes[3:]
 
 
 def test_failures_go_last_and_oldest_first_if_they_fill_the_storage(it, monkeypatch):
     monkeypatch.setattr(crowding, "FAILURES_AT_ONCE", 3)
     it.advance(CROWDED_AGE)
-    it.advance(crowding.INTERVAL)
+    it.advance(crowding.DELETION_INTERVAL_SECONDS)
     assert kept(it, it.failures) == it.failures[3:]
     assert "8 successful and 3 failed runs" in it.warnings[-1]
     it.ledger.storage = {}
-    it.advance(crowding.REPORTED_FOR - 1)
+    it.advance(crowding.DROP_REPORT_SECONDS - 1)
     assert reports(it) == it.warnings[-1:]
     it.advance(1)
     assert not reports(it)

@@ -8,7 +8,7 @@ import pytest
 
 from dida.client.deploying.deployments import bundle_of
 from dida.errors import BadRequest, Unavailable
-from dida.protocols.wire.bundles import MAX_UNPACKED, unpack, version_of
+from dida.protocols.wire.bundles import MAX_UNPACKED_BYTES, unpack, version_of
 from dida.protocols.wire.deployments import MAX_BUNDLE, Deploy, Manifest
 from dida.protocols.wire.runs import Run
 from dida.scheduler.ledger.declared.deployments import MAX_HISTORY, UPLOAD_TIMEOUT
@@ -48,9 +48,9 @@ def test_a_bundle_stays_in_its_directory(name):
 
 
 def test_oversized_and_corrupt_bundles_are_refused(tmp_path, monkeypatch):
-    packed, unpacked = MAX_BUNDLE // 10, MAX_UNPACKED // 10
+    packed, unpacked = MAX_BUNDLE // 10, MAX_UNPACKED_BYTES // 10
     monkeypatch.setattr("dida.protocols.wire.bundles.MAX_BUNDLE", packed)
-    monkeypatch.setattr("dida.protocols.wire.bundles.MAX_UNPACKED", unpacked)
+    monkeypatch.setattr("dida.protocols.wire.bundles.MAX_UNPACKED_BYTES", unpacked)
     (tmp_path / "model").write_bytes(os.urandom(packed))
     with pytest.raises(BadRequest, match=r"too large.*model"):
         bundle_of(tmp_path)

@@ -4,11 +4,11 @@ import pytest
 
 from dida.protocols.wire.durable import ChangeQueue
 from dida.protocols.wire.runs import Run
-from dida.scheduler.ledger.leading.leadership import POLL, TAKEOVER
+from dida.scheduler.ledger.leading.leadership import POLL_SECONDS, TAKEOVER
 from dida.scheduler.ledger.store.table import LEADER
 from tests.scheduler.ledger.test_leadership import Scheduler, elected
 
-SOON = 2 * POLL
+SOON = 2 * POLL_SECONDS
 
 
 def ping(standby, *refusals):
@@ -61,7 +61,7 @@ def test_a_rate_pauses_after_the_lease_since_the_last_leader_may_have_used_it_un
     (job,) = standby.ledger.jobs.all.values()
 
     while not standby.is_sole_leader:
-        storage.run(POLL, standby)
+        storage.run(POLL_SECONDS, standby)
     storage.run(1.5, standby)
     assert job.phase == "queued"
     storage.run(1, standby)

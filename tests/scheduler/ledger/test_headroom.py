@@ -3,7 +3,7 @@
 import pytest
 
 from dida.errors import Unavailable
-from dida.scheduler.ledger.queueing.capacity import RETRIES_WITHIN, Capacity
+from dida.scheduler.ledger.queueing.capacity import REFUSAL_EXPIRY_SECONDS, Capacity
 from tests.support.ledgers import StoredLedger
 
 
@@ -26,5 +26,5 @@ def test_a_task_that_has_given_up_sending_is_no_longer_named():
     with pytest.raises(Unavailable):
         capacity.check(110_000, False, sender)
     assert sender in capacity.problems()[0]
-    it.advance(RETRIES_WITHIN + 1)
+    it.advance(REFUSAL_EXPIRY_SECONDS + 1)
     assert capacity.problems() == []

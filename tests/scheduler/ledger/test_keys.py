@@ -149,7 +149,7 @@ def test_the_keys_of_outbox_rows_expire_one_by_one_once_their_run_is_gone(it):
 def test_a_batch_deletes_a_bounded_number_of_keys(it, monkeypatch):
     for key in "abc":
         succeed(it, id=key)
-    monkeypatch.setattr(retention, "AT_ONCE", 2)
+    monkeypatch.setattr(retention, "MAX_DELETIONS_PER_TICK", 2)
     for left in (1, 0):
         it.advance(KEY_AGE)
         assert len(it.records) == left

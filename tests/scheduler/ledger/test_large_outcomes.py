@@ -56,13 +56,13 @@ def test_among_young_outcomes_the_oldest_large_ones_go_first_and_the_status_says
     assert kept(it, [small, medium, *large]) == [True, True, False, False, True, True, True, True]
     (note,) = it.jobs.retention.large.notes()
     assert note.startswith("2 results were dropped")
-    it.advance(large_outcomes.REPORTED_FOR)
+    it.advance(large_outcomes.DROP_REPORT_SECONDS)
     assert not it.jobs.retention.large.notes()
 
 
 def test_old_outcomes_go_first_whatever_their_size_and_in_silence(it):
     old = [ended(it, 10), *(ended(it) for _ in range(5))]
-    it.advance(large_outcomes.YOUNG)
+    it.advance(large_outcomes.RECENT_OUTCOME_SECONDS)
     assert kept(it, [*old, ended(it)]) == [False, False, True, True, True, True, True]
     assert not it.jobs.retention.large.notes()
 
@@ -134,7 +134,7 @@ def test_a_fresh_success_neither_moves_nor_displaces_the_failure_that_would_be_d
     failures = [failed(it) for _ in range(5)]
     successes = [ended(it, 5_000) for _ in range(8)]
     it.jobs.unsaved.clear()
-    assert overflow._due(it.ledger) == []
+    assert overflow._next_batch(it.ledger) == []
     assert kept(it, [*failures, *successes]) == [True] * 13
     assert kept(it, [*failures, failed(it)]) == [False] + [True] * 5
 
@@ -142,7 +142,7 @@ def test_a_fresh_success_neither_moves_nor_displaces_the_failure_that_would_be_d
 def test_while_moving_lags_unmoved_results_go_before_moved_ones(it):
     it.environment.overflow = lambda: 100 * SIZE
     move(it, moved := ended(it))
-    it.advance(large_outcomes.YOUNG)
+    it.advance(large_outcomes.RECENT_OUTCOME_SECONDS)
     assert kept(it, [moved, *(ended(it) for _ in range(8))]) == [True, False] + [True] * 7
 
 
@@ -320,7 +320,7 @@ def test_a_nearly_full_disk_is_reported_and_a_lower_limit_frees_it(it, mover, mo
     assert "take 3 MiB" in note
     assert "overflow-size" in note
 
-    it.advance(large_outcomes.YOUNG)
+    it.advance(large_outcomes.RECENT_OUTCOME_SECONDS)
     mover.restart(limit=0)
     mover.idle()
     assert mover.stored < SIZE

@@ -12,7 +12,7 @@ from dida.protocols.wire.durable import ChangeQueue
 from dida.protocols.wire.messages import LedgerCommit, LedgerList, LedgerRead, No, Ok, Request
 from dida.protocols.wire.runs import Run
 from dida.scheduler.ledger.leading import leadership
-from dida.scheduler.ledger.leading.leadership import MAX_BYTES, POLL, TAKEOVER, Leadership, Sleep, _fits
+from dida.scheduler.ledger.leading.leadership import MAX_BYTES, POLL_SECONDS, TAKEOVER, Leadership, Sleep, _fits
 from dida.scheduler.ledger.store import table
 from dida.scheduler.ledger.store.effects import LedgerEnvironment
 from dida.scheduler.ledger.store.table import LEADER, STAGED
@@ -94,7 +94,7 @@ def test_a_paused_leader_is_replaced_and_acknowledges_nothing_more():
     storage.run(TAKEOVER - 1, standby)
     assert standby.ledger is None
     assert not leader.certain
-    storage.run(1 + 2 * POLL, standby)
+    storage.run(1 + 2 * POLL_SECONDS, standby)
     assert standby.ledger.term > leader.ledger.term
     leader.submit("after")
     storage.run(60, leader, standby)
@@ -132,7 +132,7 @@ def test_a_restarted_leader_does_not_wait():
 @pytest.mark.parametrize("recovery", range(8))
 def test_an_oversized_batch_is_all_or_nothing(recovery, monkeypatch):
     """The leader crashes after any commit, and so does its successor."""
-    monkeypatch.setattr(table, "PART", 200)
+    monkeypatch.setattr(table, "MAX_RECORD_CHARACTERS", 200)
     monkeypatch.setattr(leadership, "MAX_KEYS", 3)
     batch, outcomes = [f'{number}"' * 40 for number in range(4)], []
     for commits in count():
@@ -272,7 +272,7 @@ def test_a_leader_whose_commits_are_all_slow_stays_certain():
 
 
 def test_no_commit_exceeds_the_size_of_a_line(monkeypatch):
-    monkeypatch.setattr(table, "PART", 200)
+    monkeypatch.setattr(table, "MAX_RECORD_CHARACTERS", 200)
     monkeypatch.setattr(leadership, "MAX_BYTES", 1000)
     storage, leader, _ = elected()
     answer, sizes = storage.answer, []

@@ -100,7 +100,7 @@ def test_a_failed_once_examines_only_its_own_items(monkeypatch, fails_over):
 
 
 def test_all_records_of_once_are_bounded_and_a_call_is_refused_before_it_is_made(monkeypatch):
-    monkeypatch.setattr(attempts, "MAX_TOTAL_BYTES", 10_000)
+    monkeypatch.setattr(attempts, "MAX_ONCE_BYTES_TOTAL", 10_000)
     ledger = StoredLedger()
     first, second, third = (started(ledger) for _ in range(3))
     assert ledger.jobs.attempts.once(Once(run=second.child, name="a"), True) == (True, None)

@@ -46,10 +46,10 @@ def slow_down(monkeypatch, owner, name, storage, standby, seconds):
 
 
 @pytest.mark.parametrize(("owner", "name"), [(Table, "_load_row"), (Jobs, "activate")])
-@pytest.mark.parametrize("part", [table.PART, 20])
+@pytest.mark.parametrize("part", [table.MAX_RECORD_CHARACTERS, 20])
 def test_a_slow_leader_is_not_deposed_while_it_decodes_or_indexes(monkeypatch, owner, name, part):
-    monkeypatch.setattr(slices, "SLICE", 2)
-    monkeypatch.setattr(table, "PART", part)
+    monkeypatch.setattr(slices, "ROWS_PER_SLICE", 2)
+    monkeypatch.setattr(table, "MAX_RECORD_CHARACTERS", part)
     storage, heir, standby = with_backlog()
     slow_down(monkeypatch, owner, name, storage, standby, 0.5)
     storage.run(60, heir, standby, commits=1)
@@ -72,9 +72,9 @@ def test_a_leader_whose_loading_stalls_is_replaced_in_the_usual_time():
 
 
 def test_connections_are_served_between_slices_and_the_progress_rises(monkeypatch):
-    monkeypatch.setattr(slices, "SLICE", 2)
+    monkeypatch.setattr(slices, "ROWS_PER_SLICE", 2)
     storage, heir, standby = with_backlog()
-    slow_down(monkeypatch, Jobs, "activate", storage, standby, leadership.MAX_PAUSELESS)
+    slow_down(monkeypatch, Jobs, "activate", storage, standby, leadership.MAX_INDEXING_SLICE_SECONDS)
     given, seen = None, []
     while heir.ledger is None:
         step = heir.work.send(given)
@@ -96,7 +96,7 @@ def test_each_page_is_decoded_before_the_next_is_read(monkeypatch):
 
 @pytest.mark.parametrize("order", [sorted, lambda keys: sorted(keys, reverse=True)])
 def test_a_long_row_is_whole_on_whichever_pages_its_parts_are(monkeypatch, order):
-    monkeypatch.setattr(table, "PART", 20)
+    monkeypatch.setattr(table, "MAX_RECORD_CHARACTERS", 20)
     written, loaded = Table({}), Table({})
     inputs = {f"r{length}": "x" * length for length in range(21)}
     for id, input in inputs.items():
@@ -121,7 +121,7 @@ def test_the_staging_records_of_a_batch_that_was_never_committed_are_deleted():
 
 @pytest.mark.parametrize("count", [0, 1, 7, 20])
 def test_sorting_in_slices_is_stable(monkeypatch, count):
-    monkeypatch.setattr(slices, "SORT_SLICE", 3)
+    monkeypatch.setattr(slices, "ROWS_PER_SORT_SLICE", 3)
     items, found = [(number * 7 % 4, -number) for number in range(count)], []
 
     def sort():
@@ -149,7 +149,7 @@ def frozen(monkeypatch):
 @pytest.mark.parametrize("next_term", [None, 2])
 def test_loaded_rows_are_hidden_from_the_collector_until_their_term_is_over(next_term, frozen):
     state, rows = Leadership("a:1", "", Scheduler(Store(), "a:1")._environment), heap.LedgerHeap()
-    state.leader, state.loading, state.ledger = Leader("a:1", "", 1, ()), Loading(heap.MANY_ROWS - 1), Cycle()
+    state.leader, state.loading, state.ledger = Leader("a:1", "", 1, ()), Loading(heap.MIN_ROWS_TO_FREEZE - 1), Cycle()
     ledger = weakref.ref(state.ledger)
     rows.tick(state)
     assert not frozen

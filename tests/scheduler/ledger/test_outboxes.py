@@ -4,7 +4,12 @@ import pytest
 
 from dida.protocols.wire.outbox import Backlog, ReportOutbox
 from dida.scheduler.ledger.declared import identity
-from dida.scheduler.ledger.declared.outboxes import FORGET_AFTER, REPORT_LIFETIME, SILENT_AFTER, Outboxes
+from dida.scheduler.ledger.declared.outboxes import (
+    OUTBOX_EXPIRY_SECONDS,
+    RELAY_TIMEOUT_SECONDS,
+    REPORT_LIFETIME,
+    Outboxes,
+)
 from dida.scheduler.ledger.store.rows import KnownOutbox
 from dida.scheduler.ledger.store.table import Table
 
@@ -72,11 +77,11 @@ def test_a_new_leader_misses_the_relays_until_workers_have_long_run_without_them
     Outboxes(table, 0).on_report(IDLE, 0)
     table = reloaded(table)
     outboxes = Outboxes(table, 0)
-    assert "no worker is relaying" in outboxes.problems(SILENT_AFTER)[0]
-    outboxes.tick(FORGET_AFTER, has_workers=False)
-    assert outboxes.problems(FORGET_AFTER)
-    outboxes.tick(2 * FORGET_AFTER, has_workers=True)
-    assert not outboxes.problems(2 * FORGET_AFTER)
+    assert "no worker is relaying" in outboxes.problems(RELAY_TIMEOUT_SECONDS)[0]
+    outboxes.tick(OUTBOX_EXPIRY_SECONDS, has_workers=False)
+    assert outboxes.problems(OUTBOX_EXPIRY_SECONDS)
+    outboxes.tick(2 * OUTBOX_EXPIRY_SECONDS, has_workers=True)
+    assert not outboxes.problems(2 * OUTBOX_EXPIRY_SECONDS)
     assert not table[KnownOutbox]
 
 

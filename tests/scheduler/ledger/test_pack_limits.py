@@ -115,6 +115,6 @@ def test_dropping_a_pack_of_expired_results_is_no_loss_to_report(it, monkeypatch
         it.ledger.results.put(PutResult(key, "v", ttl=1.0), it.wall, False)
     it.advance()
     it.now, it.wall = it.now + 2, it.wall + 2
-    monkeypatch.setattr(results, "BUDGET", packs.PACK_BYTES)
+    monkeypatch.setattr(results, "BUDGET_BYTES", packs.PACK_OVERHEAD_BYTES)
     it.ledger.results.put(PutResult("new", "v"), it.wall, False)
     assert (it.ledger.table[Pack], it.ledger.results.problems()) == ({}, [])

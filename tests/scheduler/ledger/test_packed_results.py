@@ -79,7 +79,7 @@ def test_the_kinds_of_packs_and_the_members_of_their_items_never_change(it):
         {"finality": "interim"},
         {"group": "open"},
         {"value": f"{PREFIX}{'0' * 64}"},
-        {"value": "x" * (results.MAX_PACKED + 1)},
+        {"value": "x" * (results.MAX_PACKED_VALUE_CHARS + 1)},
         {"key": ""},
     ],
 )
@@ -114,8 +114,8 @@ def test_an_upgrade_packs_what_has_gathered_in_bounded_batches():
 
 def test_large_values_make_smaller_packs():
     it = Stored(pack_rows=100, loose_rows=0)
-    it.fill(100, value="x" * results.MAX_PACKED)
-    assert len(it.packed) * results.MAX_PACKED == packs.MAX_BYTES
+    it.fill(100, value="x" * results.MAX_PACKED_VALUE_CHARS)
+    assert len(it.packed) * results.MAX_PACKED_VALUE_CHARS == packs.MAX_BYTES
 
 
 @pytest.mark.parametrize("value", [None, "new"])
@@ -185,9 +185,9 @@ def test_a_pack_goes_with_its_last_result():
 
 def test_a_result_that_never_expires_does_not_keep_expired_ones(it):
     it.put("short", ttl=1.0)
-    it.put("longer", ttl=results.LINGER)
+    it.put("longer", ttl=results.EXPIRED_IN_PACK_SECONDS)
     it.fill(3)
-    it.advance(results.LINGER)
+    it.advance(results.EXPIRED_IN_PACK_SECONDS)
     assert it.packed == ["k0", "longer", "short"]
     it.advance(1.0)
     assert it.packed == ["k0"]
@@ -200,7 +200,7 @@ def test_expiry_and_deletions_share_the_rewrites_of_a_batch(it, monkeypatch):
     assert not it.ledger.results.must_wait(PutResult("k2"))
     it.put("k2", None)
     assert [it.ledger.results.must_wait(PutResult(key)) for key in ("k3", "k6", "new")] == [True, False, False]
-    it.advance(results.LINGER + 1)
+    it.advance(results.EXPIRED_IN_PACK_SECONDS + 1)
     assert "short" in it.packed
     it.advance()
     assert "short" not in it.packed
@@ -211,10 +211,10 @@ def noise(rng, size=100):
 
 
 def test_the_oldest_results_go_first_whether_packed_or_not(it, monkeypatch):
-    monkeypatch.setattr(results, "BUDGET", 20_000)
+    monkeypatch.setattr(results, "BUDGET_BYTES", 20_000)
     rng, keys = Random(0), ["large", *(f"f{number}" for number in range(5)), *(f"s{number}" for number in range(99))]
     it.put("interim", finality="interim")
-    it.put("large", "x" * (results.MAX_PACKED + 1))
+    it.put("large", "x" * (results.MAX_PACKED_VALUE_CHARS + 1))
     for count, key in enumerate(keys[1:], 2):
         it.put(key, noise(rng), finality="sealed" if key[0] == "s" else "finished")
         it.advance()
@@ -227,30 +227,30 @@ def test_the_oldest_results_go_first_whether_packed_or_not(it, monkeypatch):
 
 
 def test_interim_results_go_last_and_an_open_group_never(it, monkeypatch):
-    monkeypatch.setattr(results, "BUDGET", 3 * (results.ROW_BYTES + 1))
+    monkeypatch.setattr(results, "BUDGET_BYTES", 3 * (results.ROW_BYTES + 1))
     it.put("member", group="g")
     for key, finality in (("a", "interim"), ("b", "finished"), ("c", "interim")):
         it.put(key, finality=finality)
     assert [*it.read(*"abc")] == [*"ac"]
-    it.put("d", "x" * results.BUDGET)
+    it.put("d", "x" * results.BUDGET_BYTES)
     assert [*it.read("member", *"abcd")] == ["member", "d"]
 
 
 def test_the_newest_results_keep_their_share_beside_a_large_open_group(it, monkeypatch):
     size = results.ROW_BYTES + 1
-    monkeypatch.setattr(results, "BUDGET", int(2 * size / results.ALWAYS_KEPT))
-    it.put("member", "x" * (results.BUDGET - results.ROW_BYTES), group="g")
+    monkeypatch.setattr(results, "BUDGET_BYTES", int(2 * size / results.NEWEST_RESULTS_SHARE))
+    it.put("member", "x" * (results.BUDGET_BYTES - results.ROW_BYTES), group="g")
     for key in "abc":
         it.put(key)
     assert [*it.read(*"abc")] == [*"bc"]
 
 
 def test_a_success_that_is_deleted_no_longer_uses_the_share_of_the_newest(it):
-    it.put("large", "x" * int(results.ALWAYS_KEPT * results.BUDGET), finality="sealed")
+    it.put("large", "x" * int(results.NEWEST_RESULTS_SHARE * results.BUDGET_BYTES), finality="sealed")
     it.put("large", None)
-    it.put("failure", "x" * int(results.ALWAYS_KEPT * results.BUDGET / 2))
+    it.put("failure", "x" * int(results.NEWEST_RESULTS_SHARE * results.BUDGET_BYTES / 2))
     it.put("success", finality="sealed")
-    it.put("next", "x" * int(results.ALWAYS_KEPT * results.BUDGET / 2), crowded=True)
+    it.put("next", "x" * int(results.NEWEST_RESULTS_SHARE * results.BUDGET_BYTES / 2), crowded=True)
     assert [bool(it.ledger.results.get(key)) for key in ("failure", "success")] == [False, True]
 
 
@@ -258,13 +258,13 @@ def test_dropping_a_pack_counts_only_results_that_had_not_expired(it, monkeypatc
     it.put("short", ttl=1.0)
     it.fill(4)
     it.advance(1.0)
-    monkeypatch.setattr(results, "BUDGET", 1300)
+    monkeypatch.setattr(results, "BUDGET_BYTES", 1300)
     it.put("new")
     assert it.ledger.results.dropped == 2
 
 
 def test_a_crowded_storage_drops_no_more_than_it_must_and_successes_first(it, monkeypatch):
-    monkeypatch.setattr(results, "BUDGET", 64 * 3000)
+    monkeypatch.setattr(results, "BUDGET_BYTES", 64 * 3000)
     it.fill(11, "failure")
     it.fill(59, "success", finality="sealed")
     for number in range(90):
@@ -279,7 +279,7 @@ def test_a_crowded_storage_drops_no_more_than_it_must_and_successes_first(it, mo
 
 
 def test_in_a_crowded_storage_the_newest_successes_displace_old_failures(it, monkeypatch):
-    monkeypatch.setattr(results, "BUDGET", 64 * 3000)
+    monkeypatch.setattr(results, "BUDGET_BYTES", 64 * 3000)
     it.fill(50, "failure")
     it.fill(6, "success", finality="sealed", crowded=True)
     assert len(it.read(*(f"success{number}" for number in range(6)))) == 6
@@ -302,14 +302,14 @@ def test_a_million_results_of_celery_fit_the_budget():
         it.put(f"celery-task-meta-{id}", f"t{json.dumps(meta)}", ttl=86_400.0, finality="sealed")
         it.advance(rng.random() / 6)
     assert not it.ledger.table[StoredResult]
-    assert it.ledger.results._bytes / 400 * 10**6 < 0.8 * results.BUDGET
+    assert it.ledger.results._bytes / 400 * 10**6 < 0.8 * results.BUDGET_BYTES
 
 
 @pytest.mark.parametrize("seed", range(examples(12)))
 def test_packing_changes_no_answer(seed, monkeypatch):
     if seed % 2:
         monkeypatch.setattr(packs, "_hash", lambda name: bytes([0, 0, 0, sum(name.encode()) % 5]))
-    monkeypatch.setattr(results, "LINGER", 10.0)
+    monkeypatch.setattr(results, "EXPIRED_IN_PACK_SECONDS", 10.0)
     keys, seen = [*(f'k"{number}…' for number in range(24)), "g", "h", "g/1", "h/1"], []
     for format in (6, 7):
         it, rng, answers, most = Stored(format), Random(seed), [], 0

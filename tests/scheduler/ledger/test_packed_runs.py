@@ -339,7 +339,7 @@ def test_ordinary_requests_read_no_pack(opened):
 
 @pytest.mark.parametrize("filters", [{"operator": "b"}, {}, {"from_": 4}], ids=["no match", "all", "deep cursor"])
 def test_a_page_of_a_list_reads_few_packs(filters, opened, monkeypatch):
-    monkeypatch.setattr(packed_runs, "MAX_OPENED", 2)
+    monkeypatch.setattr(packed_runs, "MAX_PACKS_PER_PAGE", 2)
     it = Aged()
     runs = it.succeed(62)
     it.fail_over()

@@ -185,7 +185,7 @@ def test_many_or_large_items_take_several_packs(it):
 
 
 def test_loading_pauses_decompresses_nothing_and_keeps_kinds_apart(it, monkeypatch):
-    for number in range(3 * packs.SLICE):
+    for number in range(3 * packs.PACKS_PER_SLICE):
         it.add(Item(str(number), number=number % 7))
     it.of_kind("Other").add([Item("0", number=99)])
     it.commit()
@@ -200,7 +200,7 @@ def test_only_a_few_packs_stay_decompressed(it):
     for name in "abcdefgh":
         it.add(name)
         assert it.found(name)
-    assert len(it.packs._cache) == packs.CACHED
+    assert len(it.packs._cache) == packs.MAX_CACHED_PACKS
 
 
 def test_packs_are_due_by_the_times_of_their_items(it):

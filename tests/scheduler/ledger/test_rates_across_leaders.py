@@ -4,7 +4,7 @@ import pytest
 
 from dida.protocols.wire.chains import Permit
 from dida.protocols.wire.durable import ChangeQueue
-from dida.scheduler.ledger.queueing.rates import SPACING
+from dida.scheduler.ledger.queueing.rates import INTERVAL_FACTOR
 from dida.scheduler.ledger.store.rows import Key
 from tests.scheduler.ledger.test_sharing import OPERATORS, Tenants
 from tests.support.leaders import LeadingScheduler
@@ -57,7 +57,7 @@ def test_the_next_start_comes_one_interval_after_the_last_however_many_restarts_
     for _ in range(3):
         restart(it, downtime=600)
         assert it.advance(600) == []
-    assert (it.advance(HOUR * SPACING - HOUR - 1), it.advance(4)) == ([], [second])
+    assert (it.advance(HOUR * INTERVAL_FACTOR - HOUR - 1), it.advance(4)) == ([], [second])
 
 
 @kinds
@@ -167,7 +167,7 @@ def test_a_fast_rate_stores_nothing_and_a_slow_one_nothing_for_long(kind):
 
 
 def test_beyond_the_limit_the_keys_share_one_record_and_none_starts_too_early(monkeypatch):
-    monkeypatch.setattr("dida.scheduler.ledger.life.stored_starts.MAX_STORED", 3)
+    monkeypatch.setattr("dida.scheduler.ledger.life.stored_starts.MAX_STORED_STARTS", 3)
     it = limited("per_key_rate", HOUR)
     for key in "abcdefgh":
         run_one(it, key)

@@ -6,10 +6,10 @@ from dida.base.conflicts import OUTDATED
 from dida.base.versions import Version
 from dida.protocols.wire.durable import ChangeQueue
 from dida.protocols.wire.runs import Cancel
-from dida.scheduler.ledger.leading.problems import MANY_LOST_TURNS, problems_of
+from dida.scheduler.ledger.leading.problems import MIN_REPORTED_CONFLICTS, problems_of
 from dida.scheduler.ledger.life import setbacks, transitions
 from dida.scheduler.ledger.queue_load import QueueLoad
-from dida.scheduler.ledger.steps.record_lines import TURN_MARGIN, TURNS_IN_A_ROW
+from dida.scheduler.ledger.steps.record_lines import MAX_LOST_TURNS_IN_A_ROW, TURN_MARGIN_SECONDS
 from dida.scheduler.ledger.store.rows import Failure, Postponed
 from tests.support.ledgers import StoredLedger
 
@@ -131,14 +131,16 @@ def test_a_step_that_needs_two_records_is_not_overtaken_on_the_free_one(it):
 
 def test_a_step_that_keeps_losing_its_turn_lets_the_others_go_first(it):
     first, second = it.line(2)
-    assert [it.conflict(first) for _ in range(TURNS_IN_A_ROW)] == [[first]] * (TURNS_IN_A_ROW - 1) + [[second]]
+    assert [it.conflict(first) for _ in range(MAX_LOST_TURNS_IN_A_ROW)] == [[first]] * (MAX_LOST_TURNS_IN_A_ROW - 1) + [
+        [second]
+    ]
     assert it.succeed(second) == [first]
 
 
 def test_a_step_that_can_never_commit_is_reported_and_fails_in_the_end(it, monkeypatch):
-    monkeypatch.setattr(setbacks, "MAX_CONFLICTS", MANY_LOST_TURNS + 1)
+    monkeypatch.setattr(setbacks, "MAX_CONFLICTS", MIN_REPORTED_CONFLICTS + 1)
     (run,) = it.line(1)
-    for _ in range(MANY_LOST_TURNS):
+    for _ in range(MIN_REPORTED_CONFLICTS):
         assert not problems_of(it.ledger, ())
         it.conflict(run)
     assert f"run {run} cannot commit: a had 20 conflicts, last on 'k'" in problems_of(it.ledger, ())[0]
@@ -158,7 +160,7 @@ def test_a_stalled_step_is_named_and_loses_its_turn(it):
     stalled, second, third = it.line(3)
     assert it.jobs.lines.holder_before(it.jobs.all[second]) == stalled
     assert QueueLoad(it.jobs, it.ledger.turns).figures(it.jobs.backlogs["default"])["queued"] == 2
-    assert it.stall(TURN_MARGIN) == [second]
+    assert it.stall(TURN_MARGIN_SECONDS) == [second]
     assert it.succeed(second) == [third]
     assert it.succeed(stalled) == it.succeed(third) == []
     assert not it.jobs.lines.contended("k")

@@ -8,7 +8,7 @@ from dida.protocols.wire.records import Step, short_id
 from dida.protocols.wire.runs import TASK_ID
 from dida.scheduler.ledger.ended import packed_runs, retention
 from dida.scheduler.ledger.ended.packed_runs import PackedRun
-from dida.scheduler.ledger.ended.retention import CROWDED_AGE, KEY_AGE, MAX_AGE, PACK_SPAN, UNPAID_AGE
+from dida.scheduler.ledger.ended.retention import CROWDED_AGE, FAILED_COMPENSATION_AGE, KEY_AGE, MAX_AGE, PACK_SPAN
 from dida.scheduler.ledger.life import packing
 from dida.scheduler.ledger.store import packs
 from dida.scheduler.ledger.store.rows import DONE, FAILED, Chunk, Failure, Job, Key, Published, RateStart, RequestReply
@@ -51,7 +51,7 @@ def test_a_failed_compensation_is_kept_for_a_month_whatever_the_limits():
     it = Ended(keep=0)
     owed = {"phase": FAILED, "parent": "flow", "undoing": True, "failure": Failure("no")}
     it.load(it.job("old", age=10, **owed), it.job("new", **owed))
-    for seconds, left in ((UNPAID_AGE - 11, ["old", "new"]), (1, ["new"]), (10, [])):
+    for seconds, left in ((FAILED_COMPENSATION_AGE - 11, ["old", "new"]), (1, ["new"]), (10, [])):
         it.advance(seconds)
         assert it.stored("Job") == left
 
@@ -68,7 +68,7 @@ def test_a_compensation_that_is_open_again_does_not_expire():
     it = Ended()
     it.load(it.job("undo", phase=FAILED, parent="flow", undoing=True, failure=Failure("no")))
     it.jobs.retention.remove(it.jobs.all["undo"])
-    it.advance(UNPAID_AGE)
+    it.advance(FAILED_COMPENSATION_AGE)
     assert it.stored("Job") == ["undo"]
 
 
@@ -199,7 +199,7 @@ def test_packed_calls_go_before_packed_runs(monkeypatch):
     it.pack(it.job("run"))
     it.pack(it.job("call", parent="run"))
     assert it.kept("run", "call") == ["run", "call"]
-    monkeypatch.setattr(retention, "MAX_BYTES", 2 * packs.PACK_BYTES)
+    monkeypatch.setattr(retention, "MAX_BYTES", 2 * packs.PACK_OVERHEAD_BYTES)
     it.advance(1)
     assert it.kept("run", "call") == ["run"]
 
@@ -255,7 +255,7 @@ def test_an_erasure_that_has_to_wait_is_not_forgotten_with_that_of_another_pack(
 
 
 def test_nothing_stays_in_memory_of_a_dropped_pack(monkeypatch):
-    monkeypatch.setattr(packed_runs, "CACHED", 2)
+    monkeypatch.setattr(packed_runs, "MAX_CACHED_RUNS", 2)
     it = Ended()
     it.pack(*map(it.job, "abc"))
     packed = it.jobs.packed
@@ -276,7 +276,7 @@ def test_the_key_of_a_run_that_is_erased_again_after_a_failover_expires_once():
 
 
 def test_each_batch_packs_and_drops_a_bounded_number_of_keys(monkeypatch):
-    monkeypatch.setattr(retention, "AT_ONCE", 4)
+    monkeypatch.setattr(retention, "MAX_DELETIONS_PER_TICK", 4)
     it = Ended(loose_rows=0)
     it.load(*(Key(id, "run", it.wall + 10) for id in "abcdefgh"))
     for left in (4, 0):
@@ -289,7 +289,7 @@ def test_each_batch_packs_and_drops_a_bounded_number_of_keys(monkeypatch):
 
 
 def test_each_batch_drops_a_bounded_number_of_packed_runs(monkeypatch):
-    monkeypatch.setattr(retention, "AT_ONCE", 2)
+    monkeypatch.setattr(retention, "MAX_DELETIONS_PER_TICK", 2)
     it = Ended()
     for ids in ("ab", "cd"):
         it.pack(*map(it.job, ids))
@@ -321,7 +321,7 @@ def test_a_clock_that_jumped_while_no_scheduler_ran_is_noticed_from_packed_keys(
 
 def test_a_page_of_a_list_has_a_run_however_many_packs_overlap(monkeypatch):
     """Otherwise the next page would begin at the same place."""
-    monkeypatch.setattr(packed_runs, "MAX_OPENED", 1)
+    monkeypatch.setattr(packed_runs, "MAX_PACKS_PER_PAGE", 1)
     it = Ended()
     a, b, c, d = map(it.job, "abcd")
     it.pack(a, c)

@@ -11,9 +11,9 @@ from hypothesis import strategies as st
 from dida.blobs.references import digests_in
 from dida.protocols.wire.runs import CallInfo
 from dida.scheduler.ledger.store.formats import raise_format
-from dida.scheduler.ledger.store.row_text import MAX_INPUT, from_stored, to_stored
+from dida.scheduler.ledger.store.row_text import MAX_INPUT_CHARACTERS, from_stored, to_stored
 from dida.scheduler.ledger.store.rows import CANCELLED, Job
-from dida.scheduler.ledger.store.table import PART, Table, record_of
+from dida.scheduler.ledger.store.table import MAX_RECORD_CHARACTERS, Table, record_of
 from dida.storage.replication.records.store import bytes_of
 from tests.support.ledgers import store
 
@@ -102,7 +102,7 @@ def test_a_row_shrinks_to_a_third_at_most_so_that_the_storage_still_bounds_the_l
     "row",
     [
         task("x" * 100),
-        task("x" * MAX_INPUT),
+        task("x" * MAX_INPUT_CHARACTERS),
         plain_run("x" * 5000),
         Job("r", "x" * 5000, ("a",), call=CallInfo(form="named")),
     ],
@@ -128,7 +128,7 @@ def test_a_blob_can_be_found_in_the_stored_text(row):
 
 @pytest.mark.parametrize("offset", range(0, 12, 3))
 def test_a_long_row_may_be_cut_inside_an_escape(offset):
-    records = stored(plain_run("x" * (PART - 40 + offset) + "😀" * 10))
+    records = stored(plain_run("x" * (MAX_RECORD_CHARACTERS - 40 + offset) + "😀" * 10))
     assert len(records) == 2
     assert all(text.isascii() for text in records)
 

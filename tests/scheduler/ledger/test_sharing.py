@@ -14,7 +14,7 @@ from dida.protocols.wire.flows import CallOptions
 from dida.protocols.wire.runs import Cancel
 from dida.scheduler.ledger.leading.views import Views
 from dida.scheduler.ledger.queueing import queues
-from dida.scheduler.ledger.queueing.rates import SPACING
+from dida.scheduler.ledger.queueing.rates import INTERVAL_FACTOR
 from dida.scheduler.ledger.store.rows import PendingCompensation, Postponed
 from dida.scheduler.runs.catalog import Catalog
 from dida.scheduler.runs.runs import Runs
@@ -73,7 +73,7 @@ class Scan:
     def may_start(self, run, now):
         _, key, operator = self.queued[run]
         for name, rate in ((key, key and self.limits["per_key_rate"]), (operator, RATES.get(operator))):
-            if rate and self.last.get(name, self.leader_since) + SPACING / rate > now:
+            if rate and self.last.get(name, self.leader_since) + INTERVAL_FACTOR / rate > now:
                 return False
         return "pooled" not in operator or sum("pooled" in each for each in self.running.values()) < 2
 
@@ -176,7 +176,7 @@ def test_a_leader_that_sleeps_as_told_reaches_the_rate_and_never_exceeds_it(limi
     starts += [it.now for _ in it.advance()]
     while it.now < 10:
         starts += [it.now for _ in it.advance(it.idle + 1e-9)]
-    assert [later - earlier for earlier, later in pairwise(starts)] == pytest.approx([SPACING] * 9)
+    assert [later - earlier for earlier, later in pairwise(starts)] == pytest.approx([INTERVAL_FACTOR] * 9)
 
 
 def test_a_key_with_a_high_rate_keeps_its_order_and_starts_several_runs_in_a_batch():
@@ -274,7 +274,7 @@ def test_a_permit_counts_against_every_rate_of_its_run():
     run, same_key, same_operator = it.send("x", "rated"), it.send("x", "a"), it.send("y", "rated")
     assert it.advance() == [run]
     assert it.answer(Permit(run, within=2)).object == {"again": True}
-    assert float(it.answer(Permit(run, within=5)).words[0]) == pytest.approx(4 * SPACING)
+    assert float(it.answer(Permit(run, within=5)).words[0]) == pytest.approx(4 * INTERVAL_FACTOR)
     assert (it.advance(5), it.advance(0.5), it.advance(3)) == ([], [same_operator], [same_key])
 
 
@@ -379,7 +379,7 @@ def test_the_catalog_has_the_lowest_rate_and_keeps_it_while_no_worker_lists_the_
 
 def test_a_long_backlog_is_sorted_over_several_ticks(monkeypatch):
     """Otherwise the heartbeat would wait for it."""
-    monkeypatch.setattr(queues, "MAX_MOVES", 10)
+    monkeypatch.setattr(queues, "MAX_SET_ASIDE_PER_TICK", 10)
     it = Tenants()
     pooled = [it.send("", "pooled") for _ in range(27)]
     last = it.send("", "a")

@@ -25,7 +25,7 @@ def finished(it, **options):
 
 
 def test_rows_of_any_length_come_back_and_leave_no_records_behind(monkeypatch):
-    monkeypatch.setattr(table, "PART", 40)
+    monkeypatch.setattr(table, "MAX_RECORD_CHARACTERS", 40)
     rng, records, expected, rows = Random(1), {}, {}, table.Table({})
     for _ in range(1000):
         for id in rng.choices(("a", "a/b", "+1/Key/a"), k=2):

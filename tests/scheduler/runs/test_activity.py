@@ -2,7 +2,7 @@
 
 import pytest
 
-from dida.scheduler.runs.activity import MAX_OPERATORS, POINTS, Activity
+from dida.scheduler.runs.activity import MAX_OPERATORS, MAX_POINTS, Activity
 
 
 def test_figures_by_operator_and_deployment():
@@ -22,7 +22,7 @@ def test_the_series_has_complete_intervals_without_cancelled_runs():
         activity.on_run(phase, 0, now)
     busy, idle = activity.report(12)["runs"]
     assert (busy["rate"], busy["failed"], idle["count"], idle["p99_ms"]) == (0.4, 1, 0, None)
-    assert [each["count"] for each in activity.report(10_000)["runs"]] == [0] * POINTS
+    assert [each["count"] for each in activity.report(10_000)["runs"]] == [0] * MAX_POINTS
 
 
 def test_the_number_of_operators_is_bounded():

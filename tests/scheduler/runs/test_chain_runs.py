@@ -13,8 +13,8 @@ from dida.protocols.wire.records import KnownValue
 from dida.protocols.wire.runs import DONE, FAILED
 from dida.scheduler.runs import adoption, endings, epochs, placement, recovery, reported
 from dida.scheduler.runs.kept_run import decoded, encoded, kept, restored
-from dida.scheduler.runs.recovery import SUSPECTS
-from dida.scheduler.runs.reported import MAX_PRINTED
+from dida.scheduler.runs.recovery import MAX_SUSPECTED_STEPS
+from dida.scheduler.runs.reported import MAX_PRINTED_CHARACTERS
 from dida.scheduler.runs.run_record import RunRecord
 from dida.scheduler.runs.run_view import RunView, outcome, summary
 from dida.scheduler.runs.runs import Runs
@@ -70,13 +70,13 @@ def test_what_operators_print_is_told() -> None:
     reported.on_printed(runs, run.id, 1, "")
     reported.on_completed(runs, run.id, 1, 1.0, 5.0)
     before = run.bytes
-    reported.on_printed(runs, run.id, 2, "x" * MAX_PRINTED)
+    reported.on_printed(runs, run.id, 2, "x" * MAX_PRINTED_CHARACTERS)
     reported.on_printed(runs, run.id, 7, "no such step")
     endings.on_failed(runs, run.id, "why", 2.0, 2)
     told = outcome(RunView.of(run))
     assert [step.get("printed") for step in told["steps"]] == ["first", None]  # type: ignore[attr-defined]
-    assert told["printed"] == "x" * (MAX_PRINTED - 5) + "… truncated at the run's output limit"
-    assert run.bytes - before > MAX_PRINTED - 5
+    assert told["printed"] == "x" * (MAX_PRINTED_CHARACTERS - 5) + "… truncated at the run's output limit"
+    assert run.bytes - before > MAX_PRINTED_CHARACTERS - 5
     reported.on_printed(runs, run.id, 0, "too late")
     assert run.printed[0] == "first"
 
@@ -475,13 +475,13 @@ def test_what_a_worker_may_have_died_of_is_executed_apart() -> None:
         return placement.next_request(runs, run, "localhost:2000", (), 0, 1.0).apart
 
     assert not apart()
-    recovery.on_lost(runs, run, WORKERS, 2.0, others=SUSPECTS)
+    recovery.on_lost(runs, run, WORKERS, 2.0, others=MAX_SUSPECTED_STEPS)
     assert not apart()
-    recovery.on_lost(runs, run, WORKERS, 4.0, others=SUSPECTS)
+    recovery.on_lost(runs, run, WORKERS, 4.0, others=MAX_SUSPECTED_STEPS)
     assert apart()
     reported.on_completed(runs, run.id, 0, 5.0, epoch=run.epoch)
     assert not apart(), "the next step is not suspected"
-    recovery.on_lost(runs, run, WORKERS, 6.0, others=SUSPECTS - 1)
+    recovery.on_lost(runs, run, WORKERS, 6.0, others=MAX_SUSPECTED_STEPS - 1)
     assert apart()
 
 
@@ -653,7 +653,7 @@ def test_a_step_of_another_life() -> None:
 
 def test_ended_steps_are_forgotten_while_one_goes_on(monkeypatch: pytest.MonkeyPatch) -> None:
     """A step that takes hours does not let the table grow."""
-    monkeypatch.setattr(steps_module, "MAX_KNOWN", 10)
+    monkeypatch.setattr(steps_module, "MAX_REMEMBERED_STEPS", 10)
     runs, steps = table(), Steps()
     requests = [
         placement.next_request(

@@ -111,7 +111,7 @@ async def test_workers_with_different_operators(system: System, tmp_path: Path) 
 @pytest_twisted.ensureDeferred
 async def test_nobody_is_asked_about_what_is_known(system: System, monkeypatch) -> None:
     """A run of operators that some worker is known to have costs no question; a refusal asks all, once for many."""
-    monkeypatch.setattr("dida.scheduler.server.workers.ASK_EVERY", inf)
+    monkeypatch.setattr("dida.scheduler.server.workers.LISTING_INTERVAL", inf)
     one, two = Telling("A", "B"), Telling("B", "C")
     workers = (system.node("w1", one), system.node("w2", two))
     scheduler = system.start(0, workers, timing=evolve(TIMING, ask_timeout=60.0))

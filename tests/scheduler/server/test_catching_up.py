@@ -90,7 +90,7 @@ class System:
         return archiving.Archiver(self.clock, archive, self.ended, list)
 
     def tick(self, archiver):
-        self.clock.advance(archiving.INTERVAL)
+        self.clock.advance(archiving.SYNC_INTERVAL_SECONDS)
         archiver.tick(self.clock.seconds())
         assert not archiver.problem
         return archiver
@@ -188,7 +188,7 @@ def test_a_standby_reads_only_the_packs_that_were_made_while_it_was_away(it):
 
 def test_runs_that_are_packed_while_the_archiver_is_overloaded_are_not_skipped(it, monkeypatch):
     it.leader = it.tick(it.archiver())
-    monkeypatch.setattr(archiving, "MAX_PENDING", 1)
+    monkeypatch.setattr(archiving, "MAX_PENDING_BYTES", 1)
     runs = it.run(6)
     assert ids_in(it.tick(it.leader)) == set(runs)
 
@@ -200,7 +200,7 @@ def test_a_pack_is_not_marked_if_its_runs_could_not_be_written(it, logged_errors
 
     it.leader = it.tick(it.archiver())
     runs, it.before = it.run(3), fail
-    it.leader.tick(it.clock.seconds() + archiving.INTERVAL)
+    it.leader.tick(it.clock.seconds() + archiving.SYNC_INTERVAL_SECONDS)
     assert it.leader.problem and logged_errors.pop()
     it.before = lambda method: None
     assert ids_in(it.tick(it.archiver(it.leader.archive))) == set(runs)
@@ -251,7 +251,7 @@ def test_requests_stop_waiting_for_a_long_catch_up_and_are_warned(it):
     flushed = Deferred.fromCoroutine(archiver.flush())
     held.pop().callback(None)
     assert not flushed.called
-    it.clock.advance(archiving.CATCH_UP_WAIT)
+    it.clock.advance(archiving.CATCH_UP_WAIT_SECONDS)
     held.pop().callback(None)
     assert flushed.called
     assert archiver.incomplete and archiver.is_copying
@@ -269,7 +269,7 @@ def test_a_backup_is_told_that_the_catch_up_advances(it):
     it.before = lambda method: method == "missing" and (held.append(Deferred()) or held[-1])
     for _ in range(2):
         Deferred.fromCoroutine(backups.history_page(archiver, BackupHistory({}))).addErrback(refusals.append)
-    it.clock.advance(archiving.CATCH_UP_WAIT)
+    it.clock.advance(archiving.CATCH_UP_WAIT_SECONDS)
     while held:
         held.pop().callback(None)
     assert [refusal.value.object for refusal in refusals] == [{"progress": 1}, {"progress": 2}]
@@ -443,7 +443,7 @@ def test_packed_runs_count_for_the_times_without_an_archive(it):
 @pytest.mark.parametrize("at_once", [1, 100])
 def test_a_list_does_not_call_packed_runs_archived(it, monkeypatch, at_once):
     paused = []
-    monkeypatch.setattr(history, "AT_ONCE", at_once)
+    monkeypatch.setattr(history, "MAX_LOOKUPS_WITHOUT_YIELD", at_once)
     monkeypatch.setattr(history, "coiterate", lambda work: maybeDeferred(paused.extend, work))
     runs, archiver = it.run(3), it.archiver()
     it.tick(archiver)

@@ -46,7 +46,7 @@ def swept(dida_client, clock, tmp_path, monkeypatch):
 
     def sweep(times=1):
         for _ in range(times):
-            clock.advance(blobs.MAX_INTERVAL)
+            clock.advance(blobs.MAX_SWEEP_INTERVAL_SECONDS)
             sweeper.tick(clock.seconds())
         return sweeper.problem
 

@@ -221,7 +221,7 @@ async def test_stopping_with_a_full_disk(disks: Disks, system: System, logged_er
 @pytest_twisted.ensureDeferred
 async def test_a_full_disk(disks: Disks, system: System, monkeypatch: Any, logged_errors: list[Any]) -> None:
     """New runs are refused, and those that were accepted end as soon as there is room."""
-    monkeypatch.setattr(keeping, "AGAIN", 0.01)
+    monkeypatch.setattr(keeping, "RETRY_PAUSE_SECONDS", 0.01)
     system.start(keeping=disks.keeping())
     (disk,) = disks.all
     disk.problem = NotNow("no room")
@@ -272,7 +272,7 @@ def faults_in_metrics(system):
 def test_a_save_that_hangs_ends_the_process(logged_errors):
     clock, died = Clock(), []
     Keeping(clock, SimpleNamespace(save=None), died.append).drop("r1")  # without `start`, no thread takes the save
-    clock.pump([0] + [1] * (keeping.LONGEST - 1))
+    clock.pump([0] + [1] * (keeping.SAVE_TIMEOUT_SECONDS - 1))
     assert not died
     clock.advance(1)
     assert died == [DISK_FAILED]
@@ -281,7 +281,7 @@ def test_a_save_that_hangs_ends_the_process(logged_errors):
 
 @pytest_twisted.ensureDeferred
 async def test_a_save_that_finds_the_disk_full_is_made_once_there_is_room(disks, monkeypatch, logged_errors):
-    monkeypatch.setattr(keeping, "AGAIN", 0.01)
+    monkeypatch.setattr(keeping, "RETRY_PAUSE_SECONDS", 0.01)
     kept = disks.keeping()
     (disk,) = disks.all
     disk.problem = NotNow("no room")

@@ -87,7 +87,9 @@ async def test_lines_of_a_chain(
         sizes.append(alone.bytes)
     assert min(sizes) < most_bytes  # the nodes' periodic lines may fall into a run
     for module in ("dida.protocols.lines", "dida.worker.server.node"):
-        monkeypatch.setattr(f"{module}.TURN", 1.0)  # else the processor's speed decides how much shares a line
+        monkeypatch.setattr(
+            f"{module}.TIME_SLICE_SECONDS", 1.0
+        )  # else the processor's speed decides how much shares a line
     at_once = Counted(monkeypatch)
     await gatherResults([system.ask(line) for _ in range(100)])
     assert at_once.lines["run"] == 100

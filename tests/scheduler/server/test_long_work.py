@@ -8,7 +8,7 @@ import pytest_twisted
 from dida.base.addresses import StorageAddress
 from dida.scheduler.core import election
 from dida.scheduler.runs import placement, recovery, reported
-from dida.scheduler.runs.recovery import MAX_ATTEMPTS
+from dida.scheduler.runs.recovery import MAX_SUSPECTED_CRASHES
 from dida.scheduler.runs.runs import Runs
 from dida.scheduler.runs.scheduling import LeastActive
 from dida.scheduler.server.keeping import open_folder
@@ -103,10 +103,10 @@ def test_a_step_that_was_only_queued_is_not_blamed_for_dead_workers():
     runs, places = Runs(LeastActive(), "life"), {"w1": ("localhost", 1)}
     runs.policy.on_worker("w1")
     run = placement.start_run(runs, "", ["A"], {}, places, 0.0)
-    for _ in range(2 * MAX_ATTEMPTS):
+    for _ in range(2 * MAX_SUSPECTED_CRASHES):
         reported.on_holding(runs, "w1", run.id, 100.0, True, 0.0)
         assert recovery.on_lost(runs, run, places, 0.0) is None
-    assert [recovery.on_lost(runs, run, places, 0.0) for _ in range(MAX_ATTEMPTS)][-2:] == [None, run]
+    assert [recovery.on_lost(runs, run, places, 0.0) for _ in range(MAX_SUSPECTED_CRASHES)][-2:] == [None, run]
 
 
 @pytest_twisted.ensureDeferred

@@ -14,7 +14,7 @@ from dida.protocols.wire.chains import Adopt, Ended, Execute, ReportTo
 from dida.protocols.wire.messages import Error, Journal, Ok, Reply
 from dida.protocols.wire.records import Assignment, Mark, Meta
 from dida.protocols.wire.run_ids import computed
-from dida.scheduler.runs.epochs import SEAL
+from dida.scheduler.runs.epochs import SEAL_EPOCH_OFFSET
 from tests.support.fakes import refused, the_reactor, until
 from tests.support.schedulers import TIMING, Silent, System
 
@@ -294,7 +294,7 @@ async def test_the_outcome_of_an_adopted_run_is_verified(system: System) -> None
         await system.link.ask(Adopt(request=request), 5.0)
         reply = await system.link.ask(outcome_of(run, mark), 5.0)
         assert reply == (Ok() if taken else Ok(("superseded",)))
-        assert group.fenced[run].number > SEAL - 1
+        assert group.fenced[run].number > SEAL_EPOCH_OFFSET - 1
         record = scheduler.runs[run]
         assert record.state == ("done" if taken else "going on")
         assert taken or record.epoch > group.fenced[run], "it is begun again"

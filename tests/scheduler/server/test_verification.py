@@ -7,11 +7,11 @@ from dida.protocols.wire.chains import Adopt, Ended, Execute
 from dida.protocols.wire.messages import Epoch
 from dida.protocols.wire.records import Assignment, Meta
 from dida.scheduler.core.effects import FenceRun
-from dida.scheduler.runs.epochs import SEAL
+from dida.scheduler.runs.epochs import SEAL_EPOCH_OFFSET
 from dida.testing import local_client
 
 
-@pytest.mark.parametrize("last", [2, SEAL + 2])
+@pytest.mark.parametrize("last", [2, SEAL_EPOCH_OFFSET + 2])
 def test_only_the_last_execution_of_a_forgotten_run_counts(monkeypatch, last):
     def report(epoch, output):
         chain = (Assignment("sell", 0, "w1", "host", 1, output=output),)
@@ -39,7 +39,11 @@ def test_a_scheduler_that_was_paused_during_its_fence_asks_again(monkeypatch, pa
         if not isinstance(query, FenceRun):
             return usual(query)
         fences.append(query)
-        return usual(query) if len(fences) == 1 else DidaError(SUPERSEDED, object={"epoch": [SEAL + 1, "next"]})
+        return (
+            usual(query)
+            if len(fences) == 1
+            else DidaError(SUPERSEDED, object={"epoch": [SEAL_EPOCH_OFFSET + 1, "next"]})
+        )
 
     with local_client() as d:
         scheduler, usual, now = d.system.durable, d.system.durable._result_of, d.system.durable.machine.context.now
@@ -66,4 +70,4 @@ def test_the_seal_names_the_execution_whose_outcome_was_taken(monkeypatch):
         scheduler.machine.on_report(Adopt(request=request))
         ended = Ended(run="r1-old", chain=chain, epoch=Epoch(4, "old"))
         assert scheduler.answer(lambda: scheduler.machine.on_report(ended)).words == ()
-    assert fences == [SEAL + 4]
+    assert fences == [SEAL_EPOCH_OFFSET + 4]

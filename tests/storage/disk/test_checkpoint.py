@@ -26,7 +26,7 @@ from dida.storage.disk.log import Found, Log, Rot, path_of, read, segments
 from dida.storage.replication.base.config import Config
 from dida.storage.replication.base.entries import Began, Copied, Entered, Forgotten, Held, Logged, Promised, Truncated
 from dida.storage.replication.state.recovery import Recovered, replay
-from dida.testing.simulator.excuses import OF_CHECKPOINTS
+from dida.testing.simulator.excuses import CHECKPOINT_EXCUSES
 from dida.testing.simulator.state_fields import copy_fields
 from tests.support.examples import examples
 from tests.support.lives import ME, lives, records_of, write
@@ -37,7 +37,7 @@ pytestmark = pytest.mark.slow
 
 def all_of(recovered: Recovered) -> Any:
     """What a restarted node has, in a form that can be compared."""
-    return copy_fields(recovered, OF_CHECKPOINTS)
+    return copy_fields(recovered, CHECKPOINT_EXCUSES)
 
 
 @pytest.mark.parametrize(

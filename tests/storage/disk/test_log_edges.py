@@ -7,7 +7,18 @@ from unittest.mock import Mock
 
 import pytest
 
-from dida.storage.disk.log import HEADER, NEWEST, Found, Log, Rot, encode, later_mark, path_of, read, segments
+from dida.storage.disk.log import (
+    HEADER,
+    NEWEST_SEGMENT_FILE,
+    Found,
+    Log,
+    Rot,
+    encode,
+    later_mark,
+    path_of,
+    read,
+    segments,
+)
 
 
 def live(folder, *contents, **options):
@@ -85,7 +96,7 @@ def test_the_next_segment_begins_behind_a_torn_end(tmp_path):
 def test_a_segment_ends_when_it_has_reached_its_size(tmp_path):
     live(tmp_path, *[b"8 bytes\n"] * 6, segment=HEADER.size + 2 * 32)
     assert segments(tmp_path) == [0, 88, 184]
-    assert (tmp_path / NEWEST).read_text() == path_of(tmp_path, 184).name
+    assert (tmp_path / NEWEST_SEGMENT_FILE).read_text() == path_of(tmp_path, 184).name
 
 
 def test_only_synced_content_needs_a_closing_frame(tmp_path):
@@ -111,4 +122,6 @@ def test_no_segment_stays_open(tmp_path, monkeypatch):
     monkeypatch.setattr(os, "open", opened := Mock(wraps=os.open))
     monkeypatch.setattr(os, "close", closed := Mock(wraps=os.close))
     live(tmp_path, b"one\n", segment=1)
-    assert closed.call_count == sum(not str(call.args[0]).endswith(NEWEST) for call in opened.call_args_list)
+    assert closed.call_count == sum(
+        not str(call.args[0]).endswith(NEWEST_SEGMENT_FILE) for call in opened.call_args_list
+    )

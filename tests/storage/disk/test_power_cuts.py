@@ -164,8 +164,8 @@ def serve(root, acknowledged, updates):
         patch.setattr(checkpoint, "_end_with_node", lambda: None)
         patch.setattr(writer, "_say", hear)
         patch.setattr(writer, "Log", partial(log.Log, segment=SEGMENT))
-        patch.setattr(writer, "SEGMENT", SEGMENT)
-        patch.setattr(writer, "RESERVED", 1)
+        patch.setattr(writer, "SEGMENT_BYTES", SEGMENT)
+        patch.setattr(writer, "MAX_RESERVE_BYTES", 1)
         writer._write(path, found.mark, found.end)
 
 

@@ -69,7 +69,7 @@ def test_the_last_batch_is_marked_as_synced(then: str, tmp_path: Path, monkeypat
     monkeypatch.setattr(sys, "stdin", Mock(buffer=Mock(read=Mock(side_effect=received))))
     monkeypatch.setattr(signal, "signal", lambda number, action: None)
     monkeypatch.setattr(writer, "_say", lambda text: None)
-    monkeypatch.setattr(writer, "RESERVED", 1024)
+    monkeypatch.setattr(writer, "MAX_RESERVE_BYTES", 1024)
     with suppress(Killed):
         writer.main([str(tmp_path), "0", "0"])
     assert read(tmp_path).content == b"one\n"
@@ -91,7 +91,7 @@ def test_an_idle_node_works_off_the_backlog_that_came_during_a_checkpoint(tmp_pa
     monkeypatch.setattr(sys, "stdin", Mock(buffer=Mock(read=lambda length: batches.pop(0))))
     monkeypatch.setattr(subprocess, "Popen", start)
     monkeypatch.setattr(writer, "Log", partial(Log, segment=8))
-    for name, value in {"SEGMENT": 8, "RESERVED": 1024, "_say": print}.items():
+    for name, value in {"SEGMENT_BYTES": 8, "MAX_RESERVE_BYTES": 1024, "_say": print}.items():
         monkeypatch.setattr(writer, name, value)
     writer._write(tmp_path, 0, 0)
     assert len(started) == 2
@@ -104,7 +104,7 @@ def test_an_idle_node_hears_that_its_checkpoint_has_found_rot(tmp_path, monkeypa
     monkeypatch.setattr(select, "poll", lambda: Mock(poll=lambda timeout=None: timeout is None))
     monkeypatch.setattr(sys, "stdin", Mock(buffer=Mock(read=lambda length: batches.pop(0))))
     monkeypatch.setattr(subprocess, "Popen", Mock(return_value=process))
-    for name, value in {"SEGMENT": 0, "RESERVED": 1024, "_say": replies.append}.items():
+    for name, value in {"SEGMENT_BYTES": 0, "MAX_RESERVE_BYTES": 1024, "_say": replies.append}.items():
         monkeypatch.setattr(writer, name, value)
     writer._write(tmp_path, 0, 0)
     assert replies == ["done", "rot a segment is damaged"]
@@ -118,7 +118,7 @@ def test_a_checkpoint_that_failed_while_the_node_was_idle_is_tried_again_with_ea
     monkeypatch.setattr(select, "poll", lambda: Mock(poll=lambda timeout=None: timeout is None))
     monkeypatch.setattr(sys, "stdin", Mock(buffer=Mock(read=lambda length: batches.pop(0))))
     monkeypatch.setattr(subprocess, "Popen", start)
-    for name, value in {"SEGMENT": 0, "RESERVED": 1024, "_say": print}.items():
+    for name, value in {"SEGMENT_BYTES": 0, "MAX_RESERVE_BYTES": 1024, "_say": print}.items():
         monkeypatch.setattr(writer, name, value)
     writer._write(tmp_path, 0, 0)
     assert start.call_count == 3

@@ -388,7 +388,7 @@ def test_the_gossip_delay_holds_gossip_back() -> None:
 
 def test_a_message_that_was_too_small_goes_on(monkeypatch: Any) -> None:
     """What does not fit a message is sent when the first part is confirmed, without a further delay."""
-    monkeypatch.setattr(log_module, "BATCH", 300)
+    monkeypatch.setattr(log_module, "MAX_BATCH_CHARACTERS", 300)
     made = state(count=2, gossip_delay=1.0)
     for seq in range(1, 6):
         made.execute(update(HERE, seq, {HERE: seq - 1} if seq > 1 else {}, seq), 0.0)

@@ -16,7 +16,7 @@ from dida.protocols.lines import LineServerFactory
 from dida.protocols.replication.views import Member, View
 from dida.protocols.wire import grammar
 from dida.protocols.wire.messages import Commit, Write
-from dida.storage.disk.folder import FIRST, IDENTITY, TRANSACTIONS_FORMAT, DataFolder
+from dida.storage.disk.folder import FIRST_SEGMENT, IDENTITY, TRANSACTIONS_FORMAT, DataFolder
 from dida.storage.disk.writer import FAILED, HEADER
 from dida.storage.replication.base.config import Config
 from dida.storage.replication.base.entries import Began, Forgotten, Promised
@@ -171,7 +171,7 @@ def test_a_corrupt_directory_is_set_aside_and_the_next_one_remembers_that(corrup
     log = start(corrupt, {1, 2})
     logged_errors.clear()
     assert log.replaces == "data.bad-1"
-    assert (corrupt.with_name("data.bad-1") / FIRST).exists()
+    assert (corrupt.with_name("data.bad-1") / FIRST_SEGMENT).exists()
 
 
 def test_a_groups_only_node_refuses_to_start_with_a_corrupt_directory(corrupt):
@@ -183,8 +183,8 @@ def test_a_groups_only_node_refuses_to_start_with_a_corrupt_directory(corrupt):
 def test_an_unreadable_file_stops_the_start_and_changes_nothing(tmp_path):
     path = tmp_path / "data"
     DataFolder(str(path), "storage", ME.id).close()
-    (path / FIRST).unlink()
-    (path / FIRST).mkdir()  # permissions would not stop root
+    (path / FIRST_SEGMENT).unlink()
+    (path / FIRST_SEGMENT).mkdir()  # permissions would not stop root
     with pytest.raises(UserError, match="can't be read"):
         start(path, {1, 2})
     assert list(tmp_path.iterdir()) == [path]

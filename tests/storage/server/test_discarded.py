@@ -18,7 +18,7 @@ from dida.protocols.wire.messages import Status, Write
 from dida.storage.disk import archive
 from dida.storage.disk.checkpoint import Checkpoint, recover
 from dida.storage.disk.folder import DataFolder
-from dida.storage.disk.log import SEGMENT, path_of
+from dida.storage.disk.log import SEGMENT_BYTES, path_of
 from dida.storage.disk.writer import FAILED
 from dida.storage.replication.base.config import Config
 from dida.storage.replication.base.outputs import Discarded, GivenUp
@@ -267,8 +267,8 @@ def test_the_time_for_saving_does_not_count_as_a_slow_sync(machine):  # noqa: F8
 @pytest.mark.parametrize(("full_segments", "is_reported"), [(5, False), (7, True)])
 def test_the_status_says_when_checkpoints_fall_behind(machine, tmp_path, full_segments, is_reported):  # noqa: F811
     machine.serve()
-    path_of(tmp_path, full_segments * SEGMENT).touch()
-    assert machine.node.cmd_status(Status()).object["disk"]["backlog"] == full_segments * SEGMENT
+    path_of(tmp_path, full_segments * SEGMENT_BYTES).touch()
+    assert machine.node.cmd_status(Status()).object["disk"]["backlog"] == full_segments * SEGMENT_BYTES
     assert ("112 MiB behind its log" in verdict(machine.node)) == is_reported
-    machine.node.replica.state.store.bytes = SEGMENT
+    machine.node.replica.state.store.bytes = SEGMENT_BYTES
     assert "behind its log" not in verdict(machine.node)

@@ -48,7 +48,7 @@ def test_trimming_calls_the_c_library_if_it_can(monkeypatch):
 
 
 def test_deleted_rows_leave_nothing_behind(trims, monkeypatch):
-    monkeypatch.setattr(free_memory, "MIN_FREED", 100_000)
+    monkeypatch.setattr(free_memory, "MIN_FREED_BYTES", 100_000)
     clock = Clock()
     node = StorageNode(clock, Member("1:life", 1, "s1", "localhost:1"), Config(), ())
     node.start()
@@ -67,7 +67,7 @@ def test_deleted_rows_leave_nothing_behind(trims, monkeypatch):
 
 @pytest.mark.parametrize("size", [100, 2000])
 def test_the_heap_is_trimmed_after_a_start_with_a_long_log(tmp_path, trims, monkeypatch, size):
-    monkeypatch.setattr(disk_log, "MIN_FREED", 1000)
+    monkeypatch.setattr(disk_log, "MIN_FREED_BYTES", 1000)
     monkeypatch.setattr(disk_log._Writer, "start", lambda *arguments: None)
     monkeypatch.setattr(disk_log._Writer, "write", lambda *arguments: None)
     write(tmp_path, [Forgotten(("x" * size,)), Forgotten(())])

@@ -8,7 +8,7 @@ import pytest
 from click.testing import CliRunner
 from msgspec import structs
 
-from dida.blobs.store import HOLD, prepare, store_at
+from dida.blobs.store import BACKUP_HOLD_PREFIX, prepare, store_at
 from dida.blobs.sweep import sweep
 from dida.cli.main import main
 from dida.errors import Damaged, Forbidden, Unavailable, UserError
@@ -139,7 +139,7 @@ def test_the_sweep_spares_blobs_only_during_a_backup(system, repository):
 
 def test_the_hold_of_a_killed_backup_runs_out(system):
     system.put(b"a")
-    system.store.files.touch(HOLD + "1")
+    system.store.files.touch(BACKUP_HOLD_PREFIX + "1")
     assert [sweep(system.store.files, (), time_of_day() + 600, 1) for _ in range(2)] == [0, 1]
 
 

@@ -350,7 +350,7 @@ def test_only_a_bucket_that_asks_for_checksums_gets_them(site, s3, monkeypatch, 
         return invalid_request("Content-MD5 OR x-amz-checksum- HTTP header is required with Object Lock parameters")
 
     s3.refusal = refusal
-    monkeypatch.setattr(objects, "PART", 4096)
+    monkeypatch.setattr(objects, "UPLOAD_PART_BYTES", 4096)
     site.put(os.urandom(10_000))
     repository = Repository("s3://backups/shop")
     repository.verify(site.back_up(repository), Progress())

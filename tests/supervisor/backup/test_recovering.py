@@ -263,7 +263,7 @@ def test_the_key_of_a_plain_run_that_had_ended_starts_no_second_run(dest):
 
 
 def test_only_the_ids_of_the_newest_plain_runs_are_recovered(dest, monkeypatch):
-    monkeypatch.setattr(restoring, "MAX_NAMES", 2)
+    monkeypatch.setattr(restoring, "MAX_ID_ONLY_ROWS", 2)
     plain = [plain_run(str(ended), ended) for ended in (3.0, 1.0, 2.0)]
     back_up(dest, runs=[*plain, order(1, 9.0), Entry("r1-deleted", 1, DELETED, 0, 9000)])
     dida(f"recover {dest.where}")
@@ -421,7 +421,7 @@ def test_a_backup_with_rows_of_a_later_release_is_refused(dest):
 
 def test_pages_of_the_history_are_merged_unless_they_share_a_run(monkeypatch):
     """Otherwise a run from the archive of a second leader could replace its own tombstone."""
-    monkeypatch.setattr(restoring, "HISTORY_PAGES", 3)
+    monkeypatch.setattr(restoring, "HISTORY_PAGES_PER_TRANSACTION", 3)
     pages = [[[id, 1, 0, 0, 0, [], "{}", "{}"] for id in page] for page in ("ab", "", "c", "d", "ed", "f")]
     merged = ["".join(entry.id for entry in entries) for entries in restoring._merged_pages(pages)]
     assert merged == ["abc", "d", "edf"]

@@ -3,14 +3,14 @@
 import pytest
 from twisted.internet.task import Clock
 
-from dida.console.floods import BURST, Floods
+from dida.console.floods import BURST_LINES, Floods
 from dida.functions.flows.replay import Replay
 from dida.protocols.wire.flows import Command, Event, Progress, Turn
 from dida.protocols.wire.logs import ReadWorkLog
 from dida.protocols.wire.messages import Error, Ok
 from dida.protocols.wire.work_events import WorkEvent
 from dida.worker.server.flow_events import FlowEvents
-from dida.worker.server.work_feed import LINGER, WorkFeed
+from dida.worker.server.work_feed import RECORDING_LINGER_SECONDS, WorkFeed
 
 
 def event(kind, run="r", operator="busy", **details):
@@ -20,7 +20,7 @@ def event(kind, run="r", operator="busy", **details):
 def test_a_flood_is_counted_and_hides_neither_other_operators_nor_new_failures():
     floods = Floods()
     events = [event(kind, f"r{number}") for number in range(1000) for kind in ("started", "succeeded")]
-    assert [each for each in events if floods.admit(each, 0)] == events[:BURST]
+    assert [each for each in events if floods.admit(each, 0)] == events[:BURST_LINES]
     assert floods.admit(event("started", "other", "calm"), 0)
     failure = event("failed", text="raised KeyError: 1", logged_traceback="trace")
     assert floods.admit(failure, 0).traceback == "trace"
@@ -48,7 +48,7 @@ def test_a_worker_records_a_bounded_log_and_only_while_it_is_followed():
     (page,) = pages
     assert page["more"] and int(page["events"][0].run) == page["missing"] > 0
     read(recording, 2000).addErrback(lambda failure: None).cancel()
-    clock.advance(LINGER)
+    clock.advance(RECORDING_LINGER_SECONDS)
     assert not feed.is_followed and not clock.getDelayedCalls()
 
 

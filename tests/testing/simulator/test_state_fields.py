@@ -53,7 +53,7 @@ def test_a_copy_stays_as_it_is_when_the_state_changes():
 
 def test_every_excuse_names_a_field():
     source = "".join(path.read_text() for path in Path(dida.storage.replication.__file__).parent.rglob("*.py"))
-    for field in {*excuses.OF_CHECKPOINTS, *excuses.OF_PARTIAL_SNAPSHOTS}:
+    for field in {*excuses.CHECKPOINT_EXCUSES, *excuses.PARTIAL_SNAPSHOT_EXCUSES}:
         owner, name = field.split(".")
         body = re.search(rf"^class {owner}\b.*?(?=^\S)", f"{source}\nend", re.DOTALL | re.MULTILINE)[0]
         assert re.search(rf"(^    |self\.){name}(:| =)", body, re.MULTILINE), field

@@ -8,7 +8,7 @@ import pytest
 from twisted.internet.task import Clock
 
 from dida.base import cgroups
-from dida.functions.flows.sessions import MAX_FLOWS
+from dida.functions.flows.sessions import MAX_RECENT_FLOWS
 from dida.protocols.wire.flows import Turn, Turned
 from dida.worker.runner import flow_memory
 from dida.worker.runner.code.source import CodeSource
@@ -80,7 +80,9 @@ def test_a_runner_that_grows_closes_further_flows_without_a_turn(resident, monke
         closed.append(work)
 
     monkeypatch.setattr(runner._turns, "_bounded", bounded)
-    replays = [SimpleNamespace(closed=False, bytes=0, open_calls=1, close=number) for number in range(MAX_FLOWS + 1)]
+    replays = [
+        SimpleNamespace(closed=False, bytes=0, open_calls=1, close=number) for number in range(MAX_RECENT_FLOWS + 1)
+    ]
     for number, replay in enumerate(replays):
         assert not resident.called
         runner._turns._sessions.keep(Turn(str(number), "main", "1.0", 0, ()), replay, Turned())

@@ -53,7 +53,7 @@ def in_threads(call, *runs):
 def lasting(attempts, loop=None):
     watch = holdups.Holdups()
     assert not watch.look(attempts, loop, 0)
-    return " ".join(watch.look(attempts, loop, holdups.LONG_HOLD))
+    return " ".join(watch.look(attempts, loop, holdups.LONG_HOLD_SECONDS))
 
 
 @pytest_twisted.ensureDeferred
@@ -158,7 +158,7 @@ def test_spare_threads_do_not_hide_that_the_usual_ones_stay_blocked(loop, releas
     entered.clear()
     in_task("other", "r3", executor.submit, lambda: (entered.set(), released.wait()))
     entered.wait()
-    assert "raise executor-threads under [worker] from 1" in watch.look([], loop, holdups.LONG_HOLD)[0]
+    assert "raise executor-threads under [worker] from 1" in watch.look([], loop, holdups.LONG_HOLD_SECONDS)[0]
 
 
 def test_a_spare_thread_that_comes_free_does_not_restart_the_clock(loop, released):
@@ -171,7 +171,7 @@ def test_a_spare_thread_that_comes_free_does_not_restart_the_clock(loop, release
 
     for run in ("r3", "r4"):  # the second call starts only when the first one's thread counts as free
         in_task("quick", run, executor.submit, int).result(30)
-    assert "raise executor-threads" in " ".join(watch.look([], loop, holdups.LONG_HOLD))
+    assert "raise executor-threads" in " ".join(watch.look([], loop, holdups.LONG_HOLD_SECONDS))
 
 
 def test_a_usual_thread_that_comes_free_restarts_the_clock(loop, released):
@@ -183,7 +183,7 @@ def test_a_usual_thread_that_comes_free_restarts_the_clock(loop, released):
     assert not watch.look([], loop, 0.0)
     first.set()
     second.wait()
-    assert not [text for text in watch.look([], loop, holdups.LONG_HOLD) if "executor" in text]
+    assert not [text for text in watch.look([], loop, holdups.LONG_HOLD_SECONDS) if "executor" in text]
 
 
 @pytest_twisted.ensureDeferred
@@ -220,7 +220,7 @@ class StuckRunner:
 @pytest.fixture
 def runners(tmp_path):
     clock = Clock()
-    clock.advance(holdups.LONG_HOLD)
+    clock.advance(holdups.LONG_HOLD_SECONDS)
     operators = Operators(clock, OperatorFolder(str(tmp_path)), 1, None)
     yield shared.Runners(operators.runner_settings, CodeSource(str(tmp_path)))
     operators.stop()
@@ -229,12 +229,12 @@ def runners(tmp_path):
 def test_the_runs_that_keep_a_stuck_runner_from_being_replaced(runners):
     runners._shared = StuckRunner("r9")
     assert not runners.holdups()
-    runners._all = [StuckRunner(f"r{number}", retired=True) for number in range(shared.MAX_RETIRED)]
+    runners._all = [StuckRunner(f"r{number}", retired=True) for number in range(shared.MAX_RETIRED_RUNNERS)]
     assert "wait for runs r0, r1, r2, r3" in runners.holdups()[0]
 
 
 def test_the_runs_that_fill_the_runners_for_lost_tasks(runners):
-    runners._alone = {StuckRunner(f"r{number}"): True for number in range(shared.MAX_ALONE)}
+    runners._alone = {StuckRunner(f"r{number}"): True for number in range(shared.MAX_SINGLE_STEP_RUNNERS)}
     assert not runners.holdups()
     runners._waiting_alone[object()] = None
     assert "runs r0, r1" in runners.holdups()[0]
@@ -250,17 +250,17 @@ def fall_silent(runners, has_green_threads=False):
 
 
 def test_runners_that_stop_answering_again_and_again_are_reported_for_a_while(runners):
-    for _ in range(silences.REPEATED):
+    for _ in range(silences.REPLACEMENTS_TO_REPORT):
         assert not runners.holdups()
         fall_silent(runners)
     assert "again and again" in runners.holdups()[0]
-    runners._reactor.advance(silences.WINDOW)
+    runners._reactor.advance(silences.REPORT_WINDOW_SECONDS)
     assert not runners.holdups()
 
 
 @pytest_twisted.ensureDeferred
 async def test_a_silence_counts_also_if_a_timeout_is_the_first_to_notice_it(runners):
-    for _ in range(silences.REPEATED):
+    for _ in range(silences.REPLACEMENTS_TO_REPORT):
         runner = Mock(retired=False, has_green_threads=False, steps=["r1", "r2"], is_silent=lambda *seconds: True)
         await runners._too_late(runner, Mock(budget=Mock(runners_lost=0)), Mock(begun=True), 1.0)
         assert runner.retired

@@ -30,6 +30,6 @@ def test_the_wrapped_system_behaves_like_the_original(step):
 
 
 def test_a_program_that_starts_after_the_timeout_is_killed_too(step, monkeypatch):
-    monkeypatch.setattr(programs, "GRACE", 0.05, raising=False)
+    monkeypatch.setattr(programs, "GRACE", 0.05)
     step[programs.current].kill()
     assert [step.run(os.system, "sleep 5") for _ in range(2)] == [signal.SIGKILL] * 2

@@ -13,7 +13,7 @@ from dida.console.puppetmaster.commands.base import Command, Execution
 from dida.console.puppetmaster.commands.nodes import begin_start
 from dida.console.puppetmaster.context import Context
 from dida.console.puppetmaster.nodes import READY, node_line
-from dida.console.puppetmaster.refusals import CRASHED, DELAYED, STOPPED, no_delay, no_failpoints
+from dida.console.puppetmaster.refusals import CRASHED, ROLES_WITH_GOSSIP_DELAY, STOPPED, no_delay, no_failpoints
 from dida.console.puppetmaster.script_state import ScriptState
 from dida.console.style import ODD
 from dida.console.syntax import Line
@@ -154,7 +154,7 @@ class SlowCommand(Command):
 
     def check(self, state: ScriptState) -> None:
         role = state.node(self.id).role
-        if role not in DELAYED:
+        if role not in ROLES_WITH_GOSSIP_DELAY:
             raise no_delay(self.id, role)
 
     async def execute(self, context: Context, line: Line) -> None:

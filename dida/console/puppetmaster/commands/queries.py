@@ -36,7 +36,7 @@ from dida.errors import DidaError, UserError, plain
 from dida.protocols.wire import messages as wire
 from dida.protocols.wire.runs import ListRuns
 
-STATUS_TIME = 5.0
+STATUS_TIMEOUT = 5.0
 """The timeout in seconds for a node's status, or for a page of its records. A paused node never answers."""
 
 
@@ -87,7 +87,7 @@ class ListServerCommand(Command):
 
     async def execute(self, context: Context, line: Line) -> None:
         id = self.id
-        records = await context.cluster.calls.records(context.cluster.nodes.running(id), STATUS_TIME)
+        records = await context.cluster.calls.records(context.cluster.nodes.running(id), STATUS_TIMEOUT)
         if self.json:
             _say_json(context, node=id, records=records)
             return
@@ -154,7 +154,7 @@ async def _state_of(context: Context, node: Node) -> NodeState:
     problem = node.problem
     if node.there:
         try:
-            members = (await context.cluster.calls.tell(node, wire.Status(deadline=STATUS_TIME))).object
+            members = (await context.cluster.calls.tell(node, wire.Status(deadline=STATUS_TIMEOUT))).object
         except DidaError as error:
             problem = plain(error)
     return NodeState(node.id, node.role, str(node.address), node.state, members, problem)
@@ -163,8 +163,8 @@ async def _state_of(context: Context, node: Node) -> NodeState:
 async def _held_by(context: Context, node: Node) -> tuple[Records, int] | DidaError:
     """Return a storage node's records and the number of its replica group, or the error if it does not answer."""
     try:
-        records = await context.cluster.calls.records(node, STATUS_TIME)
-        status = await context.cluster.calls.tell(node, wire.Status(deadline=STATUS_TIME))
+        records = await context.cluster.calls.records(node, STATUS_TIMEOUT)
+        status = await context.cluster.calls.tell(node, wire.Status(deadline=STATUS_TIMEOUT))
     except DidaError as problem:
         return problem
     return records, status.object.get("group", 1)

@@ -17,7 +17,7 @@ from dida.protocols.wire import grammar
 from dida.protocols.wire.messages import Reply, expect_ok
 from dida.protocols.wire.monitor import CRASH, NOTE, VIEWS, Event, Events, Monitor
 
-POLL_TIME = 20.0
+LONG_POLL_SECONDS = 20.0
 """The seconds for which a node holds a long-polling `monitor` request open if it has no events."""
 REPLY_TIMEOUT = 3600.0
 """The seconds to wait for a reply. A paused node sends it once it is resumed, and a late reply would be lost."""
@@ -87,7 +87,7 @@ class Feed(LinkListener):
 
         client = self._link.client
         if client is not None and self._is_open and not self.is_refused:
-            client.send(Monitor(tuple(self.topics), deadline=POLL_TIME), REPLY_TIMEOUT, take)
+            client.send(Monitor(tuple(self.topics), deadline=LONG_POLL_SECONDS), REPLY_TIMEOUT, take)
 
     def _take(self, outcome: Reply | DidaError) -> None:
         if not self._is_open:

@@ -27,19 +27,19 @@ INK, FAINT, LINE, RED, GREEN, PAPER = "#1f2328", "#6e7781", "#c8ced4", "#cf222e"
 ORDER = (CLIENT, "scheduler", "worker", "storage")
 """The order of the node roles in the diagram, from left to right."""
 
-CHARACTER = 7.25
+CHARACTER_WIDTH = 7.25
 """The width of one character, in pixels."""
 MARGIN = 16
 TIMES_WIDTH = 76
 MIN_GAP = 104
 """The least distance between two lifelines."""
-ROW = 25
+ROW_HEIGHT = 25
 HEADER_EVERY = 60
 """The number of rows after which the names of the nodes are repeated."""
 PAGE_WIDTH = 830
 """Labels wrap at this width, so that a page need not shrink a diagram of a few nodes."""
 LINE_HEIGHT = 14
-MIN_LINE = 40
+MIN_WRAP_CHARACTERS = 40
 """The minimum width at which a label wraps, in characters, however far to the right it starts."""
 MAX_LABEL = 140
 MAX_NAME = 24
@@ -90,7 +90,7 @@ class _Drawing:
     def __init__(self, roles: Mapping[str, str]) -> None:
         names = sorted(roles, key=lambda name: ORDER.index(roles[name]) if roles[name] in ORDER else len(ORDER))
         longest = max((columns(cut(name, MAX_NAME)) for name in names), default=0)
-        self._gap = max(MIN_GAP, round(longest * CHARACTER) + 28)
+        self._gap = max(MIN_GAP, round(longest * CHARACTER_WIDTH) + 28)
         self._roles = roles
         self._x = {name: MARGIN + TIMES_WIDTH + self._gap // 2 + place * self._gap for place, name in enumerate(names)}
         self._y = MARGIN
@@ -171,7 +171,7 @@ class _Drawing:
             self._arrow(row, event)
             return
 
-        self._y += ROW + (8 if event.kind == CRASH else 0)
+        self._y += ROW_HEIGHT + (8 if event.kind == CRASH else 0)
         time = f"{1000 * elapsed:,.0f} ms"
         _add(row, "text", time, x=MARGIN + TIMES_WIDTH - 6, y=self._y - 2, text_anchor="end", fill=FAINT, font_size=11)
         repeats = f" ({count:,} times)" if count > 1 else ""
@@ -224,11 +224,11 @@ class _Drawing:
 
     def _label(self, row: Element, x: float, y: int, text: str, repeats: str = "", **style: object) -> None:
         """Write a text on a background that hides the lifelines. A long one makes the row higher, and has a tooltip."""
-        room = max(MIN_LINE, int((self._page_width - x) / CHARACTER))
+        room = max(MIN_WRAP_CHARACTERS, int((self._page_width - x) / CHARACTER_WIDTH))
         lines = wrap(cut(text, MAX_LABEL) + repeats, room, break_on_hyphens=False) or [""]
         for number, line in enumerate(lines):
             baseline = y + number * LINE_HEIGHT
-            width = columns(line) * CHARACTER + 4
+            width = columns(line) * CHARACTER_WIDTH + 4
             _add(row, "rect", x=x - 2, y=baseline - 11, width=width, height=LINE_HEIGHT, fill=PAPER)
             self._text(row, x, baseline, line, **style)
         self._y += (len(lines) - 1) * LINE_HEIGHT
@@ -238,7 +238,7 @@ class _Drawing:
     def _text(self, parent: Element, x: float, y: int, text: str, **style: object) -> float:
         """Draw a text, and return the x coordinate of its right edge."""
         _add(parent, "text", text, x=x, y=y, **style)
-        right = x + columns(text) * CHARACTER
+        right = x + columns(text) * CHARACTER_WIDTH
         self._width = max(self._width, right)
         return right
 

@@ -15,7 +15,7 @@ SIGNALLED = "signalled"
 CUT, HEALED = "cut", "healed"
 """The kinds of events for the console's changes to the network. They belong to no node's lifeline."""
 
-MAX_REMEMBERED = 100_000
+MAX_REMEMBERED_MESSAGES = 100_000
 """How many recent messages are remembered, in order to drop the second report of each."""
 
 
@@ -65,6 +65,6 @@ class Timeline:
         if not event.message:
             return True
         first = self._reporters.setdefault(event.message, reporter)
-        if len(self._reporters) > MAX_REMEMBERED:
+        if len(self._reporters) > MAX_REMEMBERED_MESSAGES:
             self._reporters.popitem(last=False)
         return first == reporter

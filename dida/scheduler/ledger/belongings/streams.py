@@ -18,7 +18,7 @@ from dida.scheduler.ledger.store.table import Table
 
 MAX_BYTES, MAX_TOTAL_BYTES = 8 * 2**20, 2**27
 """The size limits of one stream and of all streams together. Beyond them, the oldest items are dropped."""
-CHUNK_BYTES = 300
+CHUNK_OVERHEAD_BYTES = 300
 PAGE_BYTES = 100_000
 MAX_RANGES = 1000
 """The most ranges of offsets that one `superseded` notice may list."""
@@ -30,7 +30,7 @@ Beyond that, the counts of neighbouring notices are merged.
 
 
 def _size(items: Items) -> int:
-    return CHUNK_BYTES + ITEM_BYTES * (len(items.values) + len(items.superseded)) + sum(map(len, items.values))
+    return CHUNK_OVERHEAD_BYTES + ITEM_BYTES * (len(items.values) + len(items.superseded)) + sum(map(len, items.values))
 
 
 def _last(items: Items) -> int:
@@ -120,7 +120,7 @@ class Streams:
         freed = _size(dropped.items)
         del self._by_age[dropped]
         if dropped is head:
-            freed -= CHUNK_BYTES
+            freed -= CHUNK_OVERHEAD_BYTES
         else:
             self._table.remove(dropped)
         head.notices = _with_notice(head.notices, dropped.items)
@@ -136,14 +136,14 @@ class Streams:
         """
         ranges: list[tuple[int, int]] = []
         chunks = list(self._after(run, after))
-        told = {
+        already_superseded = {
             offset
             for each in chunks
             for first, last in each.items.superseded
             for offset in range(max(first, chunks[0].items.offset), last + 1)
         }
         for chunk in chunks:
-            if chunk.items.values and chunk.items.offset not in told and is_void(chunk):
+            if chunk.items.values and chunk.items.offset not in already_superseded and is_void(chunk):
                 follows = ranges and ranges[-1][1] + 1 == chunk.items.offset
                 ranges.append((ranges.pop()[0] if follows else chunk.items.offset, _last(chunk.items)))
         for first in range(0, len(ranges), MAX_RANGES):

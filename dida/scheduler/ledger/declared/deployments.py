@@ -18,7 +18,7 @@ MAX_HISTORY = 10
 MAX_UPLOADS = 8
 UPLOAD_TIMEOUT = 300.0
 """The seconds of inactivity after which an upload that was never deployed is deleted."""
-MAX_IDS = 100
+MAX_REQUEST_IDS = 100
 
 
 class Deployments:
@@ -107,7 +107,7 @@ class Deployments:
         elif version != self.current:
             rollout.history = (*rollout.history, version)[-MAX_HISTORY:]
         if request.id:
-            rollout.requests = (*rollout.requests, request.id)[-MAX_IDS:]
+            rollout.requests = (*rollout.requests, request.id)[-MAX_REQUEST_IDS:]
         rollout.changed, self._jobs.code = now, self.current
         self._table.put(rollout)
         # Plain runs do not wait for a commit, so they must not see the version before it is stored.

@@ -11,7 +11,7 @@ from dida.scheduler.ledger.store.rows import Identity
 from dida.scheduler.ledger.store.table import Table
 
 ROW = "system"
-LOCAL = "local-"
+LOCAL_PREFIX = "local-"
 """The prefix of the name of a system that was started with `dida up --local`."""
 UNCLAIMED = (
     "dida up --local does not claim the outbox of a database on another machine:"
@@ -58,7 +58,7 @@ def may_adopt(system: str, owner: str) -> bool:
     A system of `dida up --local` may not take one from a non-local system, since it cannot tell a copy of the database
     from the original.
     """
-    return not (owner and system.startswith(LOCAL)) or owner.startswith(LOCAL)
+    return not (owner and system.startswith(LOCAL_PREFIX)) or owner.startswith(LOCAL_PREFIX)
 
 
 def foreign_owner(database: str, system: str, owner: str) -> str:

@@ -13,13 +13,13 @@ from dida.scheduler.ledger.declared import identity
 from dida.scheduler.ledger.store.rows import KnownOutbox
 from dida.scheduler.ledger.store.table import Table
 
-STUCK_AFTER = 60.0
+STUCK_ROW_SECONDS = 60.0
 """The seconds after which an unsent outbox row is reported as a problem in the status."""
-SILENT_AFTER = 30.0
+RELAY_TIMEOUT_SECONDS = 30.0
 """The seconds without a report after which an outbox is considered to have no relay."""
 REPORT_LIFETIME = 10.0
 """The age in seconds at which a relay's report is discarded when another relay reports on the same outbox."""
-FORGET_AFTER = 3600.0
+OUTBOX_EXPIRY_SECONDS = 3600.0
 """The seconds for which workers must run without relaying an outbox before it counts as removed from the code."""
 MAX_OUTBOXES = 20
 MAX_REPORTS = 100
@@ -76,11 +76,11 @@ class Outboxes:
         return same[0].id if same else next(name for name in names if name not in known)
 
     def tick(self, now: float, has_workers: bool) -> None:
-        """Forget the outboxes that no relay has reported for `FORGET_AFTER` seconds, although workers were running."""
+        """Forget the outboxes that no relay has reported for `OUTBOX_EXPIRY_SECONDS`, although workers were running."""
         if not has_workers:
             self._has_workers_since = now
         for name, heard in list(self._heard.items()):
-            if now - max(heard, self._has_workers_since) >= FORGET_AFTER:
+            if now - max(heard, self._has_workers_since) >= OUTBOX_EXPIRY_SECONDS:
                 self._forget(name)
 
     def _forget(self, name: str) -> None:
@@ -107,14 +107,14 @@ class Outboxes:
         return next((report.problem for report in self._current(name, now) if report.problem), "")
 
     def _current(self, name: str, now: float) -> list[ReportOutbox]:
-        return [report for time, report in self._reports.get(name, {}).values() if now - time < SILENT_AFTER]
+        return [report for time, report in self._reports.get(name, {}).values() if now - time < RELAY_TIMEOUT_SECONDS]
 
     def _backlogs(self, name: str, now: float) -> list[Backlog]:
         return [report.backlog for report in self._current(name, now) if report.backlog is not None]
 
     def _problems_of(self, name: str, now: float) -> Iterator[str]:
         silence = now - self._heard[name]
-        if silence >= SILENT_AFTER:
+        if silence >= RELAY_TIMEOUT_SECONDS:
             yield f"no worker is relaying the outbox {name}: start one, or check the database and the workers' logs"
         if failure := self.failure(name, now):
             yield f"a relay of the outbox {name} is failing: {failure}"
@@ -126,5 +126,5 @@ class Outboxes:
             yield f"the outbox {name} sends nothing until all schedulers and workers are upgraded"
         elif backlog.owner not in ("", system):
             yield identity.foreign_owner(name, system, backlog.owner)
-        elif backlog.unsent and backlog.oldest_wait + silence >= STUCK_AFTER:
+        elif backlog.unsent and backlog.oldest_wait + silence >= STUCK_ROW_SECONDS:
             yield f"a row of the outbox {name} has been unsent for over a minute: see dida outbox"

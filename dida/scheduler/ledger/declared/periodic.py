@@ -23,8 +23,8 @@ from dida.scheduler.ledger.declared.schedules import stored_settings
 from dida.scheduler.ledger.life.jobs import Jobs
 from dida.scheduler.ledger.store.rows import DONE, Schedule
 
-_SAME_CODE = "give all workers the same beat_schedule"
-_NAME_IT = ", and give a name to each entry whose times are random"
+_SAME_SCHEDULE_ADVICE = "give all workers the same beat_schedule"
+_NAMING_ADVICE = ", and give a name to each entry whose times are random"
 """The advice to name `beat_schedule` entries that have random times.
 
 Two unnamed entries of one task that draw the same time on different workers look like one entry that has moved.
@@ -157,12 +157,14 @@ class PeriodicTasks:
                 f" to follow beat_schedule again, run dida schedule delete {name}"
             )
         elif schedule is None and not wanted.is_everywhere:
-            advice = _SAME_CODE + _NAME_IT * bool(split_input(wanted.request.input)[1])
+            advice = _SAME_SCHEDULE_ADVICE + _NAMING_ADVICE * bool(split_input(wanted.request.input)[1])
             self.problems.append(f"the periodic task {name} is not sent, because some workers lack it: {advice}")
         elif not wanted.is_stored:
             self._change(wanted.request)
         elif not wanted.is_everywhere:
-            self.notes.append(f"some workers lack the periodic task {name}, so it may be sent late: {_SAME_CODE}")
+            self.notes.append(
+                f"some workers lack the periodic task {name}, so it may be sent late: {_SAME_SCHEDULE_ADVICE}"
+            )
         elif is_stable and not wanted.is_unanimous:
             self.notes.append(
                 f"the workers have different times for the periodic task {name}, and it follows one of them:"
@@ -187,12 +189,12 @@ class PeriodicTasks:
         elif is_stable and self._environment.workers():
             advice = f"if it is not needed, run dida schedule delete {schedule.id}"
             reason = f"no worker has the application {application}"
-            if self._has_unsent_time(schedule):
+            if self._has_unsent_task(schedule):
                 self.problems.append(f"the periodic task {schedule.id} is not sent, because {reason}: {advice}")
             else:
                 self.notes.append(f"the periodic task {schedule.id} goes on, although {reason}: {advice}")
 
-    def _has_unsent_time(self, schedule: Schedule) -> bool:
+    def _has_unsent_task(self, schedule: Schedule) -> bool:
         """Return True if an active schedule's latest periodic task is unsent, because its sending run
         waits or failed.
         """

@@ -36,13 +36,13 @@ from dida.scheduler.ledger.store.rows import (
 )
 
 MAX_SCHEDULES = 1000
-AT_ONCE = 100
+MAX_CATCH_UPS_PER_BATCH = 100
 """The most missed times of one schedule that one batch catches up on."""
-MISSED_AFTER = 10.0
+MAX_LATENESS_SECONDS = 10.0
 """The seconds of lateness after which a scheduled time counts as missed. A failover takes less."""
-MAX_SETBACK = 2 * 3600.0
+MAX_CLOCK_SETBACK_SECONDS = 2 * 3600.0
 """The seconds by which the clock may be set back before a schedule is reported as blocked."""
-REQUEST_KEY = "schedule/"
+ON_DEMAND_KEY_PREFIX = "schedule/"
 """The prefix of the idempotency key of a schedule's run that was started on demand."""
 _MISSING = "there is no schedule {}: see dida schedule list"
 _OPTIONS = [option.member for option in sent(ScheduleOptions).values()]
@@ -166,13 +166,13 @@ class Schedules:
 
     def _advance(self, schedule: Schedule, now: float) -> float:
         spec = schedule.spec
-        for _ in range(AT_ONCE):
+        for _ in range(MAX_CATCH_UPS_PER_BATCH):
             if schedule.next is None or schedule.next > now:
                 break
             try:
                 time = schedule.next if spec.catch_up == "all" else calendar.latest(spec, schedule.next, now)
                 following = calendar.following(spec, time)
-                missed = spec.catch_up == "none" and (now - time > MISSED_AFTER or time > schedule.next)
+                missed = spec.catch_up == "none" and (now - time > MAX_LATENESS_SECONDS or time > schedule.next)
                 if missed or (spec.overlap == "skip" and self._jobs.scheduled[schedule.id]):
                     schedule.skipped += 1
                 else:
@@ -191,7 +191,7 @@ class Schedules:
         A repeated request returns the same run.
         """
         digest = computed(request.id or f"?{self._jobs.number}", request.name, (), "").partition("-")[2]
-        key = REQUEST_KEY + digest if request.id else ""
+        key = ON_DEMAND_KEY_PREFIX + digest if request.id else ""
         if known := self._jobs.retention.run_of(key):
             return known
 
@@ -246,22 +246,22 @@ class Schedules:
     def blocked(self) -> list[str]:
         """Return status messages for up to ten schedules that cannot start their runs."""
         active = (each for each in self._jobs.table[Schedule].values() if each.next is not None)
-        problems = ((each.id, self._problems.get(each.id) or self._setback(each)) for each in active)
+        problems = ((each.id, self._problems.get(each.id) or self._clock_problem(each)) for each in active)
         return [f"the schedule {name} is blocked: {problem}" for name, problem in problems if problem][:10]
 
-    def _setback(self, schedule: Schedule) -> str | None:
+    def _clock_problem(self, schedule: Schedule) -> str | None:
         """Return a message if the clock was set back so far that a schedule's next time is too late, or else None.
 
         Moving that time back could repeat runs, so a person must do it.
         """
-        soon = self._jobs.environment.wall() + MAX_SETBACK
+        soon = self._jobs.environment.wall() + MAX_CLOCK_SETBACK_SECONDS
         if schedule.next is None or schedule.next <= soon or schedule.next <= calendar.following(schedule.spec, soon):
             return None
         time = calendar.shown(schedule.next, schedule.spec.timezone)
         return f"the clock was set back, so its next time is {time}: if the clock is right now, pause and resume it"
 
     def _shown(self, schedule: Schedule) -> dict[str, Any]:
-        spec, problem = schedule.spec, self._problems.get(schedule.id) or self._setback(schedule)
+        spec, problem = schedule.spec, self._problems.get(schedule.id) or self._clock_problem(schedule)
         times = [schedule.next] if schedule.next and not problem else []
         while 0 < len(times) < 3:
             times.append(calendar.following(spec, times[-1]))

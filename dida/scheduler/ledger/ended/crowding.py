@@ -12,12 +12,12 @@ from dida.scheduler.ledger.ended.retention import Retention
 from dida.scheduler.ledger.store.effects import LedgerEnvironment
 from dida.scheduler.ledger.store.rows import Job
 
-INTERVAL = 1.0
+DELETION_INTERVAL_SECONDS = 1.0
 """The seconds between two rounds of deletions, so that the storage can report whether the last one was enough."""
 FAILURES_AT_ONCE = 100
 FAILURE_SHARE = 0.05
 """The share of the storage's limit below which failed runs are not deleted, since that would free too little."""
-REPORTED_FOR = 600.0
+DROP_REPORT_SECONDS = 600.0
 """The seconds for which the status reports a dropped run, and between two warnings in the log."""
 
 
@@ -38,7 +38,7 @@ class Crowding:
         the open runs (`backlog`), which would refill the space at once.
         """
         now = self._environment.now()
-        if now < self._tried_at + INTERVAL:
+        if now < self._tried_at + DELETION_INTERVAL_SECONDS:
             return []
         self._tried_at = now
         successes, jobs = self._retention.drop_successes(wall)
@@ -49,19 +49,19 @@ class Crowding:
         return jobs
 
     def _report(self, now: float, successes: int, failures: int) -> None:
-        if now >= self._dropped_at + REPORTED_FOR:
+        if now >= self._dropped_at + DROP_REPORT_SECONDS:
             self._successes = self._failures = 0
         is_first_failure = failures and not self._failures
         self._successes += successes
         self._failures += failures
         self._dropped_at = now
-        if is_first_failure or now >= self._warned_at + REPORTED_FOR:
+        if is_first_failure or now >= self._warned_at + DROP_REPORT_SECONDS:
             self._warned_at = now
             self._environment.warn(self.problems()[0])
 
     def problems(self) -> list[str]:
         """Return a warning for the status if runs were dropped recently."""
-        if self._environment.now() >= self._dropped_at + REPORTED_FOR:
+        if self._environment.now() >= self._dropped_at + DROP_REPORT_SECONDS:
             return []
         what = f"{self._successes:,} successful"
         what += f" and {self._failures:,} failed runs" if self._failures else " runs"

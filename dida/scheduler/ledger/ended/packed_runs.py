@@ -21,11 +21,11 @@ from dida.scheduler.ledger.store.packs import Packs
 from dida.scheduler.ledger.store.rows import Chunk, HeldSignal, Job, Pack, Published, RequestReply, Segment
 from dida.scheduler.ledger.store.table import Table
 
-CACHED = 8
+MAX_CACHED_RUNS = 8
 """The number of decoded runs to cache, since one request looks up the same run and its flows several times."""
-MAX_OPENED = 30
+MAX_PACKS_PER_PAGE = 30
 """The most packs that are read for one page of a list."""
-MAX_NAMESAKES = 100
+MAX_LOOKUP_CANDIDATES = 100
 """The most packed runs with the same number or task id that a lookup examines. Many runs have the number `r0`."""
 
 Cursor = Callable[[int, float], bool]
@@ -108,7 +108,7 @@ class PackedRuns:
         if run is None or not self._is_visible(run.job):
             return None
         self._recent[id] = run
-        if len(self._recent) > CACHED:
+        if len(self._recent) > MAX_CACHED_RUNS:
             del self._recent[next(iter(self._recent))]
         return run
 
@@ -147,10 +147,10 @@ class PackedRuns:
     def seek(self, may_be_newer: Callable[[Pack], bool], calls: bool) -> bool:
         """Index the packs that may have runs before a listing's cursor, so that the listing can skip them unread.
 
-        It reads at most `MAX_OPENED` packs, and returns False if more remain.
+        It reads at most `MAX_PACKS_PER_PAGE` packs, and returns False if more remain.
         """
         unknown = (pack for pack in self._listed(calls) if pack not in self._order and may_be_newer(pack))
-        for pack in list(islice(unknown, MAX_OPENED)):
+        for pack in list(islice(unknown, MAX_PACKS_PER_PAGE)):
             self._open(pack)
         return next(unknown, None) is None
 
@@ -179,7 +179,7 @@ class PackedRuns:
         while heap:
             item = heappop(heap)[2]
             if isinstance(item, Job):
-                yield item, has_begun and opened > MAX_OPENED
+                yield item, has_begun and opened > MAX_PACKS_PER_PAGE
                 has_begun = True
                 continue
             opened += 1

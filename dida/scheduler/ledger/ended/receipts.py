@@ -16,7 +16,7 @@ from hashlib import sha256
 from itertools import islice
 from math import inf
 
-from dida.scheduler.ledger.ended.retention import AT_ONCE, KEY_AGE, RECEIPT, Retention
+from dida.scheduler.ledger.ended.retention import KEY_AGE, MAX_DELETIONS_PER_TICK, RECEIPT_PREFIX, Retention
 from dida.scheduler.ledger.store.effects import LedgerEnvironment
 from dida.scheduler.ledger.store.packs import Packs
 from dida.scheduler.ledger.store.rows import Key
@@ -34,7 +34,7 @@ ROW_BYTES = 400
 REPORTED_SECONDS = 3600.0
 """How long the status reports that receipts were dropped before they expired."""
 
-_KEYED, _GENERATED = f"{RECEIPT}k", f"{RECEIPT}g"
+_KEYED, _GENERATED = f"{RECEIPT_PREFIX}k", f"{RECEIPT_PREFIX}g"
 
 
 def receipt_id(is_generated: bool, *parts: str) -> str:
@@ -87,7 +87,7 @@ class _Series:
     def pack(self) -> None:
         """Compress the oldest rows, if there are enough."""
         count = self._environment.pack_rows
-        for _ in range(max(1, AT_ONCE // count)):
+        for _ in range(max(1, MAX_DELETIONS_PER_TICK // count)):
             if not self.packs.is_due(len(self._rows)):
                 break
             rows = list(islice(self._rows.values(), count))
@@ -129,7 +129,7 @@ class Receipts:
 
     def load(self) -> Iterator[None]:
         """Index the stored receipts."""
-        rows = (row for row in self._table[Key].values() if row.id.startswith(RECEIPT))
+        rows = (row for row in self._table[Key].values() if row.id.startswith(RECEIPT_PREFIX))
         oldest_first = yield from in_order(rows, lambda row: row.until)
         yield from for_each(oldest_first, lambda row: self._series_of(row.id).index(row))
         for series in self._series.values():
@@ -168,13 +168,13 @@ class Receipts:
         """
         for series in self._series.values():
             dropped = 0
-            while dropped < AT_ONCE and series.oldest + series.seconds <= now:
+            while dropped < MAX_DELETIONS_PER_TICK and series.oldest + series.seconds <= now:
                 dropped += series.drop_oldest()
             series.pack()
 
         budget = min(MAX_BYTES, CROWDED_SHARE * crowded_limit) if crowded_limit else MAX_BYTES
         dropped = 0
-        while dropped < AT_ONCE and self.bytes > budget:
+        while dropped < MAX_DELETIONS_PER_TICK and self.bytes > budget:
             series = min(self._series.values(), key=lambda each: each.oldest)
             self._dropped_at, self._dropped_age = self._environment.now(), now - series.oldest
             dropped += series.drop_oldest()

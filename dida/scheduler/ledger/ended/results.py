@@ -28,25 +28,25 @@ from dida.scheduler.ledger.store.rows import StoredResult
 from dida.scheduler.ledger.store.slices import for_each, in_order
 from dida.scheduler.ledger.store.table import Table
 
-BUDGET = 128 * 2**20
+BUDGET_BYTES = 128 * 2**20
 ROW_BYTES = 400
-"""The overhead that each unpacked result counts towards `BUDGET`, besides its value."""
-RESERVE = 0.25
+"""The overhead that each unpacked result counts towards `BUDGET_BYTES`, besides its value."""
+GROUP_RESERVE_SHARE = 0.25
 """The share by which open groups may exceed the budget with small values, such as references to blobs."""
-ALWAYS_KEPT = 1 / 64
+NEWEST_RESULTS_SHARE = 1 / 64
 """The share of the budget that is reserved for the newest results, even beside large open groups or in
 a full storage.
 """
-REPORTED_FOR = 600.0
+DROP_REPORT_SECONDS = 600.0
 """The seconds for which the status reports a dropped result, and between two warnings in the log."""
 PAGE_BYTES = 400_000
 MAX_EXPIRED = 1000
 """The most results that expire in one batch."""
-MAX_PACKED = 8192
+MAX_PACKED_VALUE_CHARS = 8192
 """The length of the longest value that may be compressed into a pack, in characters."""
-MAX_CHORES = 4
+MAX_PACK_CHANGES_PER_BATCH = 4
 """The most packs of one kind that one batch creates, deletes, or rewrites to remove expired results."""
-LINGER = 3600.0
+EXPIRED_IN_PACK_SECONDS = 3600.0
 """The seconds after its expiry for which a result may stay, hidden, in a pack with results that expire later."""
 NEVER = 1e18
 """The expiry time that a pack records for a result that does not expire."""
@@ -72,7 +72,7 @@ def _can_be_packed(row: StoredResult) -> bool:
 
     The garbage collection of blobs reads only unpacked rows, and a pack cannot be searched for an empty key.
     """
-    return bool(row.id) and len(row.value) <= MAX_PACKED and PREFIX not in row.value
+    return bool(row.id) and len(row.value) <= MAX_PACKED_VALUE_CHARS and PREFIX not in row.value
 
 
 class _Shelf:
@@ -128,7 +128,7 @@ class Results:
         self._expiry = SortedList()
         self._loose_bytes = 0
         self._grouped_bytes = 0
-        self._ceiling = BUDGET
+        self._ceiling = BUDGET_BYTES
         """The current size limit for all results, in bytes. It is lower while the storage is nearly full."""
         self._tidied: list[LedgerEffect] | None = None
         """Identifies the last batch in which `tick` did its work, by its list of effects. Each batch has a new list."""
@@ -201,26 +201,28 @@ class Results:
 
     def _check_room_in_groups(self, value: str, old: StoredResult | None) -> None:
         growth = _size(value) - (_size(old.value) if old and old.group else 0)
-        limit = BUDGET * (1 + RESERVE) if len(value) <= SMALL_VALUE else BUDGET
+        limit = BUDGET_BYTES * (1 + GROUP_RESERVE_SHARE) if len(value) <= SMALL_VALUE else BUDGET_BYTES
         if growth > 0 and self._grouped_bytes + growth > limit:
             raise StorageFull(
-                f"the results of open groups exceed the limit of {BUDGET >> 20} MiB: run fewer or smaller ones at once"
+                f"the results of open groups exceed the limit of {BUDGET_BYTES >> 20} MiB: "
+                "run fewer or smaller ones at once"
             )
 
     def _set_ceiling(self, is_crowded: bool) -> None:
-        """Set the size limit for all results: `BUDGET`, or about their current size while the storage is nearly full.
+        """Set the size limit for all results: `BUDGET_BYTES`, or about their current size while the storage is nearly
+        full.
 
         The limit leaves some slack, so that the space of a dropped pack serves several new results.
         """
         if not is_crowded:
-            self._ceiling = BUDGET
+            self._ceiling = BUDGET_BYTES
         else:
-            self._ceiling = min(self._ceiling, self._bytes + (MAX_BYTES if self._ceiling < BUDGET else 0))
+            self._ceiling = min(self._ceiling, self._bytes + (MAX_BYTES if self._ceiling < BUDGET_BYTES else 0))
 
     def _make_room(self, size: int) -> None:
-        limit = max(self._ceiling, self._grouped_bytes + ALWAYS_KEPT * BUDGET)
+        limit = max(self._ceiling, self._grouped_bytes + NEWEST_RESULTS_SHARE * BUDGET_BYTES)
         while self._bytes + size > limit:
-            shelf = self._first_to_go()
+            shelf = self._shelf_to_evict()
             loose, packed = shelf.oldest()
             if packed < loose and (pack := shelf.packs.oldest()):
                 count = sum(not self._has_expired(row) for row in shelf.packs.items(pack))
@@ -233,31 +235,34 @@ class Results:
             if count:
                 self._report_drop(count)
 
-    def _first_to_go(self) -> _Shelf:
+    def _shelf_to_evict(self) -> _Shelf:
         """Return the shelf from which to evict next, which is normally the one with the oldest result.
 
         In a nearly full storage, successes go before failures, except for the newest, which may be unread.
         """
-        if self._ceiling < BUDGET and self._sealed.loose_bytes + self._sealed.packs.bytes > ALWAYS_KEPT * BUDGET:
+        if (
+            self._ceiling < BUDGET_BYTES
+            and self._sealed.loose_bytes + self._sealed.packs.bytes > NEWEST_RESULTS_SHARE * BUDGET_BYTES
+        ):
             return self._sealed
         return min(self._shelves, key=lambda shelf: min(shelf.oldest()))
 
     def _report_drop(self, count: int) -> None:
-        if self._ceiling < BUDGET:
+        if self._ceiling < BUDGET_BYTES:
             cause = "the storage is at its memory limit: raise --max-memory"
         else:
             advice = "return smaller values, or set ignore_result where nobody reads them"
-            cause = f"all results together may take {BUDGET >> 20} MiB after compression: {advice}"
+            cause = f"all results together may take {BUDGET_BYTES >> 20} MiB after compression: {advice}"
         self.dropped += count
         self._drop_warning = f"task results were dropped before they expired, because {cause}"
         self._dropped_at = self._environment.now()
-        if self._dropped_at >= self._warned_at + REPORTED_FOR:
+        if self._dropped_at >= self._warned_at + DROP_REPORT_SECONDS:
             self._warned_at = self._dropped_at
             self._environment.warn(self._drop_warning)
 
     def problems(self) -> list[str]:
         """Return a warning for the status if results were dropped recently."""
-        return [self._drop_warning] if self._environment.now() < self._dropped_at + REPORTED_FOR else []
+        return [self._drop_warning] if self._environment.now() < self._dropped_at + DROP_REPORT_SECONDS else []
 
     def page(self, request: GetResults) -> dict[str, Any]:
         """Return the revision and the value of the wanted results. `next` is the first key that did not fit."""
@@ -287,20 +292,20 @@ class Results:
         self._tidied = self._table.effects
         self._expire(now := self._now())
         for shelf in self._shelves:
-            for _ in range(MAX_CHORES):
-                if not self._do_chore(shelf, now):
+            for _ in range(MAX_PACK_CHANGES_PER_BATCH):
+                if not self._maintain_one_pack(shelf, now):
                     break
             else:
                 self._table.effects.append(Acknowledge())  # there may be more, so commit at once
 
-    def _do_chore(self, shelf: _Shelf, now: float) -> bool:
+    def _maintain_one_pack(self, shelf: _Shelf, now: float) -> bool:
         """Drop, rewrite or make one pack. Return False if nothing was due."""
         packs = shelf.packs
         if pack := packs.due(now):
             packs.drop(pack)
         elif packs.is_due(len(shelf.packable)):
             self._pack(shelf)
-        elif (pack := packs.partly_due(now - LINGER)) and not packs.is_busy:
+        elif (pack := packs.partly_due(now - EXPIRED_IN_PACK_SECONDS)) and not packs.is_busy:
             packs.remove_from(pack, lambda row: _until(row) <= now)
         else:
             return False

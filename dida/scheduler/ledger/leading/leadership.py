@@ -41,21 +41,21 @@ from dida.scheduler.ledger.store.table import LEADER, STAGED, Table, Writes, par
 
 SLOW_DEADLINE = 60.0
 """The deadline of a storage request, in seconds, once the storage has been too slow for the usual one."""
-MAX_BUSY = 60.0
+MAX_LEASE_EXTENSION_SECONDS = 60.0
 """The most seconds that slow commits add to the time for which standbys wait before they take over."""
 COMMIT_DELAY = 0.005
 """The most seconds for which a commit that nobody awaits is delayed to collect more changes."""
-POLL = 0.2
+POLL_SECONDS = 0.2
 """The seconds between a standby's reads of the leader row, and between retries while the storage is unavailable."""
-RESOLUTION = 0.001
+MIN_SLEEP_SECONDS = 0.001
 """The shortest sleep, in seconds."""
-LINGER = 0.003
+TURN_WAIT_SECONDS = 0.003
 """Seconds that a batch waits for a flow's turn, whose commands would otherwise need a commit of their own."""
 SLOW_COMMIT = 0.05
 """The seconds beyond which a commit's delay also postpones rate-limited starts, so that they do not bunch up."""
 MAX_BYTES, MAX_KEYS = 450_000, 4000
 """The most bytes and keys in one commit."""
-MAX_PAUSELESS = 0.05
+MAX_INDEXING_SLICE_SECONDS = 0.05
 """The most seconds for which a new leader indexes its rows before it yields to other work."""
 MAX_URLS = 20
 MAX_ATTEMPTS = 3
@@ -63,7 +63,7 @@ MAX_ATTEMPTS = 3
 
 The last one omits the atomic steps, so that conflicts on users' keys cannot hold up the heartbeat.
 """
-TRANSIENT = (errors.UNAVAILABLE, errors.UNKNOWN_OUTCOME, errors.TIMED_OUT, errors.STORAGE_FULL)
+TRANSIENT_ERRORS = (errors.UNAVAILABLE, errors.UNKNOWN_OUTCOME, errors.TIMED_OUT, errors.STORAGE_FULL)
 
 
 class Loading(Struct):
@@ -177,7 +177,7 @@ class Leadership:
                 pass
             self.ledger, self.leader, self.loading, self._after = None, None, None, {}
             yield RoleChanged()
-            yield Sleep(POLL)
+            yield Sleep(POLL_SECONDS)
 
     def _stand_by(self) -> Work[None]:
         self.succession = Succession()
@@ -198,7 +198,7 @@ class Leadership:
                 return
             if before is None or before.term != self.leader.term:
                 yield RoleChanged()
-            yield Sleep(POLL)
+            yield Sleep(POLL_SECONDS)
 
     def _take_over(self) -> Work[Ledger]:
         old = self.leader or Leader("", "", 0, ())
@@ -256,13 +256,13 @@ class Leadership:
         """Exhaust the iterator `work`, pausing regularly to send heartbeats and let the scheduler serve its
         connections.
         """
-        pause_at = self._environment.now() + MAX_PAUSELESS
+        pause_at = self._environment.now() + MAX_INDEXING_SLICE_SECONDS
         for _ in work:
             loading.slices += 1
             if self._environment.now() >= pause_at or not loading.slices % self._environment.max_slices:
                 yield from self._beat_if_due()
                 yield Sleep(0.0)
-                pause_at = self._environment.now() + MAX_PAUSELESS
+                pause_at = self._environment.now() + MAX_INDEXING_SLICE_SECONDS
 
     def _beat_if_due(self) -> Work[None]:
         if self._environment.now() >= self._confirmed + HEARTBEAT:
@@ -282,17 +282,17 @@ class Leadership:
             until_beat = self._confirmed + HEARTBEAT - self._environment.now()
             if ledger.table.effects or until_beat <= 0:
                 due = began + COMMIT_DELAY
-                while ledger.table.effects and due - began > RESOLUTION and not self._environment.is_urgent():
+                while ledger.table.effects and due - began > MIN_SLEEP_SECONDS and not self._environment.is_urgent():
                     yield Sleep(due - began, light=True)
                     began = self._environment.now()
                     ledger.tick()
                 if ledger.jobs.flows.runnable:
-                    yield Sleep(LINGER, light=True)
-                    began = self._allow_for_stall(ledger, began, LINGER)
+                    yield Sleep(TURN_WAIT_SECONDS, light=True)
+                    began = self._allow_for_stall(ledger, began, TURN_WAIT_SECONDS)
                     ledger.tick()
                 yield from self._commit_batch(ledger, began)
             else:
-                yield Sleep(max(RESOLUTION, min(idle, until_beat)), light=True)
+                yield Sleep(max(MIN_SLEEP_SECONDS, min(idle, until_beat)), light=True)
 
         if ledger.table.effects:
             ledger.follow_cluster()
@@ -308,7 +308,9 @@ class Leadership:
             if ledger.table.effects or now >= self._confirmed + HEARTBEAT:
                 yield from self._commit_batch(ledger, now)
             else:
-                yield Sleep(max(RESOLUTION, min(self._leases_end, self._confirmed + HEARTBEAT) - now), light=True)
+                yield Sleep(
+                    max(MIN_SLEEP_SECONDS, min(self._leases_end, self._confirmed + HEARTBEAT) - now), light=True
+                )
 
         ledger.jobs.labels.operator_starts.unknown_until = now  # that leader may have permitted retries
         for backlog in ledger.jobs.backlogs.values():
@@ -387,7 +389,7 @@ class Leadership:
         attempts: list[tuple[Leader, Sequence[Proposal]]] = []
         sent = self._environment.now()
         usual = min(self._durations)  # one stall, as when a storage node fails, must not delay a takeover
-        busy = changes["busy"] = round(min(3 * usual, MAX_BUSY), 1) if usual > HEARTBEAT else 0.0
+        busy = changes["busy"] = round(min(3 * usual, MAX_LEASE_EXTENSION_SECONDS), 1) if usual > HEARTBEAT else 0.0
         changes["earlier_lease"] = round(self._leases_end - sent, 3) if sent < self._leases_end else 0.0
         lease = sent + TAKEOVER - HEARTBEAT + busy
         self._certain_until = min(self._certain_until, lease)  # a standby may see this row before the reply is here
@@ -436,11 +438,11 @@ class Leadership:
             try:
                 reply: Ok | No = yield replace(request, deadline=SLOW_DEADLINE) if self._is_slow else request
             except DidaError as problem:
-                if problem.code not in TRANSIENT:
+                if problem.code not in TRANSIENT_ERRORS:
                     raise
                 self._is_slow |= problem.code == errors.UNKNOWN_OUTCOME
                 self.problem = str(problem)
-                yield Sleep(POLL)
+                yield Sleep(POLL_SECONDS)
             else:
                 if self._is_slow and (isinstance(request, LedgerCommit) or self.ledger is None):
                     self._is_slow = self._environment.now() > asked + HEARTBEAT

@@ -15,9 +15,9 @@ from dida.scheduler.ledger.store.rows import RUNNING
 from dida.scheduler.runs.run_record import RunRecord
 
 MAX_MISSING_WORKERS = 10
-LATE_SENDING = 30.0
+LATE_PERIODIC_TASK_SECONDS = 30.0
 """The seconds after which a periodic task that has not been sent is a problem."""
-MANY_LOST_TURNS = 20
+MIN_REPORTED_CONFLICTS = 20
 """The number of conflicts after which an atomic step is reported as a problem.
 
 Only conflicts that it meets while it is first in the queue for the record count.
@@ -87,7 +87,7 @@ def _unloaded(ledger: Ledger) -> list[str]:
 def _lost_turns(ledger: Ledger) -> list[str]:
     lines = ledger.jobs.lines
     for job, count in lines.lost_turns.items():
-        if count >= MANY_LOST_TURNS:
+        if count >= MIN_REPORTED_CONFLICTS:
             conflicts = describe_conflicts(count, job.awaited or lines.held_keys(job))
             advice = "update that record less often, or only in durable atomic tasks"
             return [f"run {job.id} cannot commit: {job.operator} had {conflicts}: {advice}"]
@@ -99,7 +99,7 @@ def _late_sendings(ledger: Ledger) -> list[str]:
     now = ledger.environment.wall()
     for backlog in ledger.jobs.backlogs.values():
         for job in filter(sends_periodic_task, backlog.exempt):
-            if now - backlog.retried_at.get(job, job.start) > LATE_SENDING:
+            if now - backlog.retried_at.get(job, job.start) > LATE_PERIODIC_TASK_SECONDS:
                 return [f"the periodic task {job.schedule} is due, and has not been sent: see dida show {job.id}"]
     return []
 

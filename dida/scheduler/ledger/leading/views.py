@@ -46,7 +46,7 @@ def _phases(wanted: ListRuns) -> Collection[str]:
     return (wanted.phase,) if wanted.phase else _PHASES.get(wanted.state or "", PHASES)
 
 
-def _may_succeed(wanted: ListRuns) -> bool:
+def _may_match_successes(wanted: ListRuns) -> bool:
     """Return True if a listing's filters can match a successful run. If not, no compressed pack need be read."""
     return DONE in _phases(wanted) and not wanted.cause
 
@@ -67,7 +67,7 @@ class Views:
         return None if job is None else self.of(job)
 
     def seek(self, first: RunView, wanted: ListRuns) -> bool:
-        if not _may_succeed(wanted):
+        if not _may_match_successes(wanted):
             return True
         number = self._number_of(first)
         packed, calls = self._ledger.jobs.packed, wanted.lists_calls
@@ -84,7 +84,9 @@ class Views:
             return first is None or (start <= first.start if highest is None else number <= highest)
 
         loose = dropwhile(lambda job: not is_due(job.number, job.start), reversed(self._ledger.jobs.all.values()))
-        packed = self._ledger.jobs.packed.newest_first(is_due, request.lists_calls) if _may_succeed(request) else ()
+        packed = (
+            self._ledger.jobs.packed.newest_first(is_due, request.lists_calls) if _may_match_successes(request) else ()
+        )
         for job, ends_page in merge(((job, False) for job in loose), packed, key=lambda each: -each[0].number):
             if ends_page:
                 yield PageEnd(job.id, job.start)

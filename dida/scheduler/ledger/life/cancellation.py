@@ -17,7 +17,7 @@ from dida.scheduler.ledger.workflows.flows import Flows
 
 PURGE_BATCH = 1000
 """The most runs that are purged in one batch: more would hold up the heartbeat."""
-FORCE_AFTER = 10.0
+FORCE_AFTER_SECONDS = 10.0
 """The seconds that a cancelled flow gets to finish. After that, a second cancellation stops it by force.
 
 A forced cancellation runs none of the flow's code.
@@ -64,7 +64,7 @@ class Cancellation:
         if not (job.flow and job.cancelling and job.phase in ACTIVE):
             return False
         asked = (each.time for each in self._flows.histories[job.id].events if each.kind == "cancel")
-        return self._flows.now() >= max(asked, default=0.0) + FORCE_AFTER
+        return self._flows.now() >= max(asked, default=0.0) + FORCE_AFTER_SECONDS
 
     def request(self, job: Job | None) -> None:
         """Ask a run to stop, unless it is gone, has ended or is compensating."""

@@ -21,7 +21,7 @@ from dida.scheduler.ledger.store.rows import (
     Marker,
 )
 
-MAX_NAMED = 5
+MAX_LISTED_CALLS = 5
 START_OVER = (0, 0)
 """The value of `Job.rewind` which means that a flow's retry begins with an empty history."""
 
@@ -180,7 +180,7 @@ class Retries:
                 )
         for each in () if continue_ else self._resumed(job):
             if names := self._cleanup(each):
-                listed = ", ".join(islice(names, MAX_NAMED)) + " and others" * (len(names) > MAX_NAMED)
+                listed = ", ".join(islice(names, MAX_LISTED_CALLS)) + " and others" * (len(names) > MAX_LISTED_CALLS)
                 raise BadRequest(
                     f"{each.operator} called {listed} after its failure, which may have undone its earlier calls:"
                     " retry with --fresh to start it over, or with --continue to resume at the failed call"

@@ -17,7 +17,7 @@ from dida.scheduler.ledger.queueing.rates import Starts
 from dida.scheduler.ledger.store.rows import Job, Key, RateStart
 from dida.scheduler.ledger.store.slices import slices
 
-MAX_STORED = 100_000
+MAX_STORED_STARTS = 100_000
 """The limit on rows with start times. Beyond it, all keys of a queue share one row, which a new leader takes for the
 last start of each key."""
 CLOCK_MARGIN = 2.0
@@ -103,7 +103,7 @@ class StoredStarts:
     def _store(self, scope: str, name: str | None, time: float, interval: float) -> None:
         wall = self._environment.wall()
         self._forget_expired(wall)
-        if name and interval and len(self._expiries) >= MAX_STORED and scope != _OPERATORS:
+        if name and interval and len(self._expiries) >= MAX_STORED_STARTS and scope != _OPERATORS:
             name = None
         ahead = time - self._environment.now()
         start = RateStart(scope, name, wall + ahead, max(0.0, ahead))

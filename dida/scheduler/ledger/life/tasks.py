@@ -19,7 +19,7 @@ from dida.scheduler.ledger.lifecycle import Lifecycle
 from dida.scheduler.ledger.store.rows import QUEUED, RUNNING, WAITING, Job, Postponed, Revocation
 from dida.scheduler.runs.run_record import RunRecord
 
-REMEMBERED_FOR = 3 * 3600.0
+REVOCATION_SECONDS = 3 * 3600.0
 MAX_REVOCATIONS = 50_000
 """The most revoked task ids that are remembered. Beyond that, the oldest are forgotten early."""
 MAX_EXPIRED = 1000
@@ -111,7 +111,7 @@ class Tasks:
     def _remember(self, id: str, spare_native: bool) -> None:
         row = self._revoked.pop(id, None) or Revocation(id, spare_native=spare_native)
         row.spare_native &= spare_native
-        row.until = self._jobs.environment.wall() + REMEMBERED_FOR
+        row.until = self._jobs.environment.wall() + REVOCATION_SECONDS
         self._revoked[id] = row
         self._jobs.table.put(row)
         if len(self._revoked) > MAX_REVOCATIONS:

@@ -19,7 +19,7 @@ from sortedcontainers import SortedList
 from dida.scheduler.ledger.queueing.labels import LabelledSteps, Need
 from dida.scheduler.ledger.store.rows import Job
 
-FEW = 4
+MAX_QUEUES_WITHOUT_RESTS = 4
 """The most active queues that a tick visits without skipping the blocked ones. For so few, that is cheaper."""
 
 

@@ -15,12 +15,12 @@ from typing import NamedTuple
 from dida.scheduler.ledger.queueing.rates import Rate
 from dida.scheduler.ledger.store.rows import Job
 
-MAX_TURNS, MAX_SECONDS = 8, 30.0
+MAX_MISSED_STARTS, MAX_STARVATION_SECONDS = 8, 30.0
 """The limits on how often, and for how many seconds, a run may miss its start before it reserves its rate limits.
 
 A reservation leaves rates idle for a moment, and most runs get all their rates by chance before then.
 """
-MIN_WINDOW = 0.1
+MIN_BOOKING_SECONDS = 0.1
 """The shortest time for which a booking stays valid, in seconds."""
 
 
@@ -61,13 +61,15 @@ class Bookings:
         missed = self._missed.setdefault(job, _Missed(1, now, turn.spaced_at))
         if missed.last != turn.spaced_at:
             missed = self._missed[job] = _Missed(missed.turns + 1, missed.since, turn.spaced_at)
-        is_starving = missed.turns >= MAX_TURNS or (missed.turns > 1 and now >= missed.since + MAX_SECONDS)
+        is_starving = missed.turns >= MAX_MISSED_STARTS or (
+            missed.turns > 1 and now >= missed.since + MAX_STARVATION_SECONDS
+        )
         return is_starving and not any(rate.name in rate.starts.held for rate in rates)
 
     def book(self, job: Job, rates: Sequence[Rate]) -> None:
         """Reserve the next start of each rate for a run."""
         time = max(rate.opens_at for rate in rates)
-        until = time + max(MIN_WINDOW, min(rate.interval for rate in rates))
+        until = time + max(MIN_BOOKING_SECONDS, min(rate.interval for rate in rates))
         self.open[job] = Booking(time, until, rates)
         for rate in rates:
             rate.starts.held[rate.name] = until

@@ -16,9 +16,9 @@ MIN_HEADROOM = 1000
 HEADROOM_SHARE = 0.1
 MAX_SENDERS = 1000
 """How many running tasks whose submissions were refused are remembered, for the status."""
-RETRIES_WITHIN = 10.0
+REFUSAL_EXPIRY_SECONDS = 10.0
 """The seconds after which a refused sender that has not tried again no longer counts as waiting."""
-MAX_NAMED = 3
+MAX_LISTED_SENDERS = 3
 
 
 class Capacity:
@@ -50,10 +50,10 @@ class Capacity:
 
     def problems(self) -> list[str]:
         """Return a message for the status if running tasks are waiting for room to submit other runs."""
-        since = self._environment.now() - RETRIES_WITHIN
+        since = self._environment.now() - REFUSAL_EXPIRY_SECONDS
         waiting = sorted(id for id, time in self._refused.items() if time > since and self._is_running(id))
-        if len(waiting) > MAX_NAMED:
-            waiting[MAX_NAMED:] = [f"and {len(waiting) - MAX_NAMED} more"]
+        if len(waiting) > MAX_LISTED_SENDERS:
+            waiting[MAX_LISTED_SENDERS:] = [f"and {len(waiting) - MAX_LISTED_SENDERS} more"]
         return [f"running tasks are waiting for room to send other tasks: {', '.join(waiting)}"] if waiting else []
 
     def _is_running(self, id: str) -> bool:

@@ -19,7 +19,7 @@ from dida.protocols.wire.runs import CallInfo
 from dida.scheduler.ledger.store.rows import CANCELLED, FAILED, Job, Postponed
 
 PRIORITY = 1_000_000
-MAX_INPUT = 128 * 1024
+MAX_HOOK_INPUT_BYTES = 128 * 1024
 """The most bytes of a failed step's input that a hook gets. The hook's own input must fit on a line."""
 
 
@@ -65,7 +65,7 @@ def _ending(job: Job, phase: str, was_interrupted: bool, has_decided: bool) -> t
 def _failure(job: Job, input: str) -> Failure:
     assert job.failure is not None
     type_name, message = job.failure.error or ("", job.failure.reason)
-    is_large = size_on_line(input) > MAX_INPUT or value_reference(input) is not None
+    is_large = size_on_line(input) > MAX_HOOK_INPUT_BYTES or value_reference(input) is not None
     kept = None if is_large else str(input)
     return Failure(job.id, job.operator, type_name, message, job.failure.traceback, kept, job.failure.expected)
 

@@ -26,7 +26,7 @@ from dida.scheduler.runs.reservations import users_labels, worker_with
 
 LOOKAHEAD = 0.1
 """How many seconds' worth of quick pool steps are started in advance, so that no process has to wait for a commit."""
-MAX_AHEAD = 1000
+MAX_LOOKAHEAD_STEPS = 1000
 """The most pool steps per label that `LOOKAHEAD` lets start in advance."""
 
 
@@ -132,13 +132,13 @@ class LabelledSteps:
         current = self._code()
         if job.code is None or job.code == current:
             return current
-        if self._may_leave(job, job.code):
+        if self._may_switch_version(job, job.code):
             need = Need(self.of_queue(job), False, job.operator, job.code)
             if not self._is_found(need) and self._is_found(need._replace(code=current)):
                 return current
         return job.code
 
-    def _may_leave(self, job: Job, code: str) -> bool:
+    def _may_switch_version(self, job: Job, code: str) -> bool:
         """Return True if a run may switch away from its pinned version `code` when no worker can run its step there."""
         if job.flow or job.call is None or not job.call.vouches_for(job.operator):
             return False
@@ -350,7 +350,7 @@ class LabelledSteps:
         else:
             self._counts[need] -= 1
         if need.pool:
-            self._pool_ends.setdefault(need.label, deque(maxlen=MAX_AHEAD)).append(self._environment.now())
+            self._pool_ends.setdefault(need.label, deque(maxlen=MAX_LOOKAHEAD_STEPS)).append(self._environment.now())
 
     def obstacle(self, need: Need) -> str:
         """Return in words what a step with that need waits for."""

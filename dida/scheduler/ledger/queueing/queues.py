@@ -21,7 +21,7 @@ from dida.scheduler.ledger.queueing.rates import Rate, Starts
 from dida.scheduler.ledger.store.rows import Job, Queue
 
 NEVER = float("inf")
-MAX_MOVES = 2000
+MAX_SET_ASIDE_PER_TICK = 2000
 """The most blocked runs that one tick sets aside in one queue, so that a long backlog cannot delay the heartbeat."""
 
 
@@ -303,7 +303,7 @@ class Backlog:
             if not blocked:
                 del self._blocked[key]
 
-    def _pass_keys_on(self, job: Job) -> None:
+    def _unblock_free_keys(self, job: Job) -> None:
         """Unblock the next run for each of a job's keys that is below its limit.
 
         The job may itself have been unblocked for such a key, and then turned out to be unable to start.
@@ -439,7 +439,7 @@ class Backlog:
     def wake(self, room: int, now: float) -> None:
         """Reconsider the set-aside runs whose wait may be over. `room` is the number of threads of all workers."""
         self._threads = self._labels.threads_for(self.settings.id, room)
-        self._moves_left = MAX_MOVES
+        self._moves_left = MAX_SET_ASIDE_PER_TICK
         if self.key_starts or self.settings.per_key_rate:
             self._wake_keys(now)
         if self._bookings.open:
@@ -464,12 +464,12 @@ class Backlog:
             _, _, ticket, job = self._open[line].first()
             if self.queued.get(job) != ticket:  # it was cancelled
                 self._pop(line)
-                self._pass_keys_on(job)
+                self._unblock_free_keys(job)
                 for entry in self._key_rates.release(job.queue_key):
                     self._push(entry)
             elif (blocker := self._blocker(job)) is not None:
                 heappush(self._blocked.setdefault(blocker, []), self._pop(line))
-                self._pass_keys_on(job)
+                self._unblock_free_keys(job)
             elif self.settings.per_key_rate and self._key_rates.is_used_up(job, now):
                 self._hold_keys(job)
                 self._consider_booking(job, now)
@@ -589,7 +589,7 @@ class Backlog:
             return Rest(until=self._rate.opens_at) if seconds else None
 
         needs = list(filter(None, self._lines))
-        if not all(map(self._lacks_only_place, needs)):
+        if not all(map(self._lacks_only_capacity, needs)):
             return None
         if self.settings.paused or self.settings.undeclared or self.is_full or not (room and self._threads):
             return Rest()
@@ -598,7 +598,7 @@ class Backlog:
         (need,) = needs
         return Rest(need=need, turn=(self.last_turn.get(need, 0), self._lines[need].first()[3].number))
 
-    def _lacks_only_place(self, need: Need) -> bool:
+    def _lacks_only_capacity(self, need: Need) -> bool:
         """Return True if the first run set aside for `need` waits only for a process or a labelled thread."""
         if need.operator or need.rate:
             return False

@@ -1,7 +1,8 @@
 """Enforces rate limits by evenly spacing the starts of a queue, a key or an operator.
 
-A failover never causes a burst. A new leader waits for one interval, at most `MAX_PAUSE`, in case its predecessor has
-just started a run. For slower rates, the last start is stored (`dida.scheduler.ledger.life.stored_starts`).
+A failover never causes a burst. A new leader waits for one interval, at most `MAX_FAILOVER_PAUSE_SECONDS`, in case its
+predecessor has just started a run. For slower rates, the last start is stored
+(`dida.scheduler.ledger.life.stored_starts`).
 """
 
 from __future__ import annotations
@@ -12,11 +13,11 @@ from itertools import takewhile
 from math import inf
 from typing import NamedTuple
 
-SPACING = 1.02
+INTERVAL_FACTOR = 1.02
 """The factor that stretches the interval between starts, since steps take varying times to reach their target."""
-CATCH_UP = 0.02
+CATCH_UP_SECONDS = 0.02
 """Seconds of lateness that later starts may make up for, so that batching does not hold a high rate below its limit."""
-MAX_PAUSE = 3.0
+MAX_FAILOVER_PAUSE_SECONDS = 3.0
 """The most seconds that a new leader waits before it first uses a rate. A rate with a longer interval is *slow*."""
 
 
@@ -53,7 +54,7 @@ class Starts:
         """Return the earliest time for the name's next start, given the `interval` between starts."""
         if name in self._last:
             return self._last[name] + interval
-        return max(self.last(name) + interval, self.unknown_until + min(interval, MAX_PAUSE))
+        return max(self.last(name) + interval, self.unknown_until + min(interval, MAX_FAILOVER_PAUSE_SECONDS))
 
     def inherit(self, name: str | None, time: float) -> None:
         """Note a start of an earlier leader, which need not have been its last."""
@@ -67,8 +68,10 @@ class Starts:
 
     def postpone(self, since: float, seconds: float) -> None:
         """Add `seconds` to the recent start times, because the runs started at `since` are dispatched that late."""
-        recent = takewhile(lambda name: self._last[name] >= since - CATCH_UP, reversed(self._last))
-        latest = since + seconds + MAX_PAUSE  # a start that was noted during the delay includes it already
+        recent = takewhile(lambda name: self._last[name] >= since - CATCH_UP_SECONDS, reversed(self._last))
+        latest = (
+            since + seconds + MAX_FAILOVER_PAUSE_SECONDS
+        )  # a start that was noted during the delay includes it already
         for name in list(recent):
             limit = max(self._last[name], latest)
             self._last[name] += seconds
@@ -77,7 +80,7 @@ class Starts:
 
     def forget_idle(self, per_second: float, now: float) -> None:
         """Forget the start times that are too old to delay another start at the rate `per_second`."""
-        oldest = now - SPACING / per_second - CATCH_UP if per_second else now
+        oldest = now - INTERVAL_FACTOR / per_second - CATCH_UP_SECONDS if per_second else now
         while self._last and next(iter(self._last.values())) < oldest:
             self._last.popitem(last=False)
         if self._inherited and self._last_inherited < oldest:
@@ -94,7 +97,7 @@ class Rate(NamedTuple):
     @property
     def interval(self) -> float:
         """The seconds between two starts."""
-        return SPACING / self.per_second
+        return INTERVAL_FACTOR / self.per_second
 
     @property
     def spaced_at(self) -> float:
@@ -109,7 +112,7 @@ class Rate(NamedTuple):
     def use(self, time: float) -> None:
         """Record that a run starts at `time`, which must not be before `spaced_at`."""
         due = self.spaced_at
-        catches_up = time - due < CATCH_UP and 1 / self.per_second < CATCH_UP
+        catches_up = time - due < CATCH_UP_SECONDS and 1 / self.per_second < CATCH_UP_SECONDS
         self.starts.set(self.name, due if catches_up else time)
         self.store_if_slow()
 
@@ -120,6 +123,8 @@ class Rate(NamedTuple):
             self.store_if_slow()
 
     def store_if_slow(self) -> None:
-        """Store the last start in the ledger if the interval exceeds `MAX_PAUSE`, a new leader's longest wait."""
-        if self.interval > MAX_PAUSE and (last := self.starts.last(self.name)) > -inf:
+        """Store the last start in the ledger if the interval exceeds `MAX_FAILOVER_PAUSE_SECONDS`, a new leader's
+        longest wait.
+        """
+        if self.interval > MAX_FAILOVER_PAUSE_SECONDS and (last := self.starts.last(self.name)) > -inf:
             self.starts.store(self.name, last, self.interval)

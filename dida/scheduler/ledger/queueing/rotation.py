@@ -59,7 +59,7 @@ class Rotation:
 
         Of the resting queues that wait for the same capacity, only the first competes. The next is woken after it.
         """
-        waiting = sorted((self._place(backlog, job), backlog, job) for backlog, job in ready)
+        waiting = sorted((self._sort_key(backlog, job), backlog, job) for backlog, job in ready)
         woken: dict[Backlog, Need] = {}
 
         def wake_next(need: Need) -> None:
@@ -67,7 +67,7 @@ class Rotation:
                 backlog.wake(room, now)
                 if job := backlog.next_to_start(room, now):
                     woken[backlog] = need
-                    heappush(waiting, (self._place(backlog, job), backlog, job))
+                    heappush(waiting, (self._sort_key(backlog, job), backlog, job))
                     break
 
         for need in active.needs:
@@ -78,7 +78,7 @@ class Rotation:
                 self._start(backlog, now)
                 yield job
             if following := backlog.next_to_start(room, now):
-                heappush(waiting, (self._place(backlog, following), backlog, following))
+                heappush(waiting, (self._sort_key(backlog, following), backlog, following))
             if backlog in woken:
                 wake_next(woken.pop(backlog))
 
@@ -86,7 +86,7 @@ class Rotation:
         backlog.last_turn[backlog.next_place] = next(self._turns)
         backlog.start(now)
 
-    def _place(self, backlog: Backlog, job: Job) -> tuple[bool, int, int]:
+    def _sort_key(self, backlog: Backlog, job: Job) -> tuple[bool, int, int]:
         """Return the sort key that decides which queue's next run starts first.
 
         Runs that need only an ordinary thread sort first. One of them may be blocking a later run in its queue, and

@@ -28,7 +28,7 @@ from dida.scheduler.ledger.store.table import Writes, record_of
 from dida.scheduler.ledger.workflows.flows import Session
 from dida.scheduler.ledger.workflows.history import digest
 
-BACKOFF = 1.0
+CONTENTION_BACKOFF_SECONDS = 1.0
 """Seconds for which no run of a flow may run ahead, once the flow's records count as contended."""
 CONFLICT_COST, MAX_DEBT = 3, 30
 """The debt that one conflict adds to a flow, and the debt above which its records count as contended.
@@ -37,7 +37,7 @@ Each successful commit repays 1, since a conflict wastes as much as `CONFLICT_CO
 """
 RAN_AHEAD = "it has the flow, and ran ahead"
 """The reason that users see for the choice of worker, for a step that has run ahead."""
-ROW_BYTES = 1500
+STEP_OVERHEAD_BYTES = 1500
 """The estimated bytes that one step adds to a batch, besides its texts."""
 
 
@@ -97,7 +97,7 @@ class Proposals:
         self._after, self._depend, self._resume = after, depend, resume
         self._contended: dict[str, float] = {}
         """For the name of each contended flow, the time at which its runs may run ahead again."""
-        self._waste: Counter[str] = Counter()
+        self._conflict_debt: Counter[str] = Counter()
 
     def permit(self, job: Job, session: Session) -> RunAhead | None:
         """Return a worker's permission to execute atomic steps speculatively in the flow's next turn, or None."""
@@ -146,7 +146,7 @@ class Proposals:
         for it in self.open.values():
             count = len(it.steps.steps)
             inherited = len(msgspec.json.encode(it.job.options))
-            size = 4 * len(msgspec.json.encode(it.steps, enc_hook=str)) + (ROW_BYTES + 2 * inherited) * count
+            size = 4 * len(msgspec.json.encode(it.steps, enc_hook=str)) + (STEP_OVERHEAD_BYTES + 2 * inherited) * count
             records = len(it.keys) + 2 + count
             conflict = it.conflicts(checks, written) or self._would_overtake(it)
             if conflict or size > bytes or records > keys or not self._holds(it):
@@ -204,8 +204,8 @@ class Proposals:
                 continue
             del self.open[job]
             history.confirm()
-            if job.operator in self._waste:
-                self._waste -= Counter([job.operator])
+            if job.operator in self._conflict_debt:
+                self._conflict_debt -= Counter([job.operator])
             for child in it.children:
                 self._jobs.table.add_committed(child, it.rows)
                 self._jobs.retention.add(child)
@@ -267,11 +267,11 @@ class Proposals:
     def _drop(self, it: Proposal, conflict: bool) -> None:
         job, flows, now = it.job, self._flows, self._jobs.environment.now()
         del self.open[job]
-        self._waste[job.operator] += CONFLICT_COST * conflict
-        if self._waste[job.operator] > MAX_DEBT:
-            self._waste[job.operator] = MAX_DEBT - CONFLICT_COST
+        self._conflict_debt[job.operator] += CONFLICT_COST * conflict
+        if self._conflict_debt[job.operator] > MAX_DEBT:
+            self._conflict_debt[job.operator] = MAX_DEBT - CONFLICT_COST
             self._contended = {name: until for name, until in self._contended.items() if until > now}
-            self._contended[job.operator] = now + BACKOFF
+            self._contended[job.operator] = now + CONTENTION_BACKOFF_SECONDS
         if flows.sessions.get(job) is it.session:
             del flows.sessions[job]
             flows.histories[job.id].on_wrong_guess()

@@ -32,7 +32,7 @@ from dida.scheduler.ledger.workflows.history import digest, spellings
 from dida.scheduler.runs.causes import CAUSED, MAX_NAME
 
 MAX_DEPTH = 100
-MAX_CHILDREN = 1_000_000
+MAX_CALLS_BEYOND_BACKLOG = 1_000_000
 """How many runs beyond `max_backlog` may be open before the calls of flows are refused too."""
 IDLE_RETRY = "; the retry only replayed its history: fix the code, or start it over with dida retry --fresh"
 
@@ -81,7 +81,7 @@ class Commands:
             cause = "\n".join(filter(None, (f"run {call.id}: {call.failure.reason}", call.failure.traceback)))
             trace = f"{bounded(cause, 4 * MAX_TRACE)}\n\n{CAUSED}\n\n{trace}"
         reason = f"{job.operator} {end.value}{IDLE_RETRY * job.idle_retry}"
-        expected = call is not None and self._jobs.has_expected_error(call) and _passes_on(end, call)
+        expected = call is not None and self._jobs.has_expected_error(call) and _reraises_error_of(end, call)
         sensitivity, events = self._jobs.sensitivity, self._flows.histories[job.id].events
         is_hidden = (call is not None and sensitivity.hides_error(call)) or sensitivity.quotes_error(end.trace, events)
         return Failure(
@@ -150,7 +150,7 @@ class Commands:
     def _refusal(self, job: Job, child: Job) -> str:
         if job.parent and sum(1 for _ in self._jobs.families.lineage(job)) >= MAX_DEPTH:
             return f"flows are nested {MAX_DEPTH} deep: use a loop or flow.restart"
-        if self._jobs.open >= self._jobs.environment.max_backlog + MAX_CHILDREN:
+        if self._jobs.open >= self._jobs.environment.max_backlog + MAX_CALLS_BEYOND_BACKLOG:
             return f"the backlog is full ({self._jobs.open} runs): start fewer calls at once"
         if (backlog := self._jobs.backlogs.get(child.queue)) is None:
             return NO_QUEUE.format(child.queue)
@@ -191,7 +191,7 @@ def _reason_parts(flow: str, end: Command) -> ReasonParts | None:
     return ReasonParts(len(flow) + 1 + end.error_start, origin)
 
 
-def _passes_on(end: Command, call: Job) -> bool:
+def _reraises_error_of(end: Command, call: Job) -> bool:
     """Return True if a flow fails with the error of `call` itself, and not with one raised while handling it."""
     error = call.failure.error if call.failure else None
     return not end.failure_kind and end.error is not None and error is not None and end.error[0] == error[0]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dida.errors import BadRequest, Unavailable
-from dida.protocols.wire.flows import MAX_BYTES, Event
+from dida.protocols.wire.flows import MAX_HISTORY_BYTES, Event
 from dida.protocols.wire.live import AskFlow
 from dida.scheduler.ledger.life.jobs import Jobs
 from dida.scheduler.ledger.store.rows import COMPENSATING, ENDED, Job
@@ -22,7 +22,7 @@ def send_signal(jobs: Jobs, job: Job, name: str, value: str, key: str, kind: str
     specs = (jobs.environment.catalog.declared.listed(name, code) for name in job.operators)
     if not job.flow and all(spec.is_complete and not spec.is_flow for spec in specs):
         raise BadRequest(f"run {job.id} is not a flow, so it takes no {kind}")
-    if history and history.bytes + history.inbox.bytes + len(value) > 0.9 * MAX_BYTES:
+    if history and history.bytes + history.inbox.bytes + len(value) > 0.9 * MAX_HISTORY_BYTES:
         raise BadRequest(f"run {job.id} {TOO_LONG}")
     if jobs.halted:
         raise Unavailable(f"the storage is full, so it takes no {kind}: delete records, or raise --max-memory")

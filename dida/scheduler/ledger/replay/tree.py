@@ -12,7 +12,7 @@ from msgspec import to_builtins
 from dida.base.conflicts import is_conflict
 from dida.protocols.wire import calendar
 from dida.protocols.wire.durable import Tree
-from dida.protocols.wire.flows import INLINE, SHOWN, Event
+from dida.protocols.wire.flows import INLINE, SHOWN_INPUT_CHARACTERS, Event
 from dida.protocols.wire.sensitive import HIDDEN
 from dida.scheduler.ledger.life.jobs import Jobs
 from dida.scheduler.ledger.store.rows import (
@@ -32,7 +32,7 @@ from dida.scheduler.ledger.workflows.history import History
 from dida.scheduler.runs.reservations import worker_with
 
 MAX_NAMED = 3
-MAX_UNREAD = 10
+MAX_UNREAD_SIGNALS_SHOWN = 10
 """The most names of unread signals that a reply to `tree` lists."""
 _End = Event | RecordedCommand | None
 _Item = tuple[RecordedCommand | Marker, _End, str]
@@ -62,7 +62,7 @@ def waiting_for(jobs: Jobs, job: Job) -> str:
 
 def _awaited(jobs: Jobs, job: Job, it: RecordedCommand) -> str:
     if it.kind == "call":
-        child, name = jobs.all.get(it.run), it.name[:SHOWN]
+        child, name = jobs.all.get(it.run), it.name[:SHOWN_INPUT_CHARACTERS]
         lineage = jobs.families.lineage(job)
         if child and child.phase == QUEUED and (own := jobs.backlogs[child.queue].holders(child, lineage)):
             name += f" (which needs key {child.queue_key} in queue {child.queue}, held by the flow {own[0].operator})"
@@ -131,7 +131,7 @@ def _timed_out(items: list[_Item]) -> dict[str, int]:
 def _unread(history: History) -> dict[str, Any]:
     signals = chain(history.signals.values(), history.inbox.signals.values())
     names = dict.fromkeys(each.name[:200] for each in signals if isinstance(each, Event))
-    return {"unread": list(islice(names, MAX_UNREAD)), "unread_total": len(names)} if names else {}
+    return {"unread": list(islice(names, MAX_UNREAD_SIGNALS_SHOWN)), "unread_total": len(names)} if names else {}
 
 
 def _step(job: Job, history: History) -> dict[str, Any]:
@@ -172,12 +172,21 @@ def _items(jobs: Jobs, job: Job, history: History) -> Iterator[_Item]:
 def _shown(jobs: Jobs, flow: Job, it: RecordedCommand | Marker, end: _End, phase: str) -> dict[str, Any]:
     shown: dict[str, Any] = {"kind": it.kind, "name": it.name[:200], "phase": phase, "end": end and end.time}
     if isinstance(it, Marker):
-        shown |= {"run": it.id, "input": it.input[: SHOWN + 1]}
+        shown |= {"run": it.id, "input": it.input[: SHOWN_INPUT_CHARACTERS + 1]}
         if it.kind != "compensation":
-            shown |= {"kind": "call", "before_retry": True, "output": it.value[:SHOWN] + "…" * (len(it.value) > SHOWN)}
+            shown |= {
+                "kind": "call",
+                "before_retry": True,
+                "output": it.value[:SHOWN_INPUT_CHARACTERS] + "…" * (len(it.value) > SHOWN_INPUT_CHARACTERS),
+            }
     elif it.kind == "call":
         inline = isinstance(end, Event) and end.kind == "result" and end.name == INLINE
-        shown |= {"run": "" if inline else it.run, "inline": inline, "input": it.value[: SHOWN + 1], "start": it.time}
+        shown |= {
+            "run": "" if inline else it.run,
+            "inline": inline,
+            "input": it.value[: SHOWN_INPUT_CHARACTERS + 1],
+            "start": it.time,
+        }
     else:
         shown |= {"kind": "signal" if it.name else "sleep", "type": it.value, "start": it.time, "until": it.until}
         shown["request"] = it.request
@@ -187,7 +196,7 @@ def _shown(jobs: Jobs, flow: Job, it: RecordedCommand | Marker, end: _End, phase
         message = HIDDEN if is_hidden else end.value[:200]
         shown["reason"] = f"{end.name}: {message}" if end.kind == "error" else "timed out"
     elif end and end.kind == "result":
-        shown["output"] = end.value[:SHOWN] + "…" * (len(end.value) > SHOWN)
+        shown["output"] = end.value[:SHOWN_INPUT_CHARACTERS] + "…" * (len(end.value) > SHOWN_INPUT_CHARACTERS)
     if is_sensitive:
         shown |= {name: HIDDEN for name in ("input", "output") if name in shown}
     if child := jobs.get(shown.get("run", "")):

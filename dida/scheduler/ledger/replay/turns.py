@@ -31,12 +31,12 @@ from dida.scheduler.ledger.workflows.flows import Session
 from dida.scheduler.ledger.workflows.history import difference
 from dida.scheduler.runs.catalog import Places
 
-IN_FLIGHT = 200
-DEADLINE = 40.0
+MAX_TURNS_IN_FLIGHT = 200
+TURN_DEADLINE_SECONDS = 40.0
 """The seconds that a worker gets for one turn of a flow, including the import of its code."""
 MAX_LOSSES = 5
 """A flow is parked once this many workers in a row have died during its turn."""
-RESUME = "fix the code and run dida retry, or start the flow over with dida retry --fresh"
+RESUME_ADVICE = "fix the code and run dida retry, or start the flow over with dida retry --fresh"
 KILLS_WORKERS = f"was running on {MAX_LOSSES} workers in a row when they died"
 
 
@@ -61,8 +61,10 @@ class Turns:
         """The flows that get no turn for now, each with the time at which that ends."""
 
     def pause(self, job: Job) -> None:
-        """Give a flow no turns until `resume` is called or `DEADLINE` seconds pass, so that its history can settle."""
-        self._paused[job] = self._jobs.environment.now() + DEADLINE
+        """Give a flow no turns until `resume` is called or `TURN_DEADLINE_SECONDS` pass, so that its history can
+        settle.
+        """
+        self._paused[job] = self._jobs.environment.now() + TURN_DEADLINE_SECONDS
 
     def resume(self, job: Job) -> None:
         """End a flow's pause."""
@@ -72,7 +74,12 @@ class Turns:
     def due(self, workers: Places, last_resorts: Mapping[Job, Places] | None = None) -> Iterator[tuple[str, Turn]]:
         """Yield the turns to send now, with their workers. Each must be followed by `on_reply` or `on_lost`."""
         jobs, flows = self._jobs, self._flows
-        while (workers or last_resorts) and flows.runnable and not jobs.halted and len(self.in_flight) < IN_FLIGHT:
+        while (
+            (workers or last_resorts)
+            and flows.runnable
+            and not jobs.halted
+            and len(self.in_flight) < MAX_TURNS_IN_FLIGHT
+        ):
             job, _ = flows.runnable.popitem(last=False)
             if job.id in self.in_flight or job in self.proposals.open or job in self._paused:
                 continue
@@ -158,7 +165,7 @@ class Turns:
             bool(jobs.environment.catalog.offers.without_blobs),
             job.queue,
             (current is not None and current.has_hidden_error) or jobs.sensitivity.covers(job),
-            deadline=DEADLINE,
+            deadline=TURN_DEADLINE_SECONDS,
         )
 
     def _idle_session(self, job: Job) -> Session | None:
@@ -243,7 +250,7 @@ class Turns:
                 self._losses[job.id] = self._losses.get(job.id, 0) + 1
             if self._losses.get(job.id) == MAX_LOSSES:
                 del self._losses[job.id]
-                self._flows.park(job, f"{KILLS_WORKERS}: {RESUME}", FailureKind.LOST_WORKER)
+                self._flows.park(job, f"{KILLS_WORKERS}: {RESUME_ADVICE}", FailureKind.LOST_WORKER)
 
     def on_reply(self, turn: Turn, reply: Turned | None) -> None:
         """Apply a worker's reply to a turn. `reply` is None if the worker no longer has the flow's session."""
@@ -281,7 +288,7 @@ class Turns:
         if reply.problem and flows.builds.try_another(job, session.build):
             flows.replay(job)
         elif reply.problem and flows.histories[job.id].commands:
-            flows.park(job, f"{reply.problem}: {advice_on_builds(job) or RESUME}")
+            flows.park(job, f"{reply.problem}: {advice_on_builds(job) or RESUME_ADVICE}")
         elif reply.problem or reply.fatal:
             flows.fail(job, reply.problem or reply.fatal)
         else:
@@ -339,7 +346,7 @@ class Turns:
             self._jobs.restart(job)
         else:
             causes = "Its code has changed, or depends on a clock, chance or the order of a set"
-            advice = advice_on_builds(job) or RESUME
+            advice = advice_on_builds(job) or RESUME_ADVICE
             self._flows.park(job, f"diverged on replay at command {session.commands}: {how}. {causes}: {advice}")
 
 

@@ -31,13 +31,13 @@ from dida.scheduler.ledger.steps import settlement
 from dida.scheduler.ledger.store.rows import ENDED, RUNNING, Chunk, Job, LatestAttempt, OnceRecord
 from dida.scheduler.ledger.store.slices import for_each, in_order
 
-MAX_RECORDS, MAX_BYTES = 10_000, 2**26
+MAX_ONCE_RECORDS, MAX_ONCE_BYTES_PER_STEP = 10_000, 2**26
 """The most `once` records of one step, and their largest total size."""
-MAX_TOTAL_BYTES = 2**28
+MAX_ONCE_BYTES_TOTAL = 2**28
 """The most memory for the `once` records of all runs. It is twice what ended runs can hold, so they never use it up."""
-ROW_BYTES = 200
-"""The bytes that each `once` record counts towards `MAX_TOTAL_BYTES`, besides its value."""
-SMALL_DECISION = 8192
+RECORD_OVERHEAD_BYTES = 200
+"""The bytes that each `once` record counts towards `MAX_ONCE_BYTES_TOTAL`, besides its value."""
+SMALL_DECISION_CHARACTERS = 8192
 """The most characters of a step's decision on how it ends that are stored whole even if there is no room.
 
 A longer decision is then cut to its first line.
@@ -75,7 +75,7 @@ class Attempts:
         run, _, name = row.id.partition("/")
         self._records.setdefault(run, {})[name] = row
         self._bytes[run] = self._bytes.get(run, 0) + len(row.value)
-        self._total_bytes += ROW_BYTES + len(row.value)
+        self._total_bytes += RECORD_OVERHEAD_BYTES + len(row.value)
 
     def _note_items(self, run: str, inside: tuple[str, ...], after: int) -> None:
         for name in inside:
@@ -164,8 +164,8 @@ class Attempts:
             has_room = has_room or request.name == BEGUN  # or a backlog that crowds the storage could not shrink
             self._record(run, OnceRecord(f"{run}/{request.name}", request.value, request.arguments), has_room)
             self._began_after.get(run, {}).pop(request.name, None)
-        elif self._total_bytes >= MAX_TOTAL_BYTES:  # refused now, since the function has not been called yet
-            limit = f"{MAX_TOTAL_BYTES >> 20} MiB"
+        elif self._total_bytes >= MAX_ONCE_BYTES_TOTAL:  # refused now, since the function has not been called yet
+            limit = f"{MAX_ONCE_BYTES_TOTAL >> 20} MiB"
             raise Unavailable(
                 f"the results of ctx.once in all runs take {limit}: run fewer such steps at once", object=NO_ROOM
             )
@@ -188,7 +188,7 @@ class Attempts:
         if job.cancelling and not self._is_awaited(job):
             return False, None
         value = request.value
-        if len(value) > SMALL_DECISION and not (has_room and self._total_bytes < MAX_TOTAL_BYTES):
+        if len(value) > SMALL_DECISION_CHARACTERS and not (has_room and self._total_bytes < MAX_ONCE_BYTES_TOTAL):
             value = value.partition("\n")[0]
         record = OnceRecord(f"{job.id}/{request.name}", value)
         self._table.put(record)
@@ -200,8 +200,11 @@ class Attempts:
             raise Unavailable(
                 "the storage is nearly full, so ctx.once records nothing: raise --max-memory", object=NO_ROOM
             )
-        if len(self._records.get(run, ())) >= MAX_RECORDS or self._bytes.get(run, 0) + len(row.value) > MAX_BYTES:
-            limits = f"{MAX_RECORDS:,} results and {MAX_BYTES >> 20} MiB"
+        if (
+            len(self._records.get(run, ())) >= MAX_ONCE_RECORDS
+            or self._bytes.get(run, 0) + len(row.value) > MAX_ONCE_BYTES_PER_STEP
+        ):
+            limits = f"{MAX_ONCE_RECORDS:,} results and {MAX_ONCE_BYTES_PER_STEP >> 20} MiB"
             raise BadRequest(f"ctx.once records at most {limits} for one step: divide the work among several steps")
         self._table.put(row)
         self._keep(row)
@@ -238,7 +241,7 @@ class Attempts:
 
     def bytes_of(self, run: str) -> int:
         """Return the approximate memory that the `once` records of a run's step take."""
-        return self._bytes.get(run, 0) + ROW_BYTES * len(self._records.get(run, ()))
+        return self._bytes.get(run, 0) + RECORD_OVERHEAD_BYTES * len(self._records.get(run, ()))
 
     def forget(self, job: Job) -> None:
         """Delete the latest attempt and the `once` records of a step that has succeeded, or whose run is dropped."""
@@ -247,5 +250,5 @@ class Attempts:
             self._bytes.pop(job.id, None)
             self._began_after.pop(job.id, None)
             for record in self._records.pop(job.id, {}).values():
-                self._total_bytes -= ROW_BYTES + len(record.value)
+                self._total_bytes -= RECORD_OVERHEAD_BYTES + len(record.value)
                 self._table.remove(record)

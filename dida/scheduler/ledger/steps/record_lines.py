@@ -31,12 +31,12 @@ from dida.scheduler.ledger.lifecycle import Lifecycle
 from dida.scheduler.ledger.steps.waiters import begin_wait, end_wait, wake
 from dida.scheduler.ledger.store.rows import Job
 
-TURNS_IN_A_ROW = 3
+MAX_LOST_TURNS_IN_A_ROW = 3
 """How many turns in a row may end in a conflict before a step goes to the back of the line.
 
 Otherwise a step that can never commit would block the others.
 """
-TURN_MARGIN = 2.0
+TURN_MARGIN_SECONDS = 2.0
 """The seconds that a step's turn on a record lasts, on top of twice the step's longest try."""
 
 _GroupId = tuple[frozenset[str], str, str, str | None]
@@ -107,7 +107,7 @@ class RecordLines:
 
     def _after_lost_turn(self, place: _Place) -> float:
         lost = self.lost_turns[place.job] = self.lost_turns.get(place.job, 0) + 1
-        return place.order if lost % TURNS_IN_A_ROW else self._last_order + 0.001
+        return place.order if lost % MAX_LOST_TURNS_IN_A_ROW else self._last_order + 0.001
 
     def remove(self, job: Job) -> None:
         """Note that a job's step has ended or waits for something else, whether or not it has ever been in line."""
@@ -144,7 +144,7 @@ class RecordLines:
 
     def turn_seconds(self, job: Job) -> float:
         """Return the length of a woken step's turn."""
-        return TURN_MARGIN + 2 * self._places[job].longest_try
+        return TURN_MARGIN_SECONDS + 2 * self._places[job].longest_try
 
     def expire_turns(self, now: float) -> None:
         """End the turns that have timed out, so that the next steps waiting for those records can run."""

@@ -6,7 +6,7 @@ give its run another ending. The step is launched again, without a deadline, and
 ending or looks for the receipt. The interruption is put off meanwhile, and then applies to whatever is left of the run.
 
 A decided step gets one such execution. A step in doubt gets as many as it takes, and is postponed between them. After
-`MIN_TRIES` of them, another cancellation may end its run unsettled.
+`MIN_TRIES_BEFORE_ABANDONING` of them, another cancellation may end its run unsettled.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ from msgspec.structs import replace
 from dida.protocols.wire.live import COMMITTED, IN_DOUBT, UNSETTLED
 from dida.scheduler.ledger.store.rows import CANCELLED, FAILED, Doubt, Failure, Job
 
-MAX_PAUSE = 5.0
+MAX_RETRY_PAUSE_SECONDS = 5.0
 """The most seconds between two tries at settling a step."""
-MIN_TRIES = 120
+MIN_TRIES_BEFORE_ABANDONING = 120
 """How many tries at settling an SQL step must fail before a repeated cancellation may end it (about ten minutes)."""
-MAX_ERROR = 300
+MAX_ERROR_CHARACTERS = 300
 
 
 def record_doubt(job: Job, name: str, token: str) -> str:
@@ -39,10 +39,10 @@ def record_doubt(job: Job, name: str, token: str) -> str:
 def is_in_doubt(job: Job) -> bool:
     """Return True if a step's SQL may have committed, so that its run must not end before an attempt has checked.
 
-    This no longer holds for a run that is being cancelled after `MIN_TRIES` failed checks.
+    This no longer holds for a run that is being cancelled after `MIN_TRIES_BEFORE_ABANDONING` failed checks.
     """
     doubt = job.doubt
-    return doubt is not None and bool(job.began) and not (job.cancelling and doubt.tries >= MIN_TRIES)
+    return doubt is not None and bool(job.began) and not (job.cancelling and doubt.tries >= MIN_TRIES_BEFORE_ABANDONING)
 
 
 def is_needed(job: Job, failure: Failure, has_decided: bool) -> bool:
@@ -56,7 +56,7 @@ def is_needed(job: Job, failure: Failure, has_decided: bool) -> bool:
 
 def may_be_abandoned(job: Job) -> bool:
     """Return True if a repeated cancellation may end a run without waiting for its step to be settled."""
-    return job.settling == (CANCELLED, "") and (job.doubt is None or job.doubt.tries >= MIN_TRIES)
+    return job.settling == (CANCELLED, "") and (job.doubt is None or job.doubt.tries >= MIN_TRIES_BEFORE_ABANDONING)
 
 
 def begin(job: Job, failure: Failure | None) -> None:
@@ -75,7 +75,7 @@ def next_try(job: Job, error: str) -> tuple[float, str]:
     job.doubt = replace(job.doubt, tries=job.doubt.tries + 1)
     job.cancelling = False
     shown = f"{UNSETTLED}: {error}"
-    return min(float(job.doubt.tries), MAX_PAUSE), shown[:MAX_ERROR]
+    return min(float(job.doubt.tries), MAX_RETRY_PAUSE_SECONDS), shown[:MAX_ERROR_CHARACTERS]
 
 
 def finish(job: Job) -> bool:
@@ -107,6 +107,6 @@ def close(job: Job, has_decided: bool) -> list[str]:
     job.doubt = Doubt(doubt.token)
     if doubt.has_committed:
         return [f"{job.operator} has not succeeded, but its SQL has committed: a retry uses the stored result"]
-    if has_decided and doubt.tries < MIN_TRIES:
+    if has_decided and doubt.tries < MIN_TRIES_BEFORE_ABANDONING:
         return []
     return [f"{job.operator} was not settled, so its SQL may have committed: a retry finds out"] if job.began else []

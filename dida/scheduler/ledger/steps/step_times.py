@@ -7,7 +7,7 @@ SHORT_MS = 50.0
 
 For longer steps, choosing the best worker gains more than saving the request for the flow's turn does.
 """
-WEIGHT = 0.25
+NEWEST_STEP_WEIGHT = 0.25
 """The share of the newest step in an operator's average."""
 MAX_OPERATORS = 10_000
 
@@ -23,7 +23,7 @@ class StepTimes:
         average = self._averages.get(operator, ms)
         if len(self._averages) >= MAX_OPERATORS:
             self._averages.clear()
-        self._averages[operator] = average + WEIGHT * (ms - average)
+        self._averages[operator] = average + NEWEST_STEP_WEIGHT * (ms - average)
 
     def is_short(self, operator: str) -> bool:
         """Return True if the operator's recent steps were short."""

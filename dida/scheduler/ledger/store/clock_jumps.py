@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-MAX_JUMP = 3600.0
+MAX_JUMP_SECONDS = 3600.0
 """The most seconds that the wall clock may gain on the monotonic one between two checks. More is a jump."""
 DOUBT = 86_400.0
 """Seconds for which a forward jump of the wall clock is distrusted. After that, the new time is accepted."""
@@ -35,7 +35,7 @@ class ClockJumps:
         After a forward jump it is distrusted until it is set back, or for `DOUBT` seconds.
         """
         jump = wall - now - self._offset
-        if jump > MAX_JUMP:
+        if jump > MAX_JUMP_SECONDS:
             if self._doubted_until is None:
                 self._doubted_until = now + DOUBT
                 hours = f"{jump / 3600:,.0f} h"

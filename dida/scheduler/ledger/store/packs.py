@@ -28,7 +28,7 @@ from dida.scheduler.ledger.store.table import Table
 
 T = TypeVar("T")
 
-MAX_LINES = 256
+MAX_PACK_ITEMS = 256
 """The most items of a pack, since the index numbers them with one byte."""
 MAX_BYTES = 192 * 1024
 """The most bytes of a pack before compression, unless it has only one item. This bounds the time to rewrite it."""
@@ -36,12 +36,12 @@ LEVEL = 3
 """The zlib compression level. The default level takes three times as long, and saves only 4%."""
 MAX_REWRITES = 16
 """How often one batch may rewrite packs of one kind."""
-PACK_BYTES = 500
+PACK_OVERHEAD_BYTES = 500
 """The overhead that is counted for each pack's size, besides its data and index."""
-CACHED = 4
+MAX_CACHED_PACKS = 4
 """How many packs of one kind are cached in decompressed form."""
 BUCKETS = 4096
-SLICE = 10
+PACKS_PER_SLICE = 10
 """How many packs are indexed between two yields while loading."""
 
 _encode = msgspec.json.Encoder(enc_hook=str).encode
@@ -73,7 +73,7 @@ def _hashes(index: bytes) -> set[bytes]:
 
 
 def _size(pack: Pack) -> int:
-    return PACK_BYTES + len(pack.data) + len(pack.index)
+    return PACK_OVERHEAD_BYTES + len(pack.data) + len(pack.index)
 
 
 class Packs(Generic[T]):
@@ -121,7 +121,7 @@ class Packs(Generic[T]):
     def load(self) -> Iterator[None]:
         """Index the table's packs of this kind, yielding after each slice."""
         packs = [pack for pack in self._table[Pack].values() if pack.kind == self._kind]
-        for piece in slices(sorted(packs, key=lambda pack: pack.number), SLICE):
+        for piece in slices(sorted(packs, key=lambda pack: pack.number), PACKS_PER_SLICE):
             for pack in piece:
                 self._enter(pack)
             yield
@@ -145,7 +145,7 @@ class Packs(Generic[T]):
         size = 0
         for item in items:
             line = _encode(item)
-            if taken and (size + len(line) > MAX_BYTES or len(taken) == MAX_LINES):
+            if taken and (size + len(line) > MAX_BYTES or len(taken) == MAX_PACK_ITEMS):
                 self._add_pack(taken, lines)
                 taken, lines, size = [], [], 0
             taken.append(item)
@@ -202,7 +202,7 @@ class Packs(Generic[T]):
         if self._packs.get(pack.number) is not pack:
             return []
         if pack.number not in self._cache:
-            if len(self._cache) == CACHED:
+            if len(self._cache) == MAX_CACHED_PACKS:
                 del self._cache[next(iter(self._cache))]
             self._cache[pack.number] = zlib.decompress(pack.data).split(b"\n")
         return self._cache[pack.number]

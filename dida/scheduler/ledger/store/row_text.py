@@ -18,32 +18,32 @@ from dida.scheduler.ledger.store.rows import Job, Row
 
 COMPRESSED = "~"
 """The first character of a compressed row. Base64 follows it, and then perhaps spaces."""
-MIN_TASK = 2500
+MIN_TASK_ROW_BYTES = 2500
 """The bytes of JSON below which a task's row is not worth the leader's time to compress."""
-MAX_INPUT = 32 * 1024
+MAX_INPUT_CHARACTERS = 32 * 1024
 """The longest input, in characters, for which a task's row is compressed because it repeats its arguments.
 
 Next to a longer input, the shortened copies hardly count.
 """
-MAX_RATIO = 3
+MAX_COMPRESSION_RATIO = 3
 """The largest compression ratio. A row that shrinks further is padded with spaces.
 
 The leader holds rows uncompressed, and only the storage's memory limit stops a backlog from growing.
 """
-WIDE = 1.5
+WIDE_BYTES_PER_CHARACTER = 1.5
 """The UTF-8 bytes per character above which a row is not escaped, since escapes may cost more memory than they save."""
-MIN_WIDE = 1000
-"""The size of JSON, in bytes, below which `WIDE` does not apply."""
+MIN_WIDE_ROW_BYTES = 1000
+"""The size of JSON, in bytes, below which `WIDE_BYTES_PER_CHARACTER` does not apply."""
 
 
 def to_stored(row: Row, json: str, may_compress: bool) -> str:
     """Return the text to store for a row with that JSON."""
     size = len(json) if json.isascii() else len(json.encode())
-    is_wide = size >= MIN_WIDE and size > WIDE * len(json)
-    is_worth_it = is_wide or (size >= MIN_TASK and _repeats_arguments(row))
+    is_wide = size >= MIN_WIDE_ROW_BYTES and size > WIDE_BYTES_PER_CHARACTER * len(json)
+    is_worth_it = is_wide or (size >= MIN_TASK_ROW_BYTES and _repeats_arguments(row))
     if is_worth_it and may_compress and PREFIX not in json:  # backups find their blobs by searching the stored text
         compressed = b2a_base64(zlib.compress(json.encode(), 1), newline=False).decode()
-        return (COMPRESSED + compressed).ljust(size // MAX_RATIO)
+        return (COMPRESSED + compressed).ljust(size // MAX_COMPRESSION_RATIO)
     return json if is_wide or json.isascii() else _escaped(json)
 
 
@@ -59,7 +59,12 @@ def _repeats_arguments(row: Row) -> bool:
 
     The answer must not depend on the phase, or cancelling the backlog of a full storage would need more memory.
     """
-    return isinstance(row, Job) and row.call is not None and bool(row.call.arguments) and len(row.input) <= MAX_INPUT
+    return (
+        isinstance(row, Job)
+        and row.call is not None
+        and bool(row.call.arguments)
+        and len(row.input) <= MAX_INPUT_CHARACTERS
+    )
 
 
 def _escaped(json: str) -> str:

@@ -9,16 +9,16 @@ from typing import Any, TypeVar
 
 T = TypeVar("T")
 
-SLICE = 250
+ROWS_PER_SLICE = 250
 """The number of rows that are indexed between two yields."""
-SORT_SLICE = 20_000
+ROWS_PER_SORT_SLICE = 20_000
 """The number of rows that are sorted between two yields. Sorting costs far less per row than indexing."""
 
 
 def slices(items: Iterable[T], size: int = 0) -> Iterator[list[T]]:
-    """Cut the items into lists of `size` or SLICE."""
+    """Cut the items into lists of `size` or ROWS_PER_SLICE."""
     rest = iter(items)
-    while piece := list(islice(rest, size or SLICE)):
+    while piece := list(islice(rest, size or ROWS_PER_SLICE)):
         yield piece
 
 
@@ -36,7 +36,7 @@ def in_order(items: Iterable[T], key: Callable[[T], Any]) -> Generator[None, Non
     Later changes to `items` do not affect that iterator.
     """
     runs = []
-    for piece in slices(items, SORT_SLICE):
+    for piece in slices(items, ROWS_PER_SORT_SLICE):
         runs.append(sorted(piece, key=key))
         yield
     return merge(*runs, key=key)

@@ -19,7 +19,7 @@ from dida.scheduler.ledger.store.slices import finish
 R = TypeVar("R", bound=Row)
 Writes = dict[str, str | None]
 
-PART = 100_000
+MAX_RECORD_CHARACTERS = 100_000
 """The most characters in one storage record. Each character takes at most four bytes on the wire."""
 LEADER, STAGED = "leader", "staged/"
 """The key of the leader row and the prefix of staging records. Both belong to
@@ -31,7 +31,7 @@ _DECODERS = {tag: decoding.decoder(kind, dec_hook=lambda _, text: Version.parse(
 
 def parts(text: str) -> list[str]:
     """Cut a text into pieces that each fit a record."""
-    return [text[start : start + PART] for start in range(0, len(text), PART)]
+    return [text[start : start + MAX_RECORD_CHARACTERS] for start in range(0, len(text), MAX_RECORD_CHARACTERS)]
 
 
 def record_of(row: Row) -> Writes:
@@ -69,7 +69,7 @@ class Table:
             if key.startswith("+"):
                 self._pieces[key] = text
             elif (tag := key.partition("/")[0]) in _DECODERS:
-                if len(text) == PART:
+                if len(text) == MAX_RECORD_CHARACTERS:
                     self._pieces[key] = text
                 else:
                     self._load_row(tag, text)
@@ -80,7 +80,7 @@ class Table:
         """Join and decode the rows that may have several records, and yield after each."""
         for key in [key for key in self._pieces if not key.startswith("+")]:
             pieces = [self._pieces.pop(key)]
-            while len(pieces[-1]) == PART and (more := self._pieces.pop(f"+{len(pieces)}/{key}", "")):
+            while len(pieces[-1]) == MAX_RECORD_CHARACTERS and (more := self._pieces.pop(f"+{len(pieces)}/{key}", "")):
                 pieces.append(more)
                 self._long[key] = len(pieces)
             self._load_row(key.partition("/")[0], "".join(pieces))
@@ -128,7 +128,7 @@ class Table:
                 self.blobs[kind, id] = digests_in(text)
             elif self.blobs:
                 self.blobs.pop((kind, id), None)
-            if key in self._long or len(text or "") > PART:
+            if key in self._long or len(text or "") > MAX_RECORD_CHARACTERS:
                 writes.update(dict.fromkeys(_names(key, self._long.pop(key, 0))))
                 pieces = parts(text or "")
                 writes.update(zip(_names(key, len(pieces)), pieces, strict=True))

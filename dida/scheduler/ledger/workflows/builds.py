@@ -18,7 +18,7 @@ from dida.scheduler.ledger.workflows.history import History
 from dida.scheduler.runs.catalog import NO_BUILD, Places
 
 MAX_NAMED = 5
-MAX_CHANGED = 1000
+MAX_FLOWS_CHANGED_PER_SCAN = 1000
 """The maximum number of parked flows whose rows change in one tick."""
 
 _Requirements = tuple[str, str, int]
@@ -77,12 +77,12 @@ class Builds:
 
         Otherwise a build that takes no turns could hold up its flows.
         """
-        if self._apply_to(job):
+        if self._uses_builds(job):
             self._refused_by.setdefault(job, set()).add(worker)
 
     def on_progress(self, job: Job, build: str) -> None:
         """Record that a build has matched a flow's history and gone beyond it."""
-        if not self._apply_to(job, build):
+        if not self._uses_builds(job, build):
             return
         self.forget(job)
         if job.build != build or job.tried_builds is not None:
@@ -93,7 +93,7 @@ class Builds:
     def try_another(self, job: Job, failed: str) -> bool:
         """Record that a build could not replay a flow. Return True if another living build is still untried."""
         self._last_scan = None
-        if not self._apply_to(job, failed):
+        if not self._uses_builds(job, failed):
             return False
         living = self._living(job)
         tried = living.intersection(job.tried_builds or ()) | {failed}
@@ -130,12 +130,12 @@ class Builds:
             if living - tried:
                 to_wake.append(job)
             changed += 1
-            if changed == MAX_CHANGED:
+            if changed == MAX_FLOWS_CHANGED_PER_SCAN:
                 break
         self._last_scan = None if changed else found
         return to_wake
 
-    def _apply_to(self, job: Job, build: str = NO_BUILD) -> bool:
+    def _uses_builds(self, job: Job, build: str = NO_BUILD) -> bool:
         has_met_builds = job.build is not None or job.tried_builds is not None
         return not job.code and bool(build or has_met_builds or self._jobs.environment.catalog.offers.builds)
 

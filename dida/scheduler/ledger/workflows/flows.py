@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from msgspec import Struct
 
 from dida.functions.signature import Input
-from dida.protocols.wire.flows import MAX_BYTES, Command, Event, Output
+from dida.protocols.wire.flows import MAX_HISTORY_BYTES, Command, Event, Output
 from dida.protocols.wire.live import Items
 from dida.protocols.wire.options import MAX_TAGS
 from dida.protocols.wire.runs import CallInfo
@@ -39,7 +39,8 @@ from dida.scheduler.ledger.workflows.inbox import number_of
 from dida.scheduler.ledger.workflows.signal_receipts import WAS_READ, request_receipt, signal_receipt
 
 TOO_LONG = (
-    f"has reached the limit of its history ({MAX_BYTES >> 20} MiB): use flow.restart or child flows, or pass less data"
+    f"has reached the limit of its history ({MAX_HISTORY_BYTES >> 20} MiB): "
+    "use flow.restart or child flows, or pass less data"
 )
 DEADLINE_TIMER, _OVERFLOW = -1, -2
 
@@ -283,7 +284,7 @@ class Flows:
 
     def is_full(self, job: Job) -> bool:
         """Return True if a flow's history has outgrown its limit."""
-        return self.histories[job.id].bytes > MAX_BYTES
+        return self.histories[job.id].bytes > MAX_HISTORY_BYTES
 
     def fail(self, job: Job, why: str) -> None:
         """Fail a flow for the reason `why`, without running its code."""

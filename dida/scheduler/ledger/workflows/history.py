@@ -13,13 +13,13 @@ import mmh3
 from msgspec import Raw, json
 from msgspec.structs import replace
 
-from dida.protocols.wire.flows import ENTRY_BYTES, SHOWN, Command, Event, Progress
+from dida.protocols.wire.flows import ENTRY_BYTES, SHOWN_INPUT_CHARACTERS, Command, Event, Progress
 from dida.protocols.wire.sensitive import HIDDEN
 from dida.scheduler.ledger.store.rows import Entry, Marker, RecordedCommand, Segment
 from dida.scheduler.ledger.store.table import Table
-from dida.scheduler.ledger.workflows.inbox import MAX_CARRIED, Inbox
+from dida.scheduler.ledger.workflows.inbox import MAX_CARRIED_SIGNALS, Inbox
 
-MAX_EARLIER = 1000
+MAX_EARLIER_CALLS = 1000
 """The most calls from before a retry that are kept only to be shown."""
 REMEMBERED_SIGNALS = 100
 """How many ids of read signals a flow's history retains across a restart."""
@@ -32,7 +32,11 @@ _read_object = json.Decoder(dict[str, Raw]).decode
 
 def digest(text: str) -> str:
     """Return a short text as it is, and a long one as its beginning and a hash."""
-    return text if len(text) <= SHOWN else f"{text[:SHOWN]}… {mmh3.hash64(text, signed=False)[0]:x}"
+    return (
+        text
+        if len(text) <= SHOWN_INPUT_CHARACTERS
+        else f"{text[:SHOWN_INPUT_CHARACTERS]}… {mmh3.hash64(text, signed=False)[0]:x}"
+    )
 
 
 def spellings(call: Command) -> Iterator[str]:
@@ -60,7 +64,7 @@ def difference(
         )
         if same:
             return ""
-    before = _said(
+    before = _describe_command(
         recorded, HIDDEN if _is_call(recorded) and is_hidden(recorded.name, recorded.run) else recorded.value
     )
     if command is None:
@@ -68,14 +72,14 @@ def difference(
     value = command.value if command.kind == "raise" else digest(command.value)
     if _is_call(command) and is_hidden(command.name, ""):
         value = HIDDEN
-    return f"the history has {before}, but the code now has {_said(command, value)}"
+    return f"the history has {before}, but the code now has {_describe_command(command, value)}"
 
 
 def _is_call(it: RecordedCommand | Command) -> bool:
     return it.kind in ("call", "owe")
 
 
-def _said(it: RecordedCommand | Command, value: str) -> str:
+def _describe_command(it: RecordedCommand | Command, value: str) -> str:
     texts = {
         "call": f"a call of {it.name}({value})",
         "owe": f"the compensation {it.name}({value})",
@@ -300,7 +304,7 @@ class History:
         """Return what survives a restart: unread signals, and the latest ids, so that no signal counts twice."""
         read = [id for id, signal in self.signals.items() if not signal][-REMEMBERED_SIGNALS:]
         unread = [signal for signal in self.signals.values() if isinstance(signal, Event)]
-        if len(unread) > MAX_CARRIED and not self.inbox:
+        if len(unread) > MAX_CARRIED_SIGNALS and not self.inbox:
             for signal in unread:
                 self.inbox.add(signal)
             unread = []
@@ -361,4 +365,7 @@ class History:
 
 
 def _spent(calls: list[Marker]) -> Iterator[Marker]:
-    return (replace(marker, value=marker.value[: SHOWN + 1], spent=True) for marker in calls[-MAX_EARLIER:])
+    return (
+        replace(marker, value=marker.value[: SHOWN_INPUT_CHARACTERS + 1], spent=True)
+        for marker in calls[-MAX_EARLIER_CALLS:]
+    )

@@ -13,7 +13,7 @@ from dida.protocols.wire.flows import ENTRY_BYTES, Event
 from dida.scheduler.ledger.store.rows import HeldSignal
 from dida.scheduler.ledger.store.table import Table
 
-MAX_CARRIED = 20
+MAX_CARRIED_SIGNALS = 20
 """The most unread signals that a restart copies into the new history."""
 
 

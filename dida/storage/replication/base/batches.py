@@ -7,21 +7,21 @@ from typing import TypeVar
 
 _T = TypeVar("_T")
 
-BATCH = 256 * 1024
+MAX_BATCH_CHARACTERS = 256 * 1024
 """The approximate limit on the characters of keys, values and the like in one message. A single item may be larger."""
-MOST = 2000
+MAX_BATCH_ITEMS = 2000
 """The maximum number of items in one message."""
 
 
 def batches(things: Iterable[_T], size: Callable[[_T], int]) -> Iterator[list[_T]]:
     """Yield the items in lists that each fit into one message. `size` returns an item's size in characters."""
     batch: list[_T] = []
-    room = BATCH
+    room = MAX_BATCH_CHARACTERS
     for thing in things:
         taken = size(thing)
-        if batch and (taken > room or len(batch) == MOST):
+        if batch and (taken > room or len(batch) == MAX_BATCH_ITEMS):
             yield batch
-            batch, room = [], BATCH
+            batch, room = [], MAX_BATCH_CHARACTERS
         batch.append(thing)
         room -= taken
     if batch:

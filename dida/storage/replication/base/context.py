@@ -18,7 +18,7 @@ from dida.storage.replication.base.config import Config
 from dida.storage.replication.base.durable import FOREVER, Durable, says_nothing
 from dida.storage.replication.base.outputs import OTHER_VIEW, Answer, LogMessage, Output, Send
 from dida.storage.replication.base.slow_disks import SlowDisks
-from dida.storage.replication.base.streams import COMMITS
+from dida.storage.replication.base.streams import COMMIT_STREAM_SUFFIX
 
 
 @define
@@ -134,7 +134,7 @@ class ReplicaContext:
 
     @property
     def commits(self) -> str:
-        return self.me.component + COMMITS
+        return self.me.component + COMMIT_STREAM_SUFFIX
 
     def enter(self, view: View | None, base: Timestamp) -> None:
         """Make `view` the current view, which began with the updates up to `base`. None means being in no view."""

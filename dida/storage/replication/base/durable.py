@@ -24,7 +24,7 @@ from dida.storage.replication.base.entries import SYNCED_AT_ONCE, Entered, Entry
 from dida.storage.replication.base.outputs import OTHER_VIEW, Answer, Output, Persist
 
 FOREVER = float("inf")
-NEEDED = (*SYNCED_AT_ONCE, Held)
+AWAITED_ENTRY_TYPES = (*SYNCED_AT_ONCE, Held)
 """The kinds of entries that a state machine waits for, which are therefore synced without delay."""
 
 
@@ -90,7 +90,7 @@ class Durable:
         self._entries.append(entry)
         for key in keys:
             self._keys[key] = self.last
-        if isinstance(entry, NEEDED):
+        if isinstance(entry, AWAITED_ENTRY_TYPES):
             self.wanted = self.last
         if isinstance(entry, Entered):
             self.entered = self.last

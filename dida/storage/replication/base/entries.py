@@ -131,7 +131,7 @@ class Copied(Struct, frozen=True, tag="copy"):
     """In the last part, the name of the view in which the snapshot was taken. It is empty in the other parts."""
 
 
-GATHER = 0.005
+MAX_BUFFERING_SECONDS = 0.005
 """The seconds for which the node may buffer log entries that nothing waits for."""
 SYNCED_AT_ONCE = (Began, Promised, Entered, Noted)
 """The kinds of entries that are synced before anything depends on them, even if other entries are synced lazily."""

@@ -17,28 +17,28 @@ from math import inf
 
 from attrs import Factory, define
 
-SAMPLES = 5
+MEDIAN_SYNC_SAMPLES = 5
 """The number of recent syncs whose median decides whether a disk is slow, so that one stall does not count."""
-LATEST = 3
+REPORTED_SYNC_SAMPLES = 3
 """How many of its latest syncs a member considers when it reports its longest sync time to the others."""
-HARMLESS = 0.1
+HARMLESS_SYNC_SECONDS = 0.1
 """The sync time in seconds up to which a disk never counts as slow, however quick the others are."""
-FAR_SLOWER = 10
+STEP_OUT_FACTOR = 10
 """The factor by which a member's syncs must be slower than a majority's for it to step out."""
-COMPARABLE = 3
+RETURN_FACTOR = 3
 """The factor by which a member's syncs may be slower than a majority's for it to return.
 
-It is well below `FAR_SLOWER` to prevent flapping.
+It is well below `STEP_OUT_FACTOR` to prevent flapping.
 """
-PROBATION = 5
+PROBATION_TIMEOUTS = 5
 """The number of ping timeouts for which a member's trial syncs must be quick before it returns.
 
-It doubles with each relapse, up to `MAX_PROBATION`.
+It doubles with each relapse, up to `MAX_PROBATION_TIMEOUTS`.
 """
-MAX_PROBATION = 300
-FORGIVEN_AFTER = 3600.0
+MAX_PROBATION_TIMEOUTS = 300
+RELAPSE_WINDOW_SECONDS = 3600.0
 """The seconds for which a returned member must stay in the view for its probation to be reset instead of doubled."""
-ALARMING = 1.0
+ALARMING_SYNC_SECONDS = 1.0
 """The sync time in seconds from which a disk is reported as slow, even if all members' disks are equally slow."""
 
 
@@ -56,35 +56,35 @@ class SlowDisks:
     worst: float = 0.0
     """Roughly this node's longest sync time within the last probation period, in seconds, once it has stepped out."""
     _worst_at: float = -inf
-    _own: deque[float] = Factory(lambda: deque([0.0] * SAMPLES, SAMPLES))
+    _own: deque[float] = Factory(lambda: deque([0.0] * MEDIAN_SYNC_SAMPLES, MEDIAN_SYNC_SAMPLES))
     _peers: dict[str, float] = Factory(dict)
     """The longest recent sync time that each member has reported, in seconds. Earlier releases report none."""
     _usual: float = 0.0
     """The last known sync time that a majority of the members achieves, in seconds."""
     _since: float = inf
     """The time since which this node's sync times have contradicted `is_slow`. It is infinite while they agree."""
-    _probation: float = PROBATION
+    _probation: float = PROBATION_TIMEOUTS
     _returned: float = -inf
 
     @property
     def typical(self) -> float:
         """The median duration of this node's recent syncs, in seconds."""
-        return sorted(self._own)[SAMPLES // 2]
+        return sorted(self._own)[MEDIAN_SYNC_SAMPLES // 2]
 
     @property
     def longest(self) -> float:
         """The longest duration among this node's latest syncs, in seconds."""
-        return max(list(self._own)[-LATEST:])
+        return max(list(self._own)[-REPORTED_SYNC_SAMPLES:])
 
     @property
     def is_alarming(self) -> bool:
         """True if an operator should look at the disk."""
-        return self.is_slow or self.typical >= ALARMING
+        return self.is_slow or self.typical >= ALARMING_SYNC_SECONDS
 
     @property
     def wants_trial(self) -> bool:
         """True if this node should sync even with nothing to write, so that it is not judged by old timings."""
-        return self.is_slow or self.longest > HARMLESS
+        return self.is_slow or self.longest > HARMLESS_SYNC_SECONDS
 
     def on_sync(self, seconds: float) -> None:
         """Record how long one of this node's syncs took."""
@@ -122,7 +122,7 @@ class SlowDisks:
             self._set(False, now)
             return
         self._usual = times[majority - 1]
-        if self.typical <= max(HARMLESS, FAR_SLOWER * self._usual):
+        if self.typical <= max(HARMLESS_SYNC_SECONDS, STEP_OUT_FACTOR * self._usual):
             self._set(False, now)
         elif not self.is_slow:
             self._since = min(self._since, now)
@@ -137,7 +137,7 @@ class SlowDisks:
         """Decide whether a member that has stepped out may return."""
         if 2 * self.longest >= self.worst or now >= self._worst_at + self._probation * self.period:
             self._note_worst(now)
-        if not self.is_slow or self.longest > max(HARMLESS / 2, COMPARABLE * self._usual):
+        if not self.is_slow or self.longest > max(HARMLESS_SYNC_SECONDS / 2, RETURN_FACTOR * self._usual):
             self._since = inf
             return
         self._since = min(self._since, now)
@@ -147,13 +147,13 @@ class SlowDisks:
     def admits(self, seconds: float, staying: int, majority: int) -> bool:
         """Return True if a node with a slow disk may join anyway.
 
-        It may if it is needed for a majority, or if `seconds`, its `worst` sync time, is within `COMPARABLE` times that
-        of a majority.
+        It may if it is needed for a majority, or if `seconds`, its `worst` sync time, is within `RETURN_FACTOR` times
+        that of a majority.
         """
         times = sorted([self.typical, *self._peers.values()])
         if staying < majority:
             return True
-        return len(times) >= majority and seconds <= COMPARABLE * times[majority - 1]
+        return len(times) >= majority and seconds <= RETURN_FACTOR * times[majority - 1]
 
     def _note_worst(self, now: float) -> None:
         self.worst = self.longest
@@ -162,8 +162,8 @@ class SlowDisks:
     def _set(self, is_slow: bool, now: float) -> None:
         if is_slow:
             self._note_worst(now)
-            is_relapse = now < self._returned + FORGIVEN_AFTER
-            self._probation = min(2 * self._probation, MAX_PROBATION) if is_relapse else PROBATION
+            is_relapse = now < self._returned + RELAPSE_WINDOW_SECONDS
+            self._probation = min(2 * self._probation, MAX_PROBATION_TIMEOUTS) if is_relapse else PROBATION_TIMEOUTS
         elif self.is_slow:
             self._returned = now
         self.is_slow = is_slow

@@ -12,22 +12,22 @@ that is still being acknowledged, and "all members hold the commits up to n" is 
 
 from __future__ import annotations
 
-COMMITS = "!"
+COMMIT_STREAM_SUFFIX = "!"
 
 
 def commit_stream(incarnation: str) -> str:
     """Return the name of the stream of the commits that `incarnation` coordinates."""
-    return incarnation + COMMITS
+    return incarnation + COMMIT_STREAM_SUFFIX
 
 
 def is_commit(stream: str) -> bool:
     """Return True if the records of `stream` are commits."""
-    return stream.endswith(COMMITS)
+    return stream.endswith(COMMIT_STREAM_SUFFIX)
 
 
 def incarnation_of(stream: str) -> str:
     """Return the incarnation whose stream this is."""
-    return stream.removesuffix(COMMITS)
+    return stream.removesuffix(COMMIT_STREAM_SUFFIX)
 
 
 def replica_of(incarnation: str) -> int | None:

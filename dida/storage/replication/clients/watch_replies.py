@@ -21,7 +21,7 @@ from dida.storage.replication.records.changes import Change
 from dida.storage.replication.records.store import PAGE, Store
 from dida.storage.replication.state.replica_state import ReplicaState
 
-MOST = 1000
+MAX_REPLY_ITEMS = 1000
 """The most changes or records in one reply."""
 
 
@@ -62,16 +62,16 @@ def matching(request: WatchKey, changes: Iterable[Change]) -> list[Change]:
 
 def page_of(store: Store, unseen: Sequence[Change], current: Timestamp) -> Page:
     """Return as many of the unseen changes as fit into a reply, up to the `current` position."""
-    page = _rising(store, unseen, current)
+    page = _page_up_to(store, unseen, current)
     room = PAGE
     for number, (change, value) in enumerate(page.told):
-        if number == MOST or room <= 0:
-            return _rising(store, unseen, _position_after(page, number))
+        if number == MAX_REPLY_ITEMS or room <= 0:
+            return _page_up_to(store, unseen, _position_after(page, number))
         room -= 50 + len(change.key) + len(value or "")
     return page
 
 
-def _rising(store: Store, unseen: Sequence[Change], position: Timestamp) -> Page:
+def _page_up_to(store: Store, unseen: Sequence[Change], position: Timestamp) -> Page:
     """Return a page of the unseen changes up to `position`.
 
     It omits versions that are no longer stored, or are older than what the watcher has.
@@ -131,7 +131,7 @@ def records_from(store: Store, request: WatchKey, start: str) -> dict[str, Any]:
     """Return the reply fields that list the newest versions of the watched records, from key `start` on."""
     following = None
     if request.key.endswith("*"):
-        page, following = store.page(start, MOST, request.key[:-1])
+        page, following = store.page(start, MAX_REPLY_ITEMS, request.key[:-1])
         rows: list[list[str | None]] = [[key, *versions[0]] for key, versions in page.items()]
     else:
         newest = store.newest(stored_key(request.key))

@@ -78,7 +78,7 @@ from dida.storage.replication.records.transactions import in_the_way, rows_of, s
 from dida.storage.replication.state.replica_state import ReplicaState, write_answer
 from dida.storage.replication.state.room import update_refusal, with_capacity
 
-MAX_TURN = 8 * 2**20
+MAX_REPLY_BATCH_CHARACTERS = 8 * 2**20
 """The limit on the total characters of values in one batch of replies to queued transactions.
 
 More would delay heartbeats for too long.
@@ -551,7 +551,7 @@ class Coordinator:
         If many clients update one record, each commit thus refuses all the losers, without a round for each.
         """
         left = []
-        room = MAX_TURN
+        room = MAX_REPLY_BATCH_CHARACTERS
         while ready:
             txn = ready.pop()
             op = txn.op

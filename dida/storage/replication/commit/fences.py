@@ -23,7 +23,7 @@ from dida.base.timestamps import Timestamp, covers, merge_into
 from dida.protocols.replication.commit import FenceRun, RunFenced
 from dida.protocols.wire import grammar
 from dida.protocols.wire.messages import Epoch, Error, Fence, KnownUpdate, Ok, Reply
-from dida.storage.replication.base.batches import BATCH
+from dida.storage.replication.base.batches import MAX_BATCH_CHARACTERS
 from dida.storage.replication.base.context import ReplicaContext
 from dida.storage.replication.base.streams import incarnation_of
 from dida.storage.replication.commit.coordinator import Coordinator
@@ -150,7 +150,7 @@ class Fences:
             size += (
                 len(update.key) + sum(30 + len(key) for key in update.versions or ()) + bytes_of_journal(update.journal)
             )
-            if updates and (len(updates) == MAX_UPDATES or size > BATCH):
+            if updates and (len(updates) == MAX_UPDATES or size > MAX_BATCH_CHARACTERS):
                 following = update.number
                 break
             updates.append(update)

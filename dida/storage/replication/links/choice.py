@@ -8,7 +8,7 @@ from itertools import chain
 Link = frozenset[int]
 """A broken link, as the replica numbers of the two nodes at its ends."""
 
-MAX_ENDS = 16
+MAX_SEARCHED_NODES = 16
 """The most nodes with broken links that one search considers, since it is exponential.
 
 The remaining links are handled after the next membership change.
@@ -24,7 +24,7 @@ def left_out(links: frozenset[Link], hub: int | None = None) -> frozenset[int]:
 def alternatives(links: frozenset[Link]) -> list[frozenset[int]]:
     """Return sets of nodes whose removal leaves no broken link, smallest first. All minimal sets are included.
 
-    Only the links among at most `MAX_ENDS` nodes are considered.
+    Only the links among at most `MAX_SEARCHED_NODES` nodes are considered.
     """
     return sorted(_covers(_considered(links)), key=len)
 
@@ -32,7 +32,7 @@ def alternatives(links: frozenset[Link]) -> list[frozenset[int]]:
 def _considered(links: frozenset[Link]) -> frozenset[Link]:
     ends: set[int] = set()
     for link in sorted(links, key=sorted):
-        if len(ends | link) <= MAX_ENDS:
+        if len(ends | link) <= MAX_SEARCHED_NODES:
             ends |= link
     return frozenset(filter(ends.issuperset, links))
 

@@ -97,7 +97,7 @@ class LinkRule:
         if choice != self._choice:
             self._choice, self._chosen_at = choice, now
             context.cut_off &= choice
-        elif choice != context.cut_off and self._has_held(heard.values(), now):
+        elif choice != context.cut_off and self._is_choice_stable(heard.values(), now):
             context.cut_off = choice
             ids = ", ".join(member.id for member in members if member.component in choice)
             reasons = ", ".join(f"{one.id} cannot reach {other.id}" for one, other in self._links_among(members))
@@ -135,7 +135,7 @@ class LinkRule:
         staying = (member for member in members if member.replica not in out)
         return is_quorum(votes_of(staying), self.context.view.voters(self.context.complete))
 
-    def _has_held(self, spoken_at: Iterable[float], now: float) -> bool:
+    def _is_choice_stable(self, spoken_at: Iterable[float], now: float) -> bool:
         """Return True once the choice of who must leave has been stable for a ping timeout.
 
         That gives members time to retract their reports. Each must also have spoken in the second half of that time or

@@ -28,11 +28,11 @@ from dida.protocols.replication.keys import client_key
 from dida.protocols.wire.messages import DURABLE_TTL, FIRST, Epoch, Error, Journal, KnownUpdate, No, Ok, Reply
 from dida.storage.replication.base.batches import batches
 
-PROMISE = 500
+PROMISE_BYTES = 500
 """The approximate bytes of memory needed to record the epoch to which a run is fenced."""
-SINGLE = "\0"
+SINGLE_ID_PREFIX = "\0"
 """The prefix of the made-up session name for an id that is not `SESSION:N`. No other id gets the same name."""
-REMEMBERED = 100_000
+MAX_EXPIRED_SESSIONS = 100_000
 """The maximum number of expired sessions whose names are retained."""
 MAX_IDS = 200_000
 """The number of cached replies in all sessions at which clients' new updates with ids are refused.
@@ -49,7 +49,7 @@ CROWDED_TTL = 300.0
 
 def whole(session: str, number: int) -> str:
     """Rebuild an update id from its session and number. This is the inverse of `split`."""
-    return session.removeprefix(SINGLE) if session.startswith(SINGLE) else f"{session}:{number}"
+    return session.removeprefix(SINGLE_ID_PREFIX) if session.startswith(SINGLE_ID_PREFIX) else f"{session}:{number}"
 
 
 def reply_words(reply: Reply) -> tuple[str, ...]:
@@ -104,12 +104,12 @@ class _Session:
 def split(id: str) -> tuple[str, int]:
     """Split an update id into its session and number. An id that is not `SESSION:N` gets a session of its own."""
     session, colon, number = id.rpartition(":")
-    if session.startswith(SINGLE):
-        return SINGLE + id, 0
+    if session.startswith(SINGLE_ID_PREFIX):
+        return SINGLE_ID_PREFIX + id, 0
     counts = len(number) < 16 and number.isascii() and number.isdigit() and (number[0] != "0" or number == "0")
     if colon and session and counts:
         return session, int(number)
-    return SINGLE + id, 0
+    return SINGLE_ID_PREFIX + id, 0
 
 
 @define
@@ -170,7 +170,7 @@ class ReplyCache:
         self.bytes += size
         session.bytes += size
 
-    def _lose(self, session: _Session, number: int) -> None:
+    def _drop_reply(self, session: _Session, number: int) -> None:
         size = _bytes(session.answers.pop(number))
         if number in session.journals:
             size += bytes_of_journal(session.journals.pop(number)[1])
@@ -190,10 +190,10 @@ class ReplyCache:
         session.used = now
         if number not in session.answers and number >= session.lowest:
             self._keep(session, number, answer, key, journal)
-        if lowest > session.lowest and not name.startswith(SINGLE):
+        if lowest > session.lowest and not name.startswith(SINGLE_ID_PREFIX):
             session.lowest = lowest
             while session.numbers and session.numbers[0] < lowest:
-                self._lose(session, heappop(session.numbers))
+                self._drop_reply(session, heappop(session.numbers))
 
     def retain(self, names: tuple[str, ...], now: float) -> float:
         """Reset the idle time of the named sessions. Return the seconds for which they are certain to be retained."""
@@ -232,7 +232,7 @@ class ReplyCache:
                 self._last_epochs[name] = session.promised.number
         self._expired.pop(name, None)
         self._expired[name] = ended
-        if len(self._expired) > REMEMBERED:
+        if len(self._expired) > MAX_EXPIRED_SESSIONS:
             oldest, _ = self._expired.popitem(last=False)
             self._last_epochs.pop(oldest, None)
 
@@ -268,8 +268,8 @@ class ReplyCache:
     def _note_promise(self, session: _Session, epoch: Epoch) -> None:
         if session.promised is FIRST and epoch > FIRST:
             self.size += 1
-            self.bytes += PROMISE
-            session.bytes += PROMISE
+            self.bytes += PROMISE_BYTES
+            session.bytes += PROMISE_BYTES
         session.promised = max(session.promised, epoch)
 
     def known_of(self, run: str) -> tuple[Timestamp, int]:

@@ -14,7 +14,7 @@ from operator import attrgetter
 from attrs import define, field
 
 from dida.protocols.replication.records import Range, Record
-from dida.storage.replication.base.batches import BATCH
+from dida.storage.replication.base.batches import MAX_BATCH_CHARACTERS
 from dida.storage.replication.base.streams import is_commit
 from dida.storage.replication.records.executed import bytes_of_journal
 
@@ -72,7 +72,7 @@ class Log:
         come first, at least one of each stream, since no record is logged before the commits that it depends on.
         """
         ranges = []
-        room = BATCH
+        room = MAX_BATCH_CHARACTERS
         for stream in sorted(wanted, key=_commits_first):
             base = known.get(stream, 0)
             records = self._records.get(stream)

@@ -42,7 +42,7 @@ from dida.protocols.wire.messages import (
 from dida.storage.replication.records.store import Entry
 
 Question = ListRecords | Versions | Home | Fence
-COMPARING = ("updateif", "replace", "create", "delete", "commit")
+CONDITIONAL_VERBS = ("updateif", "replace", "create", "delete", "commit")
 """The verbs of conditional updates, which depend on a key's newest version, and so run at its coordinator."""
 
 
@@ -90,7 +90,7 @@ class ReplicaRequest(Struct, frozen=True, kw_only=True, gc=False):
     @property
     def compares(self) -> bool:
         """True for a conditional update, whose outcome depends on the newest version."""
-        return self.verb in COMPARING
+        return self.verb in CONDITIONAL_VERBS
 
     def applies_to(self, newest: Entry | None) -> bool:
         """Return True if this update's condition holds for the key's `newest` version, which may be None."""
@@ -216,8 +216,8 @@ def forwarded(message: Forward) -> ReplicaRequest:
 
     Raises BadRequest if its verb cannot be forwarded.
     """
-    if message.verb not in ("read", "write", *COMPARING):
-        raise BadRequest(f"{message.verb} cannot be forwarded: expected read, write, {', '.join(COMPARING)}")
+    if message.verb not in ("read", "write", *CONDITIONAL_VERBS):
+        raise BadRequest(f"{message.verb} cannot be forwarded: expected read, write, {', '.join(CONDITIONAL_VERBS)}")
     return ReplicaRequest(
         verb=message.verb,
         key=message.key,

@@ -22,14 +22,14 @@ PAGE = 512 * 1024
 """The approximate limit on the characters of keys and values in one page of a listing. A single record may be
 larger."""
 
-STRING = 56
+STRING_OVERHEAD_BYTES = 56
 """The memory overhead of a string beyond its characters, in bytes."""
 VERSION = 72
 """The memory overhead of a version beyond its strings, in bytes: the `Entry` and the reference to it."""
 KEY = 110
 """The memory overhead of a key beyond its characters and versions, in bytes."""
 
-MANY = 64
+MAX_TUPLE_VERSIONS = 64
 """The most versions of a key that are stored in a tuple. More are stored in a list, which is updated in place."""
 
 
@@ -50,7 +50,7 @@ class Entry(Struct, gc=False):
     @property
     def bytes(self) -> int:
         """The approximate bytes of memory that this entry uses."""
-        encoded = len(self.encoded) + STRING if self.encoded is not None else 0
+        encoded = len(self.encoded) + STRING_OVERHEAD_BYTES if self.encoded is not None else 0
         return VERSION + bytes_of(self.value) + (0 if self.id is None else bytes_of(self.id)) + encoded
 
     @property
@@ -69,14 +69,14 @@ def bytes_of(text: str | None) -> int:
     """
     if text is None:
         return 0
-    return STRING + (len(text) if text.isascii() else 4 * len(text))
+    return STRING_OVERHEAD_BYTES + (len(text) if text.isascii() else 4 * len(text))
 
 
 class Store:
     """Maps each key to its versions, newest first: up to `max_versions`, or one for a row of the scheduler's ledger.
 
-    Its length counts only users' records. A key's versions are a tuple, which a dump can share. More than `MANY` are a
-    list, which is updated in place.
+    Its length counts only users' records. A key's versions are a tuple, which a dump can share. More than
+    `MAX_TUPLE_VERSIONS` are a list, which is updated in place.
     """
 
     def __init__(self, max_versions: int = 10) -> None:
@@ -145,7 +145,7 @@ class Store:
         self.bytes += entry.bytes - (entries[-1].bytes if len(entries) >= self.max_versions else 0)
         if at == 0 and (self.deleted or entry.value is None):
             self._note_newest(key, entries[0], entry)
-        if len(entries) < MANY:
+        if len(entries) < MAX_TUPLE_VERSIONS:
             self._records[key] = (*entries[:at], entry, *entries[at : self.max_versions - 1])
             return True
         if key not in self._long:
@@ -177,7 +177,7 @@ class Store:
             for key, entries in self._records.items():
                 if len(entries) > most:
                     self.bytes -= sum(entry.bytes for entry in entries[most:])
-                if len(entries) > min(most, MANY - 1):
+                if len(entries) > min(most, MAX_TUPLE_VERSIONS - 1):
                     self._records[key] = tuple(entries[:most])
         self.max_versions = most
 
@@ -222,7 +222,7 @@ class Store:
     def keep_encoded(self, entry: Entry, encoded: bytes) -> None:
         """Cache the encoded form of a stored entry, and count its memory."""
         entry.encoded = encoded
-        self.bytes += len(encoded) + STRING
+        self.bytes += len(encoded) + STRING_OVERHEAD_BYTES
 
     def page(
         self, start: str, limit: int, prefix: str = "", ledger: bool = False

@@ -19,7 +19,7 @@ from dida.protocols.replication.keys import LEDGER
 from dida.storage.replication.records.prepared import PreparedTable
 from dida.storage.replication.records.store import Store
 
-COLLECTED = 1000
+MAX_COLLECTED_AT_ONCE = 1000
 """The most tombstones that are collected at once."""
 SHORT_RETENTION = 1.0
 """The seconds, on top of the gossip delay, for which a tombstone is retained while memory is short."""
@@ -101,7 +101,7 @@ class Tombstones:
         self._awaited = {}
         for have in members_have:
             self._awaited = merged(self._awaited, have)
-        while len(self._candidates) < COLLECTED and self.is_due(retention, now):
+        while len(self._candidates) < MAX_COLLECTED_AT_ONCE and self.is_due(retention, now):
             _, key = self._deleted.popleft()
             newest = store.newest(key)
             if newest is None or newest.value is not None:
@@ -149,4 +149,4 @@ class Tombstones:
 def safe_ledger_tombstones(store: Store) -> tuple[str, ...]:
     """Return the ledger's tombstones that all members have. Only commits write there, so nothing older can arrive."""
     stable = takewhile(lambda key: store.versions(key)[0].ts is None, store.ledger_tombstones)
-    return tuple(islice(stable, COLLECTED))
+    return tuple(islice(stable, MAX_COLLECTED_AT_ONCE))

@@ -50,9 +50,9 @@ from dida.storage.replication.records.transactions import committed_versions
 
 MAX_CHANGED = 100_000
 """The most changed keys that are remembered for a former member. Beyond that, it gets a whole snapshot."""
-TRUNCATED = 100
+TRUNCATION_ENTRY_RECORDS = 100
 """The number of truncated records after which a `Truncated` entry is written, so that a restart can drop them too."""
-TRUNCATED_BYTES = 2**20
+TRUNCATION_ENTRY_BYTES = 2**20
 """The total size of truncated records after which a `Truncated` entry is written.
 
 Until then, every checkpoint rewrites those records.
@@ -420,7 +420,7 @@ class ReplicaState:
             first_held = min((seq for s, seq in self.held.records if s == stream), default=stable + 1)
             self._truncate(stream, min(stable, first_held - 1))
 
-        is_entry_due = self._truncated >= TRUNCATED or self._truncated_bytes >= TRUNCATED_BYTES
+        is_entry_due = self._truncated >= TRUNCATION_ENTRY_RECORDS or self._truncated_bytes >= TRUNCATION_ENTRY_BYTES
         if self.context.disk is not None and is_entry_due:
             self._truncated = self._truncated_bytes = 0
             self.context.disk.put(Truncated({stream: self.log.truncated(stream) for stream in self.log.have}))

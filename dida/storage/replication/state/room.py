@@ -18,9 +18,9 @@ from dida.storage.replication.state.replica_state import ReplicaState
 MIB = 2**20
 WARN_AT = 0.8
 """The fraction of `--max-memory` at which the node logs a warning."""
-CALM_AT = 0.7
+RESET_WARNING_AT = 0.7
 """The fraction of `--max-memory` below which usage must fall before the node repeats a warning."""
-OVERWRITING = 1.05
+OVERWRITE_LIMIT_FACTOR = 1.05
 """The multiple of `--max-memory` up to which writes that only replace a version are accepted. The log holds both
 versions for a while."""
 LEDGER_RESERVE = 1.15
@@ -29,14 +29,14 @@ full store."""
 LEDGER_BRAKE = 1.1
 """The multiple of `--max-memory` at which the scheduler starts no more work, so that its ledger still has room for
 outcomes and cancellations."""
-SHORTAGE = 60.0
+SHORTAGE_SECONDS = 60.0
 """The seconds for which memory still counts as short after usage was above `WARN_AT`.
 
 Tombstones are collected early meanwhile, so that a bulk delete frees all its memory.
 """
-LOGGED = 500
+LOG_RECORD_OVERHEAD_BYTES = 500
 """The overhead in bytes of a record in the log, beyond its key, its value and the 100 bytes that the log counts."""
-ANSWERED = 600
+REPLY_OVERHEAD_BYTES = 600
 """The overhead in bytes of one cached reply to an update, beyond the reply's text."""
 SESSION = 450
 """The overhead in bytes of a client session in the reply cache. The name of an expired session uses at most as much."""
@@ -45,8 +45,8 @@ SESSION = 450
 def used(state: ReplicaState) -> int:
     """Return an estimate of this node's memory use, in bytes."""
     log, executed = state.log, state.executed
-    records = state.store.bytes + log.bytes + LOGGED * log.size
-    answers = executed.bytes + ANSWERED * executed.size + SESSION * executed.sessions
+    records = state.store.bytes + log.bytes + LOG_RECORD_OVERHEAD_BYTES * log.size
+    answers = executed.bytes + REPLY_OVERHEAD_BYTES * executed.size + SESSION * executed.sessions
     return state.context.config.own_memory + records + answers
 
 
@@ -60,7 +60,7 @@ def refusal(state: ReplicaState, key: str, value: str | None) -> str:
     if most is None or value is None:  # a delete is the only way to free memory
         return ""
     taken = used(state)
-    if taken < most or (taken < OVERWRITING * most and not state.store.grows(key, value)):
+    if taken < most or (taken < OVERWRITE_LIMIT_FACTOR * most and not state.store.grows(key, value)):
         return ""
     return _out_of_memory(state, taken, most)
 
@@ -119,7 +119,7 @@ class Gauge:
             return ""
         taken = used(state)
         share = taken / most
-        if share < CALM_AT:
+        if share < RESET_WARNING_AT:
             self._level = 0.0
         refused, state.context.refused_for_room = state.context.refused_for_room, False
         # a log that was cut since the refusal may have brought it below the limit again

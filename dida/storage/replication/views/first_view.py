@@ -20,14 +20,18 @@ from dida.storage.replication.views.exclusion import is_exclusion
 from dida.storage.replication.views.joining import Joining
 from dida.storage.replication.views.sides import gives_way
 
-PATIENCE = 2.0
+WAIT_REPORT_DELAY_SECONDS = 2.0
 """Seconds after which a node reports which others it waits for."""
-LOOK_AROUND = 1.0
+ABSENT_NODE_WAIT_SECONDS = 1.0
 """Seconds for which a node waits to hear from absent configured nodes before it resumes without them."""
-ON_THEIR_DISKS = "the folders that they had in the last view are missing (lost for good: dida data force on {newest})"
-ON_THEIR_VOLUMES = "they may have the latest records (if their data is gone for good, see dida recover)"
+MISSING_FOLDERS_REASON = (
+    "the folders that they had in the last view are missing (lost for good: dida data force on {newest})"
+)
+MISSING_SERVERS_REASON = "they may have the latest records (if their data is gone for good, see dida recover)"
 KEPT_OUT = "they went on while a broken link kept this node out (lost for good: {remedy})"
-BEHIND_LINKS = "a link seems to be broken, since {running} can still be heard: check the network and the firewalls"
+BROKEN_LINK_REASON = (
+    "a link seems to be broken, since {running} can still be heard: check the network and the firewalls"
+)
 DAMAGED = (
     "its folder was damaged, and it waits for a node that has the records; if there is none, "
     "begin with a backup (dida restore), or without records by removing the new folder"
@@ -101,13 +105,13 @@ class FirstView:
         elif not config.majority:  # the node with the newer view may only be restarting
             waited = min(waited, now - self._outranked)
         if config.majority:
-            others = [each for each in others if not self._leads_in_vain(each, others)]
+            others = [each for each in others if not self._is_leader_without_quorum(each, others)]
         if self._recovered_view is None:
             return self._new_group(others, waited, fenced)
         requests = [self.joining.request(), *others]
         if config.majority:
             return self._go_on_with_quorum(requests, waited, now)
-        return self._go_on_with_any(requests, waited, now)
+        return self._resume_with_any(requests, waited, now)
 
     @property
     def _recovered_view(self) -> View | None:
@@ -125,7 +129,7 @@ class FirstView:
             others = _contenders([self.joining.request(), *others])
         return any(mine is None or view.rank > mine.rank for view in _views_of(others))
 
-    def _leads_in_vain(self, other: Join, others: Sequence[Join]) -> bool:
+    def _is_leader_without_quorum(self, other: Join, others: Sequence[Join]) -> bool:
         """Return True if `other` would lead the change instead of this node, but reports that it cannot reach a quorum.
 
         It then counts as absent. That is safe under `majority`, since its requests might as well have been lost.
@@ -156,7 +160,7 @@ class FirstView:
         if context.servers is not None:
             self.awaited = tuple(absent)
         if context.servers is not None or joining.damaged:
-            if waited >= PATIENCE and not joining.loaded:
+            if waited >= WAIT_REPORT_DELAY_SECONDS and not joining.loaded:
                 context.note_once(NEVER_EMPTY if context.servers is not None else DAMAGED)
             return None
 
@@ -181,7 +185,7 @@ class FirstView:
 
     # --- going on from the disks ----------------------------------------------------------------
 
-    def _go_on_with_any(self, requests: Sequence[Join], waited: float, now: float) -> tuple[Member, ...] | None:
+    def _resume_with_any(self, requests: Sequence[Join], waited: float, now: float) -> tuple[Member, ...] | None:
         """Under `available`, choose the members that resume from the newest recovered view that yields to no rival.
 
         A new era begins if some members are missing, or if a higher view yields.
@@ -244,7 +248,9 @@ class FirstView:
         witnesses = [each for each in witnesses if not each.full]
         if not _has_quorum(view, requests, [each.member for each in witnesses]):
             newest = _holders_of(view, requests)[0].member.id
-            why = ON_THEIR_DISKS.format(newest=newest) if self.context.servers is None else ON_THEIR_VOLUMES
+            why = (
+                MISSING_FOLDERS_REASON.format(newest=newest) if self.context.servers is None else MISSING_SERVERS_REASON
+            )
             why = self._reason_without_force(_absent_members(view, requests), now) or why
             if full:
                 why = f"{full} cannot step in until there is room on the full disk"
@@ -299,11 +305,11 @@ class FirstView:
         awaited = [id for id in _missing(view, requests) if id not in gone]
         if not lacking:
             # Other nodes may be serving, or may have gone on without these. They are heard by then.
-            wait = LOOK_AROUND if self._absent(requests) else 0.0
+            wait = ABSENT_NODE_WAIT_SECONDS if self._absent(requests) else 0.0
         elif len(gone) == len(lacking):
             # Before they ended, they may have passed their state on to a node that is not in that view.
             awaited = self._absent(requests)
-            wait = min(wait, self._start_wait if awaited else LOOK_AROUND)
+            wait = min(wait, self._start_wait if awaited else ABSENT_NODE_WAIT_SECONDS)
             why = "they may have later updates"
         if waited >= wait:
             self.awaited = ()
@@ -350,7 +356,7 @@ class FirstView:
         reach = self.joining.detection.reach
         missing = [member for member in missing if not self.joining.is_back_damaged(member, now)]
         if running := [member.id for member in missing if reach.is_running(member.url, now)]:
-            return BEHIND_LINKS.format(running=", ".join(running))
+            return BROKEN_LINK_REASON.format(running=", ".join(running))
 
         met_by_others = {member.url for request in self.joining.present(now) for member in request.heard}
         if any(member.url in met_by_others and reach.is_untested(member.url, now) for member in missing):
@@ -358,9 +364,11 @@ class FirstView:
         return ""
 
     def _wait_for(self, missing: Sequence[str], why: str, waited: float) -> None:
-        """Record which nodes this one is waiting for, and log that once it has waited for `PATIENCE` seconds."""
+        """Record which nodes this one is waiting for, and log that once it has waited for
+        `WAIT_REPORT_DELAY_SECONDS`.
+        """
         self.awaited = tuple(missing)
-        if missing and waited >= PATIENCE:
+        if missing and waited >= WAIT_REPORT_DELAY_SECONDS:
             self.context.note_once(f"waits for {', '.join(missing)}: {why}")
 
 

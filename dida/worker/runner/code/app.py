@@ -105,7 +105,7 @@ class AppCode:
         `imported` are further modules with operators, which the process has imported before.
         """
         found: list[object] = []
-        own_logs.add_roots(self._places)
+        own_logs.add_roots(self._import_roots)
         threads_before = set(threading.enumerate())
         token = registered.set(found)
         try:
@@ -168,7 +168,7 @@ class AppCode:
 
     def _scan(self, label: str) -> None:
         try:
-            found = list(scan(self.app, label, self._places))
+            found = list(scan(self.app, label, self._import_roots))
         except BrokenFile as problem:
             raise BrokenFile(str(problem).replace(os.path.join(self.path, ""), "")) from None
         for name, it in found:
@@ -232,7 +232,7 @@ class AppCode:
             return
 
         yield module
-        for each in submodules(module, self._places):
+        for each in submodules(module, self._import_roots):
             yield from self._import(setting, f"{name}.{each}")
 
     def _guarded(self, setting: str, call: Callable[[], Any]) -> Any:
@@ -247,12 +247,12 @@ class AppCode:
         name.
         """
         text = f"{type(problem).__name__}: {raised(problem).text}"
-        if isinstance(problem, SyntaxError) and is_own_file(problem.filename or "", self._places):
+        if isinstance(problem, SyntaxError) and is_own_file(problem.filename or "", self._import_roots):
             return f"{self._shown(problem.filename or '')} line {problem.lineno}: SyntaxError: {problem.msg}"
         cause: BaseException | None = problem
         for _ in range(10):  # frameworks wrap the error of a module that they import
             frames = traceback.extract_tb(cause.__traceback__) if cause else []
-            if own := [frame for frame in frames if is_own_file(frame.filename, self._places)]:
+            if own := [frame for frame in frames if is_own_file(frame.filename, self._import_roots)]:
                 return f"{self._shown(own[-1].filename)} line {own[-1].lineno}: {text}"
             cause = cause and (cause.__cause__ or cause.__context__)
         missing = isinstance(problem, ModuleNotFoundError)
@@ -262,7 +262,7 @@ class AppCode:
         )
 
     @property
-    def _places(self) -> list[str]:
+    def _import_roots(self) -> list[str]:
         return [os.path.normpath(os.path.join(self.path, root)) for root in self.app.path]
 
     def _shown(self, path: str) -> str:
@@ -412,7 +412,7 @@ class AppCode:
         for tail in ("/".join(parts[first:]) for first in range(len(parts))) if path.endswith(".py") else ():
             if own.endswith(f"/{tail}"):
                 return
-            if any(os.path.isfile(os.path.join(root, tail)) for root in self._places):
+            if any(os.path.isfile(os.path.join(root, tail)) for root in self._import_roots):
                 text = f"the call means {name} in {tail}, but the application has the one in {own[1:]}"
                 raise AmbiguousOperator(f"{text}: rename one, and list both in {APP} modules")
 
@@ -473,7 +473,7 @@ class AppCode:
             found += unmatched(self.app.sensitive, self._targets)
         if is_forking(self.app) and (lost := self._threads_lost_in_forks()):
             found.append(fork_warning(lost))
-        return [*found, *self._guarded("setup", partial(shared_variable_warnings, self._places))]
+        return [*found, *self._guarded("setup", partial(shared_variable_warnings, self._import_roots))]
 
     def _hook_warnings(self) -> Iterator[str]:
         for target in self._targets.values():

@@ -10,7 +10,7 @@ from contextlib import suppress
 from dida.worker.runner.code.loading import FolderMissing, OperatorFolder
 from dida.worker.runner.code.sources import Unreadable
 
-MAX_PLACES = 10
+MAX_LISTED_LOCATIONS = 10
 """The maximum number of source locations that the warning lists."""
 
 
@@ -28,9 +28,9 @@ def commit_hook_warnings(directory: str, roots: Iterable[str], methods: Collecti
                     found.update((name, line) for line in sending_hooks(file.text.tree(), methods))
     if not found:
         return []
-    places = ", ".join(f"{name} line {line}" for name, line in sorted(found)[:MAX_PLACES])
-    if len(found) > MAX_PLACES:
-        places += f" and {len(found) - MAX_PLACES} more"
+    places = ", ".join(f"{name} line {line}" for name, line in sorted(found)[:MAX_LISTED_LOCATIONS])
+    if len(found) > MAX_LISTED_LOCATIONS:
+        places += f" and {len(found) - MAX_LISTED_LOCATIONS} more"
     return [
         f"{places}: the outbox does not protect a task that is sent from on_commit, so a crash after the commit"
         " loses it: remove on_commit, and send the task inside the transaction"

@@ -10,14 +10,16 @@ from dida.protocols.wire.specs import TaskSpec
 
 DECORATORS = ("dida.task", "dida.operator", "dida.flow")
 
-_ROUGHLY = re.compile(r"^@(?:dida\.)?(?:task|operator|flow)\b.*?^(?:async )?def (\w+)", re.MULTILINE | re.DOTALL)
+_DECORATED_FUNCTION = re.compile(
+    r"^@(?:dida\.)?(?:task|operator|flow)\b.*?^(?:async )?def (\w+)", re.MULTILINE | re.DOTALL
+)
 
 Function = ast.FunctionDef | ast.AsyncFunctionDef
 
 
 def roughly(text: str) -> Iterator[str]:
     """Yield the names of the functions with a DIDA decorator, using a regex, so that the file need not parse."""
-    return (match[1] for match in _ROUGHLY.finditer(text))
+    return (match[1] for match in _DECORATED_FUNCTION.finditer(text))
 
 
 def constants_in(body: Iterable[ast.stmt]) -> dict[str, ast.expr]:
@@ -30,7 +32,7 @@ _LOCAL_OPTIONS = {"name", "atomic", "inline", "timeout", "retries", "retry_on", 
 
 Any other option that cannot be read from the source makes a run wait for the import.
 """
-_UNREAD = "?"
+_NEEDS_IMPORT_KEY = "?"
 
 
 def options_of(
@@ -38,7 +40,8 @@ def options_of(
 ) -> dict[str, str] | None:
     """Return the constant string options of a function's DIDA decorator, or None if it has no such decorator.
 
-    The key "@" holds the decorator's name. The key `_UNREAD` is present if only an import can complete the spec.
+    The key "@" holds the decorator's name. The key `_NEEDS_IMPORT_KEY` is present if only an import can complete the
+    spec.
     """
     for decorator in function.decorator_list:
         head, _, rest = _name_of(decorator).partition(".")
@@ -46,9 +49,11 @@ def options_of(
         if (full := ".".join(filter(None, (module, name, rest)))) in DECORATORS:
             given = ((k.arg, constants.get(ast.unparse(k.value), k.value)) for k in getattr(decorator, "keywords", ()))
             texts = {key: v.value for key, v in given if isinstance(v, ast.Constant) and isinstance(v.value, str)}
-            unread = _unread(getattr(decorator, "keywords", ())) - _readable(function, texts)
+            unread = _options_needing_import(getattr(decorator, "keywords", ())) - _options_known_from_source(
+                function, texts
+            )
             is_sql_step = any(_name_of(each).endswith("transaction") for each in function.decorator_list)
-            return texts | {"@": full} | ({_UNREAD: "yes"} if unread or is_sql_step else {})
+            return texts | {"@": full} | ({_NEEDS_IMPORT_KEY: "yes"} if unread or is_sql_step else {})
     return None
 
 
@@ -56,12 +61,12 @@ def _name_of(decorator: ast.expr) -> str:
     return ast.unparse(decorator.func if isinstance(decorator, ast.Call) else decorator)
 
 
-def _unread(keywords: Iterable[ast.keyword]) -> set[str | None]:
+def _options_needing_import(keywords: Iterable[ast.keyword]) -> set[str | None]:
     """Return the names of the options that are not in `_LOCAL_OPTIONS`, or whose value is zero or negative."""
     return {k.arg for k in keywords if k.arg not in _LOCAL_OPTIONS or re.fullmatch(r"0|0\.0|-.*", ast.unparse(k.value))}
 
 
-def _readable(function: Function, texts: Mapping[str, str]) -> set[str]:
+def _options_known_from_source(function: Function, texts: Mapping[str, str]) -> set[str]:
     """Return the names of the decorator's placement options, such as `on`, that need no import to be known.
 
     A combination that may be invalid is left to the import.
@@ -74,7 +79,7 @@ def _readable(function: Function, texts: Mapping[str, str]) -> set[str]:
 def spec_in(options: Mapping[str, str]) -> TaskSpec:
     """Build a `TaskSpec` from the result of `options_of`. It is marked complete only if no import could add to it."""
     return TaskSpec(
-        is_complete=_UNREAD not in options,
+        is_complete=_NEEDS_IMPORT_KEY not in options,
         is_flow=options["@"] == "dida.flow",
         is_pooled=options.get("isolation") == "pool",
         label=options.get("on", ""),

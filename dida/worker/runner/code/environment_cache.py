@@ -15,7 +15,7 @@ from pathlib import Path
 from dida.worker.runner.code.temporary import remove
 
 READY, LOCK = "dida-ready", "dida-lock"
-MAX_UNUSED = 10
+MAX_UNUSED_ENVIRONMENTS = 10
 """How many unused environments stay in the cache: as many as rollbacks can reach."""
 
 
@@ -62,7 +62,7 @@ def clear(environment: Path) -> None:
 
 
 def remove_unused(cache: Path) -> None:
-    """Remove unlocked environments, except for the `MAX_UNUSED` most recently used complete ones."""
+    """Remove unlocked environments, except for the `MAX_UNUSED_ENVIRONMENTS` most recently used complete ones."""
     found = []
     for each in cache.glob(f"{'[0-9a-f]' * 16}/{LOCK}"):
         with suppress(OSError):
@@ -73,7 +73,7 @@ def remove_unused(cache: Path) -> None:
             if (lock := try_lock(environment, exclusive=True)) is None:
                 continue
             try:
-                if kept < MAX_UNUSED and (environment / READY).exists():
+                if kept < MAX_UNUSED_ENVIRONMENTS and (environment / READY).exists():
                     kept += 1
                 else:
                     clear(environment)

@@ -36,7 +36,7 @@ INSTALL_TIMEOUT = 900.0
 """The default of --install-timeout, in seconds."""
 RETRY_AFTER = 30.0
 """The seconds after a failed installation during which `prepare` raises its error instead of trying again."""
-MAX_NAMED = 8
+MAX_NAMED_PACKAGES = 8
 """The most unpinned packages that a warning names."""
 
 _log = Logger("dida.runner.code.environments")
@@ -135,7 +135,9 @@ class Environment:
             for each in distributions(path=[str(site_packages(self.path))])
             if canonicalize_name(each.name) not in pinned and not each.read_text("direct_url.json")
         )
-        found[MAX_NAMED:] = [f"{len(found) - MAX_NAMED} more"] if len(found) > MAX_NAMED else []
+        found[MAX_NAMED_PACKAGES:] = (
+            [f"{len(found) - MAX_NAMED_PACKAGES} more"] if len(found) > MAX_NAMED_PACKAGES else []
+        )
         unpinned = f"{self.file} has unpinned packages, so machines may differ: pin {', '.join(found)}"
         return self._requirements.warnings + [unpinned] * bool(found)
 

@@ -19,7 +19,7 @@ from dida.protocols.wire.app import APP, App
 
 MAX_NAMED_VARIABLES = 8
 """The maximum number of variables that a warning names, so that a whole .env file does not crowd out the advice."""
-CURE = (
+ADVICE = (
     f"to import it first, as celery -A does, remove django from {APP} and export DJANGO_SETTINGS_MODULE,"
     " or import it in a setup function"
 )
@@ -89,7 +89,7 @@ class ImportOrder:
         names = ", ".join(self._changed[:MAX_NAMED_VARIABLES])
         if len(self._changed) > MAX_NAMED_VARIABLES:
             names += f" and {len(self._changed) - MAX_NAMED_VARIABLES} more"
-        return [f"importing {self._name} changes {names} after Django's settings were read: {CURE}"]
+        return [f"importing {self._name} changes {names} after Django's settings were read: {ADVICE}"]
 
     def hint(self, setting: str, problem: BaseException) -> str:
         """Return advice to append to an error from Django's setup if the import order may have caused it, else ""."""
@@ -98,7 +98,7 @@ class ImportOrder:
         failed = _running_modules(walk_tb(problem.__traceback__))
         if self._is_imported() or failed & (self._entry_modules - self._settings_modules):
             return ""
-        return f". Django is set up before {self._name}, which may set variables or sys.path: {CURE}"
+        return f". Django is set up before {self._name}, which may set variables or sys.path: {ADVICE}"
 
     def _is_imported(self) -> bool:
         """Return True if the Celery module is imported: every candidate is loaded, or one that is not a package."""

@@ -9,7 +9,7 @@ from dida.protocols.wire.app import APP
 
 RESTART_THEIR_THREADS = ("dida", "ddtrace", "elasticapm", "opentelemetry", "pymongo", "sentry_sdk")
 """The packages that notice a fork, and start their threads again."""
-MAX_NAMED = 5
+MAX_NAMED_THREADS = 5
 
 
 def lost_in_forks(threads: Iterable[Thread]) -> list[str]:
@@ -32,9 +32,9 @@ def _module_of(thread: Thread) -> str:
 
 def fork_warning(lost: list[str]) -> str:
     """Return the warning for an application with `fork` whose import has started these threads."""
-    named = ", ".join(lost[:MAX_NAMED])
-    if len(lost) > MAX_NAMED:
-        named += f", and {len(lost) - MAX_NAMED} more"
+    named = ", ".join(lost[:MAX_NAMED_THREADS])
+    if len(lost) > MAX_NAMED_THREADS:
+        named += f", and {len(lost) - MAX_NAMED_THREADS} more"
     return (
         f"the import has started threads that forked processes lack, so whatever tasks hand to them is lost ({named}):"
         f" start them in each process, as with os.register_at_fork, or set fork = false in {APP}"

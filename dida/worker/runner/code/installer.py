@@ -37,14 +37,22 @@ from dida.worker.runner.code import layer
 from dida.worker.runner.code.environment_cache import READY, clear, remove_unused, site_packages, try_lock
 from dida.worker.runner.code.temporary import remove
 
-MAX_ERROR = 1200
+MAX_ERROR_CHARACTERS = 1200
 """The maximum length of an installation error, in characters."""
-MAX_BLAMED = 3
+MAX_BLAMED_LINES = 3
 """The maximum number of requirement lines that an installation error is attributed to."""
 MAX_OUTPUT = 500
 """The most lines of a program's output that are kept."""
-_LISTS = {False: "dida-requirements.txt", True: "dida-constraints.txt"}
-_REDIRECTING = ("PYTHONPATH", "PIP_TARGET", "PIP_PREFIX", "PIP_ROOT", "PIP_USER", "PIP_PYTHON", "UV_SYSTEM_PYTHON")
+_LIST_FILE_NAMES = {False: "dida-requirements.txt", True: "dida-constraints.txt"}
+_REDIRECTING_VARIABLES = (
+    "PYTHONPATH",
+    "PIP_TARGET",
+    "PIP_PREFIX",
+    "PIP_ROOT",
+    "PIP_USER",
+    "PIP_PYTHON",
+    "UV_SYSTEM_PYTHON",
+)
 """Environment variables that would make uv or pip read or write packages outside the new environment."""
 
 
@@ -116,7 +124,7 @@ class _Build:
             (self._inputs / name).parent.mkdir(parents=True, exist_ok=True)
             shutil.copy(Path(self._job.directory, name), self._inputs / name)
         self._inputs.mkdir(exist_ok=True)
-        for constraints, name in _LISTS.items():
+        for constraints, name in _LIST_FILE_NAMES.items():
             texts = [self._text_of(line) for line in _listed(self._job.lines, constraints)]
             (self._inputs / name).write_text("\n".join(texts + [f"dida=={__version__}"] * constraints), "utf-8")
         # A library may depend on DIDA, and the package of that name on PyPI is another project.
@@ -125,7 +133,9 @@ class _Build:
         (stand_in / "RECORD").touch()
         name, command = self._installer()
         self._say(f"starting {name}")
-        if output := self._call([*command, "-r", _LISTS[False], "-c", _LISTS[True]], self._inputs, f"{name}: "):
+        if output := self._call(
+            [*command, "-r", _LIST_FILE_NAMES[False], "-c", _LIST_FILE_NAMES[True]], self._inputs, f"{name}: "
+        ):
             raise _Failed(_explained(list(map(self._shown, output)), name, self._job.file, self._job.lines))
         remove(str(stand_in))
         remove(str(self._inputs))
@@ -154,7 +164,7 @@ class _Build:
         with subprocess.Popen(  # noqa: S603
             command,
             cwd=directory,
-            env={name: value for name, value in os.environ.items() if not (prefix and name in _REDIRECTING)},
+            env={name: value for name, value in os.environ.items() if not (prefix and name in _REDIRECTING_VARIABLES)},
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
@@ -213,11 +223,11 @@ def _explained(output: Sequence[str], installer: str, file: str, lines: Sequence
     first = next((at for at, each in enumerate(output) if re.match(r"(?i)error:|×", each)), max(0, len(output) - 5))
     error = " ".join(re.sub(r"^(?i:error:)|^[×│╰├─▶>\s]+", "", each) for each in output[first:])
     error = re.sub(r"To fix this you could try to:.*|note: This (?:error originates|is an issue).*", "", error)
-    listed = "|".join(map(re.escape, _LISTS.values()))
+    listed = "|".join(map(re.escape, _LIST_FILE_NAMES.values()))
     reference = rf"(?:-r )?`?({listed})(?: \(line |:)(\d+)(?:\)|:\d+)?|line (\d+) of ({listed})"
 
     def line_at(found: re.Match[str]) -> Line | None:
-        among, number = _listed(lines, (found[1] or found[4]) == _LISTS[True]), int(found[2] or found[3])
+        among, number = _listed(lines, (found[1] or found[4]) == _LIST_FILE_NAMES[True]), int(found[2] or found[3])
         return among[number - 1] if 0 < number <= len(among) else None
 
     begun = [each for each in output[:first] if each.startswith(("Collecting ", "Processing "))]
@@ -226,7 +236,7 @@ def _explained(output: Sequence[str], installer: str, file: str, lines: Sequence
             break
     if not culprits and "build backend" in error:  # uv does not name a directory whose metadata it cannot get
         culprits = [line for line in lines if line.kind == "package" and not line.name]
-    places = " and ".join(line.place for line in culprits[:MAX_BLAMED]) or file
+    places = " and ".join(line.place for line in culprits[:MAX_BLAMED_LINES]) or file
     error = re.sub(reference, lambda found: line.place if (line := line_at(found)) else file, error)
     advice = ": leave out the hashes, as uv export --no-hashes does" * ("Can't verify hashes for these" in error)
     return f"{places}: {installer} failed: {_shortened(re.sub(listed, file, error))}{advice}"
@@ -243,7 +253,7 @@ def _named_in(error: str, lines: Sequence[Line]) -> list[Line]:
     return with_version or [line for line in lines if is_named(line, r"(?![\w-])")]
 
 
-def _shortened(text: str, most: int = MAX_ERROR) -> str:
+def _shortened(text: str, most: int = MAX_ERROR_CHARACTERS) -> str:
     """Return a text in one short line, without the credentials in its URLs."""
     text = re.sub(r"://[^/@\s]+@", "://****@", " ".join(text.split()))
     return text if len(text) <= most else f"{text[: most // 2]} … {text[-most // 2 :]}"

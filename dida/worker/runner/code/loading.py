@@ -45,7 +45,7 @@ from dida.worker.runner.code.specs import spec_of, with_problem
 MAX_FILES = 5000
 """The maximum number of files, and of sub-folders, that are scanned in a folder. The shallowest come first."""
 MAX_HINTS = 500
-OF_THE_PROCESS = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
+RESOURCE_ERRNOS = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
 """The errnos for running out of descriptors or memory, which are not the folder's fault."""
 USE_APP = 'name your modules there, as in modules = ["operators"], or start the worker with --modules'
 LOADED_TWICE = re.compile(
@@ -192,7 +192,7 @@ class OperatorFolder:
         if not holders:
             if hint := self.hints().get(name):
                 raise NoSuchOperator(hint)
-            raise NoSuchOperator(f"no class {name} in the files of {self.path}{self._unread()}")
+            raise NoSuchOperator(f"no class {name} in the files of {self.path}{self._unread_files_note()}")
         nearest = min(len(file.text.module) for file in holders)
         holders = [file for file in holders if len(file.text.module) == nearest]
         if len(holders) > 1:
@@ -352,7 +352,7 @@ class OperatorFolder:
                 with os.scandir(path) as entries:
                     found = sorted(entries, key=lambda entry: entry.name)
             except OSError as problem:
-                if problem.errno in OF_THE_PROCESS:
+                if problem.errno in RESOURCE_ERRNOS:
                     raise
                 if parts:
                     continue  # it has just been removed
@@ -386,10 +386,10 @@ class OperatorFolder:
                 module = parts if package else (*parts, entry.name.removesuffix(".py"))
                 files[name] = Outline(name, Text.read(entry.path, module, package))
         except OSError as problem:
-            if problem.errno in OF_THE_PROCESS:
+            if problem.errno in RESOURCE_ERRNOS:
                 raise
 
-    def _unread(self) -> str:
+    def _unread_files_note(self) -> str:
         broken = [f"{file.name} {file.problem}" for file in self._files.values() if file.problem]
         if broken:
             return f"; not readable: {', '.join(broken)}"
@@ -402,7 +402,7 @@ def load(folder: str, module: Parts, name: str) -> tuple[Target, Loader]:
     try:
         found = import_module(packages.name_of(folder, module))
     except BaseException as problem:  # it is the author's code: SystemExit, too
-        if isinstance(problem, OSError) and problem.errno in OF_THE_PROCESS:
+        if isinstance(problem, OSError) and problem.errno in RESOURCE_ERRNOS:
             raise
         raise BrokenFile(_where(problem, folder, path)) from None
     loader = packages.loader_of(found)

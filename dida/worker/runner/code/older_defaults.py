@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 from dida.functions.definition import Definition, Target
 from dida.functions.signature import Signature
 
-MAX_NAMED = 3
+MAX_NAMED_TASKS = 3
 
 
 def changes_for_tasks(targets: Iterable[Target]) -> tuple[str, ...]:
@@ -35,5 +35,5 @@ def _changes(task: Definition) -> Iterator[str]:
 
 
 def _listed(names: list[str]) -> str:
-    rest = f" and {len(names) - MAX_NAMED} more" if len(names) > MAX_NAMED else ""
-    return ", ".join(names[:MAX_NAMED]) + rest
+    rest = f" and {len(names) - MAX_NAMED_TASKS} more" if len(names) > MAX_NAMED_TASKS else ""
+    return ", ".join(names[:MAX_NAMED_TASKS]) + rest

@@ -117,7 +117,7 @@ class Loader(SourceFileLoader):
         return not any(_has(self._folder, each) for each in self._lacks)
 
     def _owns(self, top: str) -> bool:
-        return _has(self._folder, (top,)) and not _is_elsewhere(top, self._folder)
+        return _has(self._folder, (top,)) and not _is_installed(top, self._folder)
 
 
 class Finder(MetaPathFinder):
@@ -158,7 +158,7 @@ def _has(folder: str, module: Parts) -> bool:
     return os.path.isfile(base + ".py") or os.path.isdir(base)
 
 
-def _is_elsewhere(top: str, folder: str) -> bool:
+def _is_installed(top: str, folder: str) -> bool:
     """Return True if an installed package is named `top`. One in the working directory or in `folder`
     does not count.
     """

@@ -12,7 +12,7 @@ from types import ModuleType
 from dida.protocols.wire.app import App
 from dida.worker.runner.code.loading import BrokenFile
 
-CLOCK_TICK = 2.0
+MTIME_RESOLUTION_SECONDS = 2.0
 """The seconds within which two saves of a file may look the same by timestamp. Bytecode records only whole seconds."""
 
 
@@ -48,7 +48,7 @@ class _Finder(MetaPathFinder):
         self._roots = roots
         self._real_roots = set(map(os.path.realpath, roots))
         self._named = {name.partition(".")[0] for name in named}
-        self._marks = {file for name in named for root in roots for file in _first_file(root, name)}
+        self._marker_files = {file for name in named for root in roots for file in _first_file(root, name)}
         """Relative paths of files that identify the project: a directory that has one is a copy of an import root."""
         self._here = os.path.realpath(os.curdir) if os.path.exists(os.curdir) else ""
 
@@ -86,7 +86,7 @@ class _Finder(MetaPathFinder):
         """Return True if `root` is another copy of an import root. site-packages never is, since libraries share it."""
         if not os.path.isabs(root) or root.endswith("-packages"):
             return False
-        has_marks = any(os.path.isfile(os.path.join(root, each)) for each in self._marks)
+        has_marks = any(os.path.isfile(os.path.join(root, each)) for each in self._marker_files)
         return has_marks and os.path.realpath(root) not in self._real_roots
 
 
@@ -118,6 +118,6 @@ class _Loader(SourceFileLoader):
     """Ignores bytecode that is not clearly newer than its source."""
 
     def get_data(self, path: str) -> bytes:
-        if path.endswith(".pyc") and os.stat(path).st_mtime < os.stat(self.path).st_ctime + CLOCK_TICK:
+        if path.endswith(".pyc") and os.stat(path).st_mtime < os.stat(self.path).st_ctime + MTIME_RESOLUTION_SECONDS:
             raise OSError(f"{path} may be stale")
         return super().get_data(path)

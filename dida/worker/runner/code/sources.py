@@ -27,7 +27,7 @@ from dida.functions.flows.awaits import AST_LOCK
 from dida.protocols.wire.specs import NO_OPTIONS, TaskSpec
 from dida.worker.runner.code.decorated import Function, constants_in, options_of, roughly, spec_in
 
-MAX_FILE = 4 * 2**20
+MAX_FILE_BYTES = 4 * 2**20
 """The maximum size of an operator file, in bytes."""
 PACKAGE = "operators"
 """The package name under which tests, clients and the folder's own files can import an operators folder."""
@@ -89,7 +89,7 @@ class Text:
         """Read the file. Raises OSError."""
         stamp = stamp_of(os.stat(path))
         with open(path, "rb") as stream:
-            return cls(path, module, package, stamp, stream.read(MAX_FILE + 1))
+            return cls(path, module, package, stamp, stream.read(MAX_FILE_BYTES + 1))
 
     @property
     def parents(self) -> Parts:
@@ -106,8 +106,8 @@ class Text:
 
     def tree(self) -> ast.Module:
         """Return its syntax tree. Raises Unreadable."""
-        if len(self.content) > MAX_FILE:
-            raise Unreadable(f"is larger than {MAX_FILE} bytes")
+        if len(self.content) > MAX_FILE_BYTES:
+            raise Unreadable(f"is larger than {MAX_FILE_BYTES} bytes")
         try:
             with AST_LOCK:
                 return ast.parse(self.content, self.path)

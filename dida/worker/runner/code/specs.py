@@ -10,7 +10,7 @@ from dida.protocols.wire.specs import NO_OPTIONS, TaskSpec
 from dida.worker.core.effects import StepFailed
 from dida.worker.runner.policy import DEFAULT_TIMEOUT, policy_of
 
-MAX_PROBLEM = 500
+MAX_PROBLEM_LENGTH = 500
 
 
 def spec_of(target: Target) -> TaskSpec:
@@ -31,4 +31,4 @@ def spec_of(target: Target) -> TaskSpec:
 
 def with_problem(spec: TaskSpec, problem: str) -> TaskSpec:
     """Return a copy of `spec` that is marked incomplete with `problem`, so that durable runs wait for a fix."""
-    return replace(spec, is_complete=False, problem=bounded(problem, MAX_PROBLEM))
+    return replace(spec, is_complete=False, problem=bounded(problem, MAX_PROBLEM_LENGTH))

@@ -15,13 +15,13 @@ import msgspec
 from dida.worker.runner.code import packages
 from dida.worker.runner.code.temporary import own_folder
 
-BY_VALUE = "__main__"
+PICKLE_BY_VALUE_MARKER = "__main__"
 """A word in the cache directory's name, and so in its modules' names, that makes Dask pickle them by value.
 
 Other machines cannot import those modules. Dask uses cloudpickle for a task graph only if its plain pickle contains
 this word (`distributed.protocol.pickle`).
 """
-MAX_KEPT = 20
+MAX_UNUSED_FILE_SETS = 20
 """How many unused sets of files stay cached. Each edit of an operator creates a new set."""
 
 
@@ -66,14 +66,14 @@ class Unpacked:
         removed some.
         """
         if not os.path.isdir(self._place):
-            self._place = mkdtemp(prefix=BY_VALUE, dir=own_folder())
+            self._place = mkdtemp(prefix=PICKLE_BY_VALUE_MARKER, dir=own_folder())
         folder = os.path.join(self._place, sha256(msgspec.json.encode(sorted(files.items()))).hexdigest())
         write_files(folder, files)
         return folder
 
     def _forget_old(self) -> None:
         unused = [path for path, users in self._users.items() if not users]
-        for path in unused[: max(0, len(unused) - MAX_KEPT)]:
+        for path in unused[: max(0, len(unused) - MAX_UNUSED_FILE_SETS)]:
             del self._users[path]
             rmtree(path, ignore_errors=True)
             packages.forget_stale(path)

@@ -31,13 +31,13 @@ from dida.worker.runner import messages as m
 from dida.worker.runner.engine.bundles import CodeVersion
 from dida.worker.runner.pipes import Flusher
 
-SPARE = 5.0
+REPLY_MARGIN_SECONDS = 5.0
 """The seconds that the worker's reply may take beyond the deadline of a storage call."""
 PROTOCOL = 2
 """The version of `Task` and of the messages in the `step` verb."""
 POLL_INTERVAL = 0.5
 """The seconds between two requests of a step that makes no storage call. They carry what it has printed."""
-MAX_BATCH = 2**20
+MAX_BATCH_BYTES = 2**20
 """The size in bytes at which no more messages are added to a request."""
 
 
@@ -77,7 +77,7 @@ class Task(Envelope, frozen=True, kw_only=True):
     """True if the process also runs other programs' tasks."""
     code: CodeVersion | None = None
     """The application or deployment to download. If set, it is used instead of `files`."""
-    step: Mapping[str, float] = msgspec.field(default_factory=lambda: {"deadline": SPARE})
+    step: Mapping[str, float] = msgspec.field(default_factory=lambda: {"deadline": REPLY_MARGIN_SECONDS})
     """A compatibility field. Without it, a process with protocol 1 could not decode the task and report
     its versions.
     """
@@ -161,7 +161,7 @@ class EngineChannel:
         """
         batch: list[m.Message] = []
         size = 0
-        while self._outbox and size < MAX_BATCH and not (batch and isinstance(batch[-1], m.Call)):
+        while self._outbox and size < MAX_BATCH_BYTES and not (batch and isinstance(batch[-1], m.Call)):
             batch.append(self._outbox.popleft())
             size += len(msgspec.json.encode(batch[-1]))
         return batch
@@ -172,7 +172,7 @@ class EngineChannel:
                 raise Unavailable("the connection to this step's worker is lost")
             request = StepCall(self._ticket, deadline=self._start.deadline, **members)
             try:
-                return self._connection.ask(request, self._start.deadline + SPARE)
+                return self._connection.ask(request, self._start.deadline + REPLY_MARGIN_SECONDS)
             except BaseException:
                 self.close()  # the reply may still come, and no other request must get it
                 raise

@@ -34,16 +34,16 @@ from dida.worker.runner.code.unpacked import write_files
 from dida.worker.runner.engine.bundles import CodeVersion
 from dida.worker.runner.messages import Launch
 from dida.worker.runner.policy import DEFAULT_TIMEOUT
-from dida.worker.runner.process.crashes import MAX_DUMP, failed_import, import_deadline, slow_import
+from dida.worker.runner.process.crashes import MAX_DUMP_BYTES, failed_import, import_deadline, slow_import
 from dida.worker.runner.process.interpreter import python_command
 
 MAX_RUNNERS = 8
 """The maximum number of child processes per engine process. Steps of a further version wait until one is idle."""
-ROOM_TIMEOUT = 60.0
+FREE_CHILD_TIMEOUT_SECONDS = 60.0
 """The seconds for which a step waits for one of the `MAX_RUNNERS` children to become idle, before it fails."""
 IDLE_TIMEOUT = 60.0
 """Seconds after which an unused child is closed."""
-TICK = 0.25
+POLL_INTERVAL_SECONDS = 0.25
 DONE = b"done\n"
 """The line that a child sends to its parent when it has finished a step."""
 
@@ -106,7 +106,7 @@ class _Runner:
         """Do the next stage of preparing the child, and return True once it accepts steps. Raises NotStarted and
         DidaError.
         """
-        if not self._loaded and self._lock.acquire(timeout=TICK):
+        if not self._loaded and self._lock.acquire(timeout=POLL_INTERVAL_SECONDS):
             try:
                 if not (self._loaded or self.problem):
                     self._advance(download)
@@ -127,7 +127,7 @@ class _Runner:
         elif self._child is not None:
             self._await_import(self._source, *self._child)
         elif self._environment is not None and self._environment.prepare():
-            sleep(TICK)
+            sleep(POLL_INTERVAL_SECONDS)
         else:
             self._child = self._starter.submit(self._start, self._source, subtasks.dask_worker()).result()
 
@@ -149,7 +149,7 @@ class _Runner:
                 start_new_session=True,
             )
         self._import = import_deadline(lambda: activity(process.pid), source.app, common.import_timeout, monotonic())
-        control.settimeout(TICK)
+        control.settimeout(POLL_INTERVAL_SECONDS)
         return process, control, dump
 
     def _await_import(
@@ -164,7 +164,7 @@ class _Runner:
                 return
         if (status := process.poll()) is not None:
             dump.seek(0)
-            self.problem = failed_import(dump.read(MAX_DUMP), source, status, self._code.import_timeout)
+            self.problem = failed_import(dump.read(MAX_DUMP_BYTES), source, status, self._code.import_timeout)
         elif self._import is not None and self._import.passed(monotonic()):
             self.problem = slow_import(source.app, self._code.import_timeout)
 
@@ -224,12 +224,12 @@ class EngineRunners:
 
     @contextmanager
     def _runner_for(self, code: CodeVersion, wait: Callable[[], None]) -> Iterator[_Runner]:
-        ends = monotonic() + ROOM_TIMEOUT
+        ends = monotonic() + FREE_CHILD_TIMEOUT_SECONDS
         while (runner := self._take(code)) is None:
             if monotonic() >= ends:
                 raise NotStarted(f"{MAX_RUNNERS} other versions of the code are running there")
             wait()
-            sleep(TICK)
+            sleep(POLL_INTERVAL_SECONDS)
         try:
             yield runner
         finally:
@@ -252,7 +252,7 @@ class EngineRunners:
 
     def _close_idle(self) -> None:
         while True:
-            sleep(4 * TICK)
+            sleep(4 * POLL_INTERVAL_SECONDS)
             with self._lock:
                 for key, each in list(self._runners.items()):
                     if each.is_idle() and (each.is_lost() or monotonic() >= each.used + IDLE_TIMEOUT):

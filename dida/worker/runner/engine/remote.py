@@ -35,7 +35,15 @@ from dida.worker.runner.code.loading import LoadingError, OperatorFolder
 from dida.worker.runner.code.source import Code, file_variables
 from dida.worker.runner.code.unpacked import Unpacked
 from dida.worker.runner.engine.bundles import CodeVersion
-from dida.worker.runner.engine.channel import SPARE, EngineChannel, Envelope, Home, Task, start_polling, versions
+from dida.worker.runner.engine.channel import (
+    REPLY_MARGIN_SECONDS,
+    EngineChannel,
+    Envelope,
+    Home,
+    Task,
+    start_polling,
+    versions,
+)
 from dida.worker.runner.engine.children import EngineRunners, NotStarted, unpacked
 from dida.worker.runner.engine.last_resort import log_level_for_steps_only
 from dida.worker.runner.finding import find_target, operator_in
@@ -89,7 +97,7 @@ import_module(look.__module__)
 def _introduce(home: Home) -> Reply:
     """Tell a worker this process's versions. Raises DidaError."""
     with closing(home.connect()) as connection:
-        return connection.ask(StepCall(home.ticket, begin=versions()), SPARE)
+        return connection.ask(StepCall(home.ticket, begin=versions()), REPLY_MARGIN_SECONDS)
 
 
 def find(code: Code, task: Task) -> Operator:

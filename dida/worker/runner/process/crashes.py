@@ -18,7 +18,7 @@ from dida.protocols.wire.app import RAISE_IMPORT_TIMEOUT, App, import_limit, imp
 from dida.worker.runner.code.roots import is_own_file
 from dida.worker.runner.code.source import CodeSource
 
-MAX_DUMP = 256 * 1024
+MAX_DUMP_BYTES = 256 * 1024
 """The most bytes that are read of a `faulthandler` dump."""
 START_MARGIN = 5.0
 """The seconds that a process gets for its own start, before the import."""

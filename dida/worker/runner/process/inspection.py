@@ -38,13 +38,19 @@ from dida.worker.runner.code.source import Code, CodeSource, file_variables
 from dida.worker.runner.policy import DEFAULT_TIMEOUT, policy_of
 from dida.worker.runner.printing import Streams
 from dida.worker.runner.process.children import end_children_with_this_process
-from dida.worker.runner.process.crashes import MAX_DUMP, STALL_SIGNAL, failed_import, import_deadline, watched_import
+from dida.worker.runner.process.crashes import (
+    MAX_DUMP_BYTES,
+    STALL_SIGNAL,
+    failed_import,
+    import_deadline,
+    watched_import,
+)
 from dida.worker.runner.process.interpreter import python_command
 from dida.worker.runner.programs import watch_programs
 
 SQL_CHECKS_MODULE = "dida.sql.checks"
 """The module that checks SQL databases. It belongs to a higher layer, so it is imported by name."""
-MAX_DETAILS = 4 * 2**20
+MAX_DETAILS_BYTES = 4 * 2**20
 """The most bytes of signatures and schemas in a manifest, which the ledger keeps for each version."""
 
 
@@ -90,7 +96,7 @@ def inspect_code(
     `seconds` (see `import_deadline`). The whole process gets `within`, which includes the time that Python takes to
     start. `is_late` means that the bundle is already deployed (`Inspect.late`).
     """
-    found = _ask(_Question(source, 0, seconds, engines, is_late=is_late), os.curdir, project, within)
+    found = _run_inspection(_Question(source, 0, seconds, engines, is_late=is_late), os.curdir, project, within)
     if isinstance(found, str):
         raise BadRequest(found.replace(source.directory + os.sep, "").replace(source.directory, "the bundle")[:1000])
     return found
@@ -101,7 +107,7 @@ def crash_of(source: CodeSource, name: str, seconds: float) -> str:
 
     Blocks, and raises OSError.
     """
-    found = _ask(_Question(source, 0, seconds, is_late=True, only=name), os.curdir, os.curdir)
+    found = _run_inspection(_Question(source, 0, seconds, is_late=True, only=name), os.curdir, os.curdir)
     return found if isinstance(found, str) else ""
 
 
@@ -110,11 +116,11 @@ def check_code(source: CodeSource, check: Check, seconds: float, directory: str,
 
     Raises TimeoutError if an import without `import-timeout` has neither ended nor stalled `within` so many seconds.
     """
-    found = _ask(_Question(source, 0, seconds, check=check), directory, directory, within)
+    found = _run_inspection(_Question(source, 0, seconds, check=check), directory, directory, within)
     return found.replace(source.directory + os.sep, "") if isinstance(found, str) else found
 
 
-def _ask(question: _Question, directory: str, project: str, within: float = inf) -> Manifest | str:
+def _run_inspection(question: _Question, directory: str, project: str, within: float = inf) -> Manifest | str:
     source = question.source
     try:
         variables = file_variables(source.app, project)
@@ -141,7 +147,7 @@ def _ask(question: _Question, directory: str, project: str, within: float = inf)
             found: Manifest | str = decoding.convert(json.load(result), Manifest | str)
             return found
         dump.seek(0)
-        return failed_import(dump.read(MAX_DUMP), source, status, question.seconds)
+        return failed_import(dump.read(MAX_DUMP_BYTES), source, status, question.seconds)
 
 
 def _wait_for(process: subprocess.Popen[bytes], question: _Question, within: float) -> int | None:
@@ -292,9 +298,9 @@ def _bounded(found: Manifest, directory: str, for_check: bool) -> Manifest:
     )
     if not for_check:
         warnings = bounded_warnings(warnings)
-    if len(msgspec.json.encode(details)) > MAX_DETAILS:
+    if len(msgspec.json.encode(details)) > MAX_DETAILS_BYTES:
         details = _without_schemas(details)
-        warnings.append(f"the operators' schemas exceed {MAX_DETAILS >> 20} MiB, so they are not listed")
+        warnings.append(f"the operators' schemas exceed {MAX_DETAILS_BYTES >> 20} MiB, so they are not listed")
     return msgspec.structs.replace(found, details=details, warnings=tuple(warnings))
 
 
@@ -338,7 +344,7 @@ def _check_inputs(folder: Code, check: Check, operators: Mapping[str, str]) -> N
 
 def _without_schemas(details: dict[str, dict[str, Any]]) -> dict[str, dict[str, Any]]:
     brief = {name: {key: value for key, value in each.items() if key != "schema"} for name, each in details.items()}
-    return brief if len(msgspec.json.encode(brief)) <= MAX_DETAILS else {}
+    return brief if len(msgspec.json.encode(brief)) <= MAX_DETAILS_BYTES else {}
 
 
 def _imitate_runner() -> None:

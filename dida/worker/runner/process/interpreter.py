@@ -7,7 +7,7 @@ import sys
 
 import dida
 
-_PARENT = os.path.dirname(os.path.dirname(os.path.abspath(dida.__file__)))
+_PACKAGE_PARENT_DIRECTORY = os.path.dirname(os.path.dirname(os.path.abspath(dida.__file__)))
 """The directory that contains the running `dida` package."""
 
 
@@ -22,4 +22,4 @@ def python_command(python: str, module: str, title: str = "", function: str = "m
         f"import gc, sys; gc.disable(); sys.path.append(sys.argv.pop(1)); import {module} as it; sys.path.pop(); "
         f"gc.freeze(); gc.enable(); it.{function}()"
     )
-    return [python or sys.executable, "-P", "-c", f"{code}  # {title}" if title else code, _PARENT]
+    return [python or sys.executable, "-P", "-c", f"{code}  # {title}" if title else code, _PACKAGE_PARENT_DIRECTORY]

@@ -24,12 +24,12 @@ from dida.errors import UserError
 from dida.protocols.clock import sleep
 from dida.worker.runner.process.seccomp import LINUX, can_forbid, forbid
 
-OPEN_FILES = 1024
-MORE_PROCESSES = 500
+MAX_OPEN_FILES = 1024
+MAX_EXTRA_PROCESSES = 500
 """The process limit (RLIMIT_NPROC) is this much above the machine's current count of processes and threads."""
-MAX_CPU = 2**31 - 1
+MAX_CPU_SECONDS = 2**31 - 1
 """The highest limit on CPU time, in seconds. A much higher one would overflow in the kernel."""
-SPARE_CPU = 2.0
+SPARE_CPU_SECONDS = 2.0
 """The seconds of CPU time per core that a process gets on top of the operator's timeout."""
 
 _CREATE, _ADD_RULE, _RESTRICT = 444, 445, 446
@@ -38,17 +38,26 @@ _PATH_BENEATH = 1
 _NO_NEW_PRIVILEGES = 38
 _PARENT_DEATH_SIGNAL = 1
 _SIGNALS, _ABSTRACT_SOCKETS = 2, 1
-_SCOPED = 6
+_SIGNAL_SCOPE_VERSION = 6
 """The first Landlock version that can restrict signals."""
-_CONNECTIONS = 4
+_TCP_RULES_VERSION = 4
 """The first Landlock version that can restrict TCP connections."""
-_ALL_OF_FILES = {1: 0x1FFF, 2: 0x3FFF, 3: 0x7FFF, 4: 0x7FFF, 5: 0xFFFF}
+_ALL_RIGHTS_BY_VERSION = {1: 0x1FFF, 2: 0x3FFF, 3: 0x7FFF, 4: 0x7FFF, 5: 0xFFFF}
 _EXECUTE_AND_READ = 0b1101
-_OF_A_FILE = 0b111 | 0x4000 | 0x8000
+_FILE_RIGHTS = 0b111 | 0x4000 | 0x8000
 """The Landlock rights that apply to a file, as opposed to a folder: execute, write, read, truncate, ioctl."""
 _BIND_AND_CONNECT = 0b11
 READABLE = ("/usr", "/lib", "/lib64", "/bin", "/sbin", "/dev/urandom", "/proc")
-SETTINGS = ("ld.so.cache", "alternatives", "localtime", "mime.types", "nsswitch.conf", "hosts", "ssl/certs", "passwd")
+READABLE_ETC_FILES = (
+    "ld.so.cache",
+    "alternatives",
+    "localtime",
+    "mime.types",
+    "nsswitch.conf",
+    "hosts",
+    "ssl/certs",
+    "passwd",
+)
 """Files in /etc that programs need, and that have no secrets."""
 
 
@@ -74,7 +83,7 @@ def readable(operators: str) -> list[str]:
     """Return the files and folders that a sandboxed operator may read. The worker's working directory is not added."""
     packages = [path for path in sys.path if os.path.basename(path) in ("site-packages", "dist-packages")]
     own = os.path.dirname(os.path.abspath(dida.__file__))
-    settings = [os.path.join("/etc", name) for name in SETTINGS]
+    settings = [os.path.join("/etc", name) for name in READABLE_ETC_FILES]
     found = (*READABLE, *settings, sys.prefix, sys.base_prefix, *packages, own, operators)
     return list(dict.fromkeys(map(os.path.realpath, found)))
 
@@ -85,7 +94,7 @@ def check(sandbox: str, operators: str, secrets: str | None) -> None:
         return
     if not (LINUX and hasattr(os, "O_PATH")):
         raise UserError(f"--operator-sandbox {sandbox} needs Linux: omit the option, or run the worker in a Linux VM")
-    if sandbox == "landlock" and (landlock_version() < _CONNECTIONS or not can_forbid()):
+    if sandbox == "landlock" and (landlock_version() < _TCP_RULES_VERSION or not can_forbid()):
         raise UserError("--operator-sandbox landlock: not supported here: it needs Linux 6.7 with Landlock")
     if sandbox == "bwrap":
         _try(entrance(sandbox, operators, "/tmp"))  # noqa: S108 - nothing is written there
@@ -124,16 +133,16 @@ def limit(memory: int, seconds: float) -> None:
 
     `memory` limits each process's address space and each file's size, in bytes. The CPU limit follows from `seconds`.
     """
-    cpu = min(int((seconds + SPARE_CPU) * (os.cpu_count() or 1)) + 1, MAX_CPU)
+    cpu = min(int((seconds + SPARE_CPU_SECONDS) * (os.cpu_count() or 1)) + 1, MAX_CPU_SECONDS)
     limits = [
         (resource.RLIMIT_AS, memory),
         (resource.RLIMIT_FSIZE, memory),
         (resource.RLIMIT_CPU, cpu),
-        (resource.RLIMIT_NOFILE, OPEN_FILES),
+        (resource.RLIMIT_NOFILE, MAX_OPEN_FILES),
         (resource.RLIMIT_CORE, 0),
     ]
     with suppress(OSError), open("/proc/loadavg", encoding="ascii") as file:
-        limits.append((resource.RLIMIT_NPROC, int(file.read().split()[3].partition("/")[2]) + MORE_PROCESSES))
+        limits.append((resource.RLIMIT_NPROC, int(file.read().split()[3].partition("/")[2]) + MAX_EXTRA_PROCESSES))
     for what, most in limits:
         hard = resource.getrlimit(what)[1]
         least = most if hard == resource.RLIM_INFINITY else min(most, hard)
@@ -151,13 +160,13 @@ def enclose(sandbox: str, operators: str, write: str) -> None:
     """
     forbid(sandbox != "")
     version = landlock_version()
-    files = _ALL_OF_FILES[min(version, 5)] if sandbox == "landlock" and version else 0
-    net = _BIND_AND_CONNECT if sandbox == "landlock" and version >= _CONNECTIONS else 0
-    scoped = _SIGNALS | (_ABSTRACT_SOCKETS if sandbox else 0) if version >= _SCOPED else 0
+    files = _ALL_RIGHTS_BY_VERSION[min(version, 5)] if sandbox == "landlock" and version else 0
+    net = _BIND_AND_CONNECT if sandbox == "landlock" and version >= _TCP_RULES_VERSION else 0
+    scoped = _SIGNALS | (_ABSTRACT_SOCKETS if sandbox else 0) if version >= _SIGNAL_SCOPE_VERSION else 0
     if not (files or scoped):
         return
     rules = _Rules(files, net, scoped)
-    size = 24 if version >= _SCOPED else 16 if version >= _CONNECTIONS else 8
+    size = 24 if version >= _SIGNAL_SCOPE_VERSION else 16 if version >= _TCP_RULES_VERSION else 8
     ruleset = _call(_CREATE, ctypes.byref(rules), ctypes.c_size_t(size), 0)
     if files:
         for path in readable(operators):
@@ -173,7 +182,7 @@ def enclose(sandbox: str, operators: str, write: str) -> None:
 def _allow(ruleset: int, path: str, allowed: int) -> None:
     with suppress(FileNotFoundError):
         folder = os.open(path, os.O_PATH | os.O_CLOEXEC)
-        allowed &= ~0 if os.path.isdir(path) else _OF_A_FILE
+        allowed &= ~0 if os.path.isdir(path) else _FILE_RIGHTS
         rule = _PathBeneath(allowed, folder)
         _call(_ADD_RULE, ruleset, _PATH_BENEATH, ctypes.byref(rule), 0)
         os.close(folder)

@@ -23,7 +23,7 @@ _NO_NEW_PRIVILEGES, _SET_SECCOMP, _FILTER = 38, 22, 2
 _LOAD, _EQUAL, _AT_LEAST, _RETURN = 0x20, 0x15, 0x35, 0x06
 _ALLOW, _REFUSE = 0x7FFF0000, 0x50000
 _NUMBER, _MACHINE, _FIRST_ARGUMENT = 0, 4, 16
-_OTHER_ABI = 0x40000000
+_FIRST_X32_SYSCALL = 0x40000000
 """The lowest system call number of the x32 ABI, whose calls are all refused."""
 _MACHINES = {
     # name: its code; prlimit64, sched_setattr; setsid, setpgid, memfd_create, shmget, io_uring_setup; socket, listen
@@ -47,7 +47,7 @@ def forbid(sandbox: bool) -> None:
         return _RETURN, 0, 0, _REFUSE | error
 
     code = [(_LOAD, 0, 0, _MACHINE), (_EQUAL, 1, 0, machine), refuse(EPERM), (_LOAD, 0, 0, _NUMBER)]
-    code += [(_AT_LEAST, 0, 1, _OTHER_ABI), refuse(EPERM)]
+    code += [(_AT_LEAST, 0, 1, _FIRST_X32_SYSCALL), refuse(EPERM)]
     for number in (*leaving, *network) if sandbox else ():
         code += [(_EQUAL, 0, 1, number), refuse(EACCES if number in network else EPERM)]
     for number in about_others:  # the first argument is a process: 0 is the caller

@@ -187,7 +187,7 @@ def test_all_members_keep_the_answer_of_who_comes_too_late(value: str) -> None:
 
 def test_a_crowd_at_a_large_value_is_answered_in_several_turns(monkeypatch: pytest.MonkeyPatch) -> None:
     """Else the pings would wait behind all these replies, and the node would be taken for dead."""
-    monkeypatch.setattr(commit_module, "MAX_TURN", 3 * 1000)
+    monkeypatch.setattr(commit_module, "MAX_REPLY_BATCH_CHARACTERS", 3 * 1000)
     hand, key = cluster()
     hand.ask(2, update(key, "a", "b" * 1000))
     late = [hand.ask(2, update(key, "a", f"v{n}")) for n in range(9)]

@@ -460,7 +460,7 @@ def test_a_thousand_updates_a_part(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_more_promises_than_are_kept_for_a_joiner(monkeypatch: pytest.MonkeyPatch) -> None:
     """It is given another snapshot, which has them; a member that gives none keeps none."""
-    monkeypatch.setattr(joiners, "MAX_PROMISES", 5)
+    monkeypatch.setattr(joiners, "MAX_FENCED_RUNS_PER_JOINER", 5)
     hand, _ = cluster()
     hand.crash(3)
     hand.run(2.0)

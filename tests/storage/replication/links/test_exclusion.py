@@ -83,7 +83,8 @@ def test_an_outsider_keeps_waiting_after_its_own_restart(from_checkpoint):
     trial.wait(BEYOND_THE_START_DEADLINE)
     assert s3.replica.context.view is None
     assert (
-        archive._older(s3.replica.joining.recovered) == "a broken link has kept it out, and s1, s2 continued without it"
+        archive._why_stale(s3.replica.joining.recovered)
+        == "a broken link has kept it out, and s1, s2 continued without it"
     )
 
 

@@ -74,7 +74,7 @@ def test_the_first_answer_stays() -> None:
 
 def test_expired_names_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     """Of expired sessions the newest names are remembered, so many."""
-    monkeypatch.setattr(executed, "REMEMBERED", 5)
+    monkeypatch.setattr(executed, "MAX_EXPIRED_SESSIONS", 5)
     table = ReplyCache(ttl=1.0)
     for number in range(20):
         table.note(f"s{number}:1", 0, answered((), {}), float(number))

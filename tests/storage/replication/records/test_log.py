@@ -107,7 +107,7 @@ def test_who_needs_what_was_cut_off_gets_nothing_of_it() -> None:
 
 def test_a_message_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     """A message holds so many characters, or a single record that is larger; what is left goes with the next one."""
-    monkeypatch.setattr(log_module, "BATCH", 1000)
+    monkeypatch.setattr(log_module, "MAX_BATCH_CHARACTERS", 1000)
     log = Log()
     for seq in range(1, 31):
         log.append(record("a", seq, "x" * (100 if seq < 30 else 5000)))

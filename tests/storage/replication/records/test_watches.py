@@ -102,8 +102,8 @@ def test_a_deletion_is_reported_after_its_tombstone_has_been_collected():
 
 
 def test_a_listing_infers_deletions_and_repeats_nothing_that_was_reported(monkeypatch):
-    monkeypatch.setattr(changes, "RECENT", 20)
-    monkeypatch.setattr(watch_replies, "MOST", 2)
+    monkeypatch.setattr(changes, "MAX_BUFFERED_CHANGES", 20)
+    monkeypatch.setattr(watch_replies, "MAX_REPLY_ITEMS", 2)
     hand = Hand(1)
     follower = Follower(hand, "p/*")
     for key in "abcde":
@@ -185,7 +185,7 @@ def restart(hand, number):
 
 @pytest.mark.parametrize("is_idle", [False, True])
 def test_more_ended_streams_than_a_position_names_are_not_replayed(monkeypatch, is_idle):
-    monkeypatch.setattr(changes, "ENDED", 3)
+    monkeypatch.setattr(changes, "MAX_ENDED_STREAMS", 3)
     hand = Hand(2)
     follower = Follower(hand, "k*")
     for number in range(10):
@@ -244,10 +244,10 @@ def test_an_older_node_lists_a_gap_in_its_own_way():
 @pytest.mark.parametrize("seed", range(20))
 def test_watches_end_on_the_truth_after_crashes_and_partitions(monkeypatch, seed):
     rng = Random(seed)
-    monkeypatch.setattr(changes, "RECENT", rng.choice((20, 1000)))
+    monkeypatch.setattr(changes, "MAX_BUFFERED_CHANGES", rng.choice((20, 1000)))
     monkeypatch.setattr(changes, "MARK", 4)
-    monkeypatch.setattr(changes, "ENDED", rng.choice((2, 64)))
-    monkeypatch.setattr(watch_replies, "MOST", 3)
+    monkeypatch.setattr(changes, "MAX_ENDED_STREAMS", rng.choice((2, 64)))
+    monkeypatch.setattr(watch_replies, "MAX_REPLY_ITEMS", 3)
     hand = Parted(3, max_versions=3, majority=False, start_deadline=1.0)
     followers = [Follower(hand, key) for key in ("k*", "k*", "k*", "k0", "k1")]
     keys = [f"k{number}" for number in range(6)]

@@ -107,7 +107,7 @@ class Disks:
 
 def test_a_member_that_was_away_gets_only_what_has_changed(monkeypatch: pytest.MonkeyPatch) -> None:
     """The copy has the records that were written meanwhile, and those that only it had; not the others."""
-    monkeypatch.setattr(replica_state, "TRUNCATED", 1)
+    monkeypatch.setattr(replica_state, "TRUNCATION_ENTRY_RECORDS", 1)
     disks = Disks()
     one, two, three = disks.nodes
     for number in range(30):
@@ -880,7 +880,7 @@ def test_a_group_that_has_moved_to_disks_is_not_replaced_by_an_empty_one() -> No
 
 def test_all_that_is_given_up_is_kept_for_people(monkeypatch: pytest.MonkeyPatch) -> None:
     """Also what has long left the log of updates. The node that began without the other one says so."""
-    monkeypatch.setattr(replica_state, "TRUNCATED", 1)
+    monkeypatch.setattr(replica_state, "TRUNCATION_ENTRY_RECORDS", 1)
     kept: list[Any] = []
 
     def given_up(versions: Any) -> GivenUp:

@@ -65,7 +65,7 @@ def test_within_one_group_rank_decides_and_the_loser_saves_all_its_records(diskl
 
 
 def test_the_last_node_of_a_losing_side_saves_a_backup_although_another_has_joined_the_winner(monkeypatch):
-    monkeypatch.setattr(replica_state, "TRUNCATED", 1)
+    monkeypatch.setattr(replica_state, "TRUNCATION_ENTRY_RECORDS", 1)
     daemons = stale_node_first()
     one, two, three = daemons.nodes
     daemons.write(one, "k")
