@@ -29,8 +29,8 @@ from dida.errors import UNAVAILABLE, TimedOut, Unavailable
 from dida.protocols.lines import GRACE
 from dida.protocols.links import ReconnectingClient
 from dida.protocols.wire.call_ids import call_id_of
+from dida.protocols.wire.durable import REFERRAL
 from dida.protocols.wire.messages import DEFAULT_DEADLINE, IN_DOUBT, Error, Ok, Reply, Request, expect_ok
-from dida.protocols.wire.reach import REFERRAL
 from dida.protocols.wire.runs import DONE, ListRuns, Result, Run
 
 T = TypeVar("T")

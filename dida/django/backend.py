@@ -29,7 +29,6 @@ from dida.functions.origin import on_direct_call, sql_body
 from dida.functions.warnings import collector
 from dida.protocols.clock import monotonic
 from dida.protocols.wire.durable import ChangeQueue
-from dida.protocols.wire.hidden_errors import HIDDEN
 from dida.protocols.wire.run_ids import is_whole_id
 from dida.protocols.wire.runs import is_outbox_run
 from dida.protocols.wire.settings import build
@@ -223,8 +222,12 @@ class Backend(api.DEFAULT.BaseTaskBackend):  # type: ignore[misc,name-defined]
             raise library.TaskResultDoesNotExist(id)
         if run.get("cut"):
             raise library.TaskResultDoesNotExist(f"{id} is archived, and its long values are no longer kept")
-        if run.get("sensitive") and run.input == HIDDEN:
-            raise library.TaskResultDoesNotExist(f"{id} is sensitive: it is archived, or this client is only a viewer")
+        if run.get("sensitive"):
+            from dida.protocols.wire.hidden_errors import HIDDEN  # a process that only sends never loads it
+
+            if run.input == HIDDEN:
+                reason = "it is archived, or this client is only a viewer"
+                raise library.TaskResultDoesNotExist(f"{id} is sensitive: {reason}")
         operators = [step["operator"] for step in run.steps] + run.get("remaining", [])
         call = enqueued_call(run.input)
         task = find_task(operators[0], call.django_task if call else "") if len(operators) == 1 else None

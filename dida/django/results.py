@@ -15,11 +15,9 @@ from django.utils import timezone
 
 from dida.django import api
 from dida.django.arguments import TaskCall
-from dida.protocols.wire.tracebacks import CLASS_NOTE
 
 UNKNOWN_WORKER = "unknown"
 """The placeholder in `TaskResult.worker_ids` for an unknown worker, such as that of any attempt before the last."""
-_NOTED = re.compile(rf"\n{CLASS_NOTE}(\S+)\Z")
 
 
 def new_result(task: Any, call: TaskCall, id: str, workers: list[str]) -> Any:
@@ -98,6 +96,8 @@ def note_class(problem: BaseException) -> None:
 
     Otherwise a run records only the bare class name.
     """
+    from dida.protocols.wire.tracebacks import CLASS_NOTE  # a process that only sends never loads it
+
     if isinstance(problem, BaseExceptionGroup):  # the note would come before its members, where nobody reads it
         return
     with suppress(AttributeError):  # it is a frozen dataclass
@@ -113,8 +113,10 @@ def _error_in(library: api.Library, run: Mapping[str, Any]) -> Any:
 
     A run that timed out, was cancelled or lost its process has no exception, so its reason becomes a `dida.RunFailed`.
     """
+    from dida.protocols.wire.tracebacks import CLASS_NOTE  # a process that only sends never loads it
+
     trace = run.get("traceback", "")
-    if noted := _NOTED.search(trace):
+    if noted := re.search(rf"\n{CLASS_NOTE}(\S+)\Z", trace):
         return library.TaskError(exception_class_path=noted[1], traceback=f"{trace[: noted.start()]}\n")
     if trace.startswith("  + Exception Group Traceback"):
         return library.TaskError(exception_class_path="builtins.ExceptionGroup", traceback=f"{trace}\n")

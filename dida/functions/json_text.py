@@ -17,7 +17,6 @@ import msgspec
 from dida.base.scalars import as_base_type, scalar_base
 from dida.errors import InvalidValue
 from dida.functions.annotations import is_model, type_name
-from dida.functions.columns import is_written_as_is
 
 MAX_DEPTH = 800
 """The maximum nesting depth of JSON arrays and objects. Python's recursion limit leaves room for little more."""
@@ -86,7 +85,11 @@ def to_json(value: Any, what: str, write: Writer | None = None) -> str:
         if is_too_deep(text):
             raise RecursionError
         may_need_walk = "[" in text or "null" in text or MASK in text
-        if may_need_walk and not (len(text) >= MIN_CHARACTERS_FOR_COLUMNS and is_written_as_is(value)):
+        if may_need_walk and len(text) >= MIN_CHARACTERS_FOR_COLUMNS:
+            from dida.functions.columns import is_written_as_is  # a sender of small values never loads it
+
+            may_need_walk = not is_written_as_is(value)
+        if may_need_walk:
             data = json.loads(text)
             if not is_plain(value, data) and _sort_sets(value, data):
                 return dump(data).decode()

@@ -18,6 +18,7 @@ from dida.functions import decisions
 from dida.functions.warnings import collector
 from dida.protocols.wire.live import BEGUN, DECISION
 from dida.scheduler.core.results import ResultRequests
+from dida.scheduler.ledger.ended.retention import RECEIPT_PREFIX
 from dida.scheduler.ledger.store.rows import Key, OnceRecord
 from dida.scheduler.runs import placement
 from dida.testing import local_client
@@ -312,7 +313,7 @@ def test_the_key_of_a_callback_does_not_outlive_its_runs(shop):
     ledger = shop.d.system.durable.ledger
     for job in reversed(list(ledger.jobs.all.values())):
         ledger.jobs.erase(job)
-    assert not ledger.table[Key]
+    assert [id for id in ledger.table[Key] if not id.startswith(RECEIPT_PREFIX)] == []
 
 
 @pytest.mark.parametrize(("cancellations", "phase"), [(1, "done"), (2, "cancelled")])

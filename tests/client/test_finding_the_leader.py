@@ -13,8 +13,8 @@ from dida.client.requests.conversation import Conversation
 from dida.client.scheduler_client import SchedulerClient
 from dida.client.system_client import Connections, connect_system
 from dida.errors import UNAVAILABLE
+from dida.protocols.wire.durable import LEADERLESS
 from dida.protocols.wire.messages import Error, Ok, Status
-from dida.protocols.wire.reach import LEADERLESS
 from dida.protocols.wire.runs import Run
 from tests.support.linked_nodes import Host, LinkedNodes, address_of
 

@@ -30,6 +30,13 @@ MISSING_QUEUE = "missing_queue"
 """The JSON field of the `NO_QUEUE` error that holds the queue's name."""
 UNDECLARED_QUEUE = "undeclared_queue"
 """The field of a reply to `run` which says that the run's queue is new, so the run waits until it is declared."""
+LEADERLESS = "leaderless"
+"""The field of an `unavailable` error which says that the scheduler knows of no leader, although another may."""
+REFERRAL = "referral"
+"""The field that marks an error from a standby that cannot reach its `leader`.
+
+The `leader` field alone would not tell, since every forwarded reply has it.
+"""
 LABEL_IGNORED = "the scheduler is too old for a queue's label, and has set only its limits: upgrade it"
 NO_RUNS_ON_DEMAND = "the scheduler is too old to run a schedule on demand: upgrade it, or use dida run"
 Stage = Literal["active", "reserved", "scheduled"]

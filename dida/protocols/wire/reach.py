@@ -9,13 +9,6 @@ from msgspec import Meta, Struct
 from dida.base.permissions import Permission
 from dida.protocols.wire.messages import Request
 
-LEADERLESS = "leaderless"
-"""The field of an `unavailable` error which says that the scheduler knows of no leader, although another may."""
-REFERRAL = "referral"
-"""The field that marks an error from a standby that cannot reach its `leader`.
-
-The `leader` field alone would not tell, since every forwarded reply has it.
-"""
 CANNOT_REPORT = "cannot_report"
 """The field of a worker's reply to `scheduler` which says that its own link to that scheduler is broken."""
 

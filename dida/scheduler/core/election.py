@@ -15,6 +15,7 @@ from msgspec.structs import asdict
 from dida import errors
 from dida.base.addresses import Address, NodeAddress
 from dida.errors import BadRequest, DidaError, Unavailable, UnknownOutcome, Unreachable, plain
+from dida.protocols.wire.durable import LEADERLESS
 from dida.protocols.wire.live import (
     HAS_OLDER_SCHEDULER,
     LEDGER_FORMAT,
@@ -37,7 +38,7 @@ from dida.protocols.wire.messages import (
     Request,
     Status,
 )
-from dida.protocols.wire.reach import LEADERLESS, TryReach
+from dida.protocols.wire.reach import TryReach
 from dida.protocols.wire.sensitive import OLDER_NODES
 from dida.scheduler.core.context import Context
 from dida.scheduler.core.effects import AskLedger, AskScheduler, AskWorker, Log, Wait

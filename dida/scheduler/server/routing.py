@@ -19,8 +19,8 @@ from dida.protocols.lines import Answer
 from dida.protocols.link_pool import ConnectionPool
 from dida.protocols.wire.chains import HOP_TIMEOUT
 from dida.protocols.wire.deployments import Install
+from dida.protocols.wire.durable import REFERRAL
 from dida.protocols.wire.messages import IN_DOUBT, Error, Reply, Request, Status, System
-from dida.protocols.wire.reach import REFERRAL
 from dida.protocols.wire.runs import Cancel, Result, Run
 from dida.scheduler.core.election import Election, NotLeading, repeatable
 from dida.scheduler.ledger.leading.succession import HEARTBEAT
