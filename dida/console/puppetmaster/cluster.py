@@ -561,9 +561,10 @@ class Cluster:
         """Return the running nodes that were adopted, since they ran before the puppetmaster started."""
         return [node for node in self.nodes.named() if node.there and node.taken_up]
 
-    async def debug_off(self) -> None:
-        """Turn off the debug reports of adopted workers, which keep running after the puppetmaster exits."""
-        workers = [node for node in self.left_running() if node.role == "worker" and node.reports_to]
+    async def debug_off(self, *, keep: bool = False) -> None:
+        """Turn off the debug reports of the workers that outlive the puppetmaster: with `keep`, also its own."""
+        outliving = self.left_running() + (self.started_here() if keep else [])
+        workers = [node for node in outliving if node.role == "worker" and node.reports_to]
         off = WorkerDebug("off", deadline=FINAL_REQUEST_TIMEOUT_SECONDS)
         await DeferredList([Deferred.fromCoroutine(self.calls.tell(node, off)) for node in workers], consumeErrors=True)
 

@@ -164,7 +164,7 @@ class Session(ConsoleListener):
         self.local_pcs.end_watch()
         if self._playing is not None:
             self._playing.cancel()
-        await self.cluster.debug_off()
+        await self.cluster.debug_off(keep=self.options["keep"])
         running = self.cluster.started_here()
         before = self.cluster.left_running()
         if before and not self.options["check"]:

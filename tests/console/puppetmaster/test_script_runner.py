@@ -1130,6 +1130,14 @@ async def test_debug(scene: Scene) -> None:
     assert asked == [(id, WorkerDebug("on", to="127.0.0.1:10001")) for id in ("w1", "w2")]
 
 
+@pytest.mark.parametrize(("keep", "switches"), [(False, ["on"]), (True, ["on", "off"])])
+@pytest_twisted.ensureDeferred
+async def test_a_kept_worker_stops_reporting_to_the_closed_debug_port(scene: Scene, keep, switches) -> None:
+    await scene.play(NODES + "debug\n")
+    await scene.player.cluster.debug_off(keep=keep)
+    assert [request.switch for _, request in scene.table.told if isinstance(request, WorkerDebug)] == switches
+
+
 ON = "debug on: workers started from now on report, too"
 
 
