@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator
 from functools import partial
 
@@ -15,10 +14,10 @@ from tools.harness.clusters import StorageCluster
 
 
 def cpu_per_write(cluster: StorageCluster, writes: int) -> float:
-    """Return the microseconds of CPU that a new client and all nodes take for a write."""
+    """Return the microseconds of CPU that all nodes take for a write of a new client."""
 
     def total() -> float:
-        return time.process_time() + sum(cpu_seconds(node.pid) for node in cluster.nodes.values())
+        return sum(cpu_seconds(node.pid) for node in cluster.nodes.values())
 
     with dida.connect(f"localhost:{cluster.ports[1]}") as client:
         before = total()
@@ -31,6 +30,6 @@ def groups(bench: Bench) -> Iterator[Row]:
     """Four nodes in memory, as two groups and as one."""
     writes = bench.scaled(2000)
     with storage(4, "--replication-factor", "2") as two, storage(4) as one:
-        other = ("one group", partial(cpu_per_write, one, writes), at_most(1.0))
-        what = "CPU per write, two groups of two"
+        other = ("one group", partial(cpu_per_write, one, writes), at_most(0.8))
+        what = "the storage's CPU per write, two groups of two"
         yield in_turns_row(bench, "groups", what, "µs", partial(cpu_per_write, two, writes), [other])

@@ -48,6 +48,7 @@ from benchmarks.steps import steps
 from benchmarks.tasks import task
 from benchmarks.transactions import transactions
 from benchmarks.values import values
+from benchmarks.watchers import watchers
 from tools.harness.netcat import Netcat
 from tools.harness.nodes import until
 
@@ -418,6 +419,7 @@ GROUPS: dict[str, Callable[[Bench], Iterator[Row]]] = {
     "crash": crash,
     "delays": delays,
     "memory": memory,
+    "watchers": watchers,
     "sizes": sizes,
     "mixed": mixed,
     "watched": watched,
