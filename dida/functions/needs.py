@@ -53,7 +53,7 @@ def fits(needed: Amounts, capacity: Amounts) -> bool:
 
 
 def shortfall(needed: Amounts, capacities: Collection[Amounts]) -> str:
-    """Describe, for an error message, the needed resources that no single worker has."""
+    """Describe resource needs that no single worker can meet, for an error message."""
     most = {name: max(each.get(name, 0) for each in capacities) for name in needed}
     return _listed(needed) + (" together" if fits(needed, most) else f" (the most is {_listed(most)})")
 

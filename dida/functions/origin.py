@@ -30,17 +30,18 @@ atomic_body: StepVariable[Defaults | None] = StepVariable("atomic_body", None)
 sql_body: ContextVar[Any] = ContextVar("sql_body", default=None)
 """The `db` of the SQL step whose body is running, or None."""
 sending: StepVariable[Callable[[], AbstractContextManager[float]]] = StepVariable("sending", lambda: nullcontext(0.0))
-"""A factory for the context manager in which a sender waits for DIDA. In a step, that pauses the timeout.
+"""Holds a factory for the context manager that wraps a wait for DIDA to accept a request.
 
-Entering it yields the minimum seconds for which the sender should keep trying.
+In a step, the context manager pauses the step's timeout. Entering it yields the minimum number of seconds for which the
+sender should keep trying.
 """
 DescribeWait = Callable[[Iterable[str], float | None], None]
 awaiting_run: StepVariable[Callable[[], AbstractContextManager[DescribeWait | None]]] = StepVariable(
     "awaiting_run", nullcontext
 )
-"""A factory for the context manager in which a caller waits for other runs.
+"""Holds a factory for the context manager that wraps a wait for other runs to finish.
 
-In a step, entering it yields a callback that takes their ids and the timeout.
+In a step, entering the context manager yields a callback. The callback takes the ids of those runs and the timeout.
 """
 
 
@@ -73,15 +74,16 @@ def waiting_for(runs: Iterable[str], timeout: float | None) -> Iterator[None]:
 
 
 def with_origin(call: CallInfo | None) -> CallInfo | None:
-    """Return the call with the current run as its sender. Outside a step, it is unchanged."""
+    """Return a call's metadata with `sent_by` set to the current run. Outside a step, return it unchanged."""
     run = current_run.get()
     return replace(call or CallInfo(), sent_by=run) if run else call
 
 
 def check_send(request: Run, has_key: bool) -> None:
-    """Warn if an atomic step sends a run without a key or `unique`, since every try would send it again.
+    """Warn if an atomic step starts a run that has neither an idempotency key nor the `unique` option.
 
-    Raises InvalidValue instead if the project's defaults forbid such sends.
+    An atomic step is a transaction, so every retry would start the run again. Raises InvalidValue instead of warning if
+    the project's defaults forbid this.
     """
     defaults = atomic_body.get()
     if defaults is None or has_key or option_of(request, "unique"):

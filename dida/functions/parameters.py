@@ -20,9 +20,10 @@ VARIABLE = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 
 
 class Parameters:
-    """Decodes a plain input into a framework task's arguments, by the same rules as for an operator.
+    """Decodes an input text into the arguments of a Celery or Django task.
 
-    Such a task gets only JSON values, so other annotations are ignored.
+    The rules are the same as for an operator. But these tasks get only JSON values, so annotations of other types are
+    ignored.
     """
 
     def __init__(self, function: Callable[..., Any], name: str, skipped: int = 0) -> None:
@@ -42,7 +43,7 @@ class Parameters:
             self.text, self.schema = self._signature.text, self._signature.schema
 
     def read(self, text: str, form: str = "", rule: CallRule | None = None) -> Arguments:
-        """Return the arguments that a plain input stands for. Raises InvalidValue if it does not fit."""
+        """Decode an input text into the task's arguments. Raises InvalidValue if they do not match its signature."""
         if self._signature is None:
             return _read_variable(text, form)
         values = self._signature.bind(text, form).values
@@ -62,7 +63,11 @@ class Parameters:
 
 
 def _read_variable(text: str, form: str) -> Arguments:
-    """Decode the input of a task with `*args` or `**kwargs`: an array is positional, and an object is keywords."""
+    """Decode the input of a task that takes `*args` or `**kwargs`.
+
+    A JSON array gives positional arguments, and a JSON object gives keyword arguments. If `form` is "text" or "json",
+    the whole input is one argument.
+    """
     if form == "text":
         return Arguments([text], {})
     value = codec(Any).decode(text, "input") if text else []

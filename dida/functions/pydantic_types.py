@@ -311,9 +311,10 @@ def _arguments(value: Any) -> dict[str, Any]:
 
 
 def preparer(annotation: Any) -> Prepare | None:
-    """Return a function that applies pydantic's checks and aliases to JSON data before msgspec decodes it.
+    """Return a function that preprocesses JSON data for an annotation, or None if that is not needed.
 
-    That function raises Rejected. Return None if the annotation needs none.
+    The function runs before msgspec decodes the data. It applies pydantic's constraints and aliases, and raises
+    Rejected for invalid data.
     """
     return _compile(annotation, {}) if "pydantic" in sys.modules else None
 
@@ -370,7 +371,10 @@ def _compile_union(members: tuple[Any, ...], classes: dict[Any, Prepare]) -> Pre
 
 
 def _shape(base: Any) -> Any:
-    """Return the type of an annotation's JSON data if that is a dict, a list or null; None for other scalars."""
+    """Return `dict`, `list` or `NoneType` if an annotation is encoded as a JSON object, array or null.
+
+    Return None for any other annotation, such as a number or a string.
+    """
     info = msgspec.inspect.type_info(base)
     if isinstance(info, msgspec.inspect.NoneType):
         return type(None)

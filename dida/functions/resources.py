@@ -24,7 +24,7 @@ CLOSE_TIMEOUT = 5.0
 _open: list[Resource[Any]] = []
 """The resources that this process has made, oldest first."""
 _callers: dict[object, tuple[Resource[Any], str]] = {}
-"""The resource and the run of each call that waits for a value to be made, oldest first."""
+"""The calls that are waiting for a resource's value to be created, as (resource, run id), oldest first."""
 
 
 class Resource(Generic[T]):
@@ -123,7 +123,10 @@ class Resource(Generic[T]):
         )
 
     def close(self) -> None:
-        """Run the rest of the generator, or call the value's `close`. The next call makes a new value."""
+        """Close the resource's value, so that the next call creates a new one.
+
+        If the factory is a generator, it is resumed after its `yield`. Otherwise the value's own `close` is called.
+        """
         with self._lock:
             closers, self._closers, self._values = self._closers, [], {}
         for pid, close in closers:
@@ -142,7 +145,10 @@ def _tasks_of(loop: Any) -> set[Any]:
 
 
 def _close_on(loop: Any, close: Callable[[], object] | None) -> None:
-    """Call `close` on an event loop in another thread, if that still runs, and await its result if need be."""
+    """Call `close` on an event loop that runs in another thread, and wait up to `CLOSE_TIMEOUT` for it.
+
+    If `close` returns an awaitable, that is awaited too. Nothing happens if the loop has stopped.
+    """
     import asyncio
 
     async def closing() -> None:
@@ -162,7 +168,8 @@ def resource(factory: Callable[[], T], /) -> Resource[T]: ...
 def resource(factory: Callable[[], Any], /) -> Resource[Any]:
     """Evaluate a function once in each runner, on first use. Await the call if it is an ``async def``.
 
-    On reload and shutdown, a generator is resumed after its ``yield``; a returned value's ``close()`` is called.
+    The value is closed on reload and at shutdown. If the function is a generator, it is resumed after its ``yield``.
+    Otherwise the value's ``close()`` is called.
     """
     return Resource(factory, sys._getframe(1).f_globals)
 
@@ -182,7 +189,10 @@ def open_resources() -> list[Resource[Any]]:
 
 @atexit.register
 def close_resources(some: list[Resource[Any]] | None = None) -> None:
-    """Close these resources, or all, newest first. One that fails is reported on standard error."""
+    """Close the given resources, or by default all open ones, newest first.
+
+    If closing a resource raises an exception, its traceback is printed to standard error.
+    """
     for each in reversed(open_resources() if some is None else some):
         try:
             with suppress(ValueError):  # another thread was first

@@ -31,7 +31,10 @@ class Retry(Exception):
 
 
 class Continue(Retry):
-    """A `Retry` that also replaces the step's input, and perhaps its queue or priority. Adapters raise it."""
+    """A `Retry` that also gives the step a new input, and optionally a new queue or priority.
+
+    The adapters for other task frameworks raise it.
+    """
 
     def __init__(self, after: float, continuation: Continuation, why: str) -> None:
         super().__init__(after)

@@ -72,7 +72,11 @@ _read_array = msgspec.json.Decoder(list[msgspec.Raw]).decode
 
 
 class Bound(NamedTuple):
-    """The decoded arguments of a call, by parameter, and the generated defaults to record, if there are any."""
+    """The decoded arguments of a call.
+
+    `values` maps each parameter's name to its value. `defaults` encodes any default values that factories have
+    generated, so that they can be recorded and reused.
+    """
 
     values: dict[str, Any]
     defaults: str = ""
@@ -81,9 +85,9 @@ class Bound(NamedTuple):
 
 
 class SoleArgument(NamedTuple):
-    """The inputs that a call could have had if its function had only its first parameter.
+    """The ways to encode a one-argument call, supposing that the function had only its first parameter.
 
-    `texts` are the possible encodings of the argument, and `forms` the input forms under which they mean the same call.
+    `texts` are the possible input texts. `forms` are the input formats in which those texts mean the same call.
     """
 
     texts: list[str]
@@ -108,7 +112,10 @@ def signature_of(function: Callable[..., Any]) -> inspect.Signature:
 
 
 def encode_untyped(args: Sequence[Any], kwargs: Mapping[str, Any], legacy: bool = False) -> Input:
-    """Encode the arguments of a call whose signature is unknown. They are all positional or all keywords."""
+    """Encode the arguments of a call whose signature is unknown.
+
+    The caller must pass either positional arguments or keyword arguments, but not both.
+    """
     if len(args) == 1:
         text = (not legacy and pack_bytes(args[0], "the argument")) or encode(args[0], "the argument", legacy)
         form = "text" if type(as_base_type(args[0])) is str else "json"
@@ -123,10 +130,13 @@ def encode_untyped(args: Sequence[Any], kwargs: Mapping[str, Any], legacy: bool 
 class Signature:
     """Converts between a function's arguments and the input text of a step.
 
-    A single parameter takes the whole input. Several take a JSON object by name, or an array by position.
+    If the function has one parameter, the whole input is its argument. If it has several, the input is a JSON object of
+    named arguments, or a JSON array of positional ones.
 
-    With `has_context`, the first parameter is not part of the input. That also holds if it is named `ctx` or annotated
-    as a context. `legacy` is passed to `Codec`. Raises UserError if the signature is not supported.
+    A context parameter is not part of the input. The first parameter counts as the context if `has_context` is set, if
+    it is named `ctx`, or if it is annotated as a context.
+
+    `legacy` is passed to `Codec`. Raises UserError if the signature is not supported.
     """
 
     def __init__(
@@ -163,7 +173,7 @@ class Signature:
         return first.name == "ctx" or (isinstance(kind, type) and issubclass(kind, BaseContext))
 
     def _declare_all(self, parameters: list[Parameter]) -> list[Parameter]:
-        """Resolve the parameters, and return those that a sender can give."""
+        """Resolve the parameters' annotations, and return the parameters that a remote caller can pass."""
         sendable = []
         for each in parameters:
             if each.kind in (each.VAR_POSITIONAL, each.VAR_KEYWORD):
@@ -210,7 +220,11 @@ class Signature:
 
     @property
     def may_notice_shape(self) -> bool:
-        """True if the function has a decorator or a Pydantic model, which can tell how a call was written."""
+        """True if the function's behaviour may depend on how its caller wrote the arguments.
+
+        A decorator can tell positional arguments from keyword ones. A Pydantic model can tell which of its fields were
+        set.
+        """
         hints = (base for hint in self._hints.values() for base, _ in reachable(hint))
         return (self._is_wrapped and bool(self._parameters)) or any(map(is_model, hints))
 
@@ -240,9 +254,9 @@ class Signature:
 
     @cached_property
     def _legacy_input(self) -> Codec | None:
-        """The codec that checks all arguments together, as release 0.2 did, or None if one needs pydantic.
+        """The codec for all arguments together, as release 0.2 used it. None if a parameter needs pydantic.
 
-        A flow's history may contain its error messages, so they must not change.
+        This codec's error messages must not change, because a flow's history may contain them.
         """
         return (
             None if any(each.by_pydantic for each in self._codecs.values()) else Codec(self._struct(self._hints), True)
@@ -278,10 +292,10 @@ class Signature:
         return Input(text, f"{'text' if text is value or self._codecs[name].is_text else 'json'}:{name}")
 
     def sole_argument(self, input: Input) -> SoleArgument | None:
-        """Return how an input would be encoded if the function had only its first parameter.
+        """Return how an input would have been encoded if the function had only its first parameter.
 
-        Return None unless the call passes exactly that argument. A keyed run can thus be recognized after its task has
-        gained parameters.
+        Return None unless the call passes that argument and no other. This lets a run with an idempotency key be
+        recognized after its task has gained more parameters.
         """
         opening, shape = f'{{"{self._first}":', read_shape(input.shape)
         if not input.text.startswith(opening) or shape.positional + len(shape.keywords) != 1:
@@ -312,7 +326,10 @@ class Signature:
         return False
 
     def as_received(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Arguments:
-        """Return the arguments of a valid call, with their items in the order that Pydantic's validation gives them."""
+        """Reorder the items inside a call's arguments to match what the receiver will decode.
+
+        Pydantic's validation may change the order of a collection's items. The call must be valid.
+        """
         return Arguments(
             list(map(self._reordered, self._positional, args)),
             {name: self._reordered(name, value) for name, value in kwargs.items()},
@@ -336,7 +353,10 @@ class Signature:
         return self._codecs[name].encode_json(value, self._what(name))
 
     def references(self, text: str) -> list[Reference]:
-        """Return the blob references that replace large `bytes` arguments in an input with several parameters."""
+        """Return the blob references that stand in for large `bytes` arguments in an input.
+
+        The list is empty unless the function has several parameters.
+        """
         if PREFIX not in text or len(self._codecs) < 2:
             return []
         try:
@@ -365,7 +385,10 @@ class Signature:
                 raise self._mismatch(f"missing required field `{name}`")
 
     def bind(self, text: str, form: str = "", defaults: str = "", rule: CallRule | None = None) -> Bound:
-        """Decode an input, with the `defaults` that were recorded for it. Raises InvalidValue if it does not fit."""
+        """Decode an input text into the function's arguments. Raises InvalidValue if they do not match.
+
+        `defaults` holds any default values that were generated and recorded for this input earlier. They are reused.
+        """
         arguments, values = self._decode(opened(text), "" if self._legacy else form)
         if form == FAILURE_FORM and self._codecs[self._first].is_untyped:
             values[self._first] = codec(Failure).decode_json(text, self._what(self._first))
@@ -386,7 +409,11 @@ class Signature:
     def _as_written(
         self, arguments: Mapping[str, _Argument], values: dict[str, Any], form: str, rule: CallRule
     ) -> Arguments | None:
-        """Return the arguments split as the sender wrote them, or None if the function gets them all by position."""
+        """Return the arguments split into positional and keyword ones, the way the sender passed them.
+
+        Return None if the function is to be called the standard way instead, with every argument by position where
+        possible.
+        """
         if self._legacy:
             return None
         if _is_from_older_release(form, rule.shape):
@@ -415,7 +442,10 @@ class Signature:
         return None
 
     def written_call(self, text: str, form: str, shape: str) -> Arguments | None:
-        """Return an input's arguments as they were written, or None if that is unknown. Raises InvalidValue."""
+        """Decode an input into positional and keyword arguments, the way the sender passed them.
+
+        Return None if the sender's release is too old to have recorded that. Raises InvalidValue.
+        """
         if _is_from_older_release(form, shape):
             return None
         arguments, values = self._decode(opened(text), form)
@@ -423,10 +453,12 @@ class Signature:
         return self._arranged(*_names_as_written(arguments, form, read_shape(shape)), values | defaults)
 
     def _arranged(self, positional: list[str], keywords: list[str], values: Mapping[str, Any]) -> Arguments:
-        """Split the values into positional and keyword arguments, as close to the sender's call as is possible.
+        """Split `values` into positional and keyword arguments, as close to the sender's call as possible.
 
-        The parameters may have been reordered since. The default of a `pydantic.Field` is always passed, since the
-        function would otherwise get the field itself.
+        An exact match may be impossible, if the parameters were reordered after the call was sent.
+
+        A parameter whose default is a `pydantic.Field` is always passed. Otherwise the function would get the `Field`
+        object itself.
         """
         names = [*positional, *keywords, *self._fields]
         by_position: list[str] = []
@@ -477,10 +509,10 @@ class Signature:
         return argument._replace(text=packed(str(reference), input.contents), form="")
 
     def _readings(self, text: str, form: str) -> list[Callable[[], dict[str, _Argument]]]:
-        """Return functions that each split an input into arguments in one possible way, best first.
+        """Return the possible ways to split an input into arguments, as functions to try, best first.
 
-        If the sender knew the signature, there is only one way. Otherwise the input may also be read as if it had no
-        form.
+        If the sender knew the function's signature, there is only one way. Otherwise the sender's `form` is only a
+        hint, and other ways may be tried too.
         """
         kind, _, name = form.partition(":")
         count, opening = len(self._parameters), text.lstrip()[:1]
@@ -567,9 +599,9 @@ def _is_from_older_release(form: str, shape: str) -> bool:
 
 
 def _restore_unset(given: dict[str, Any], arguments: Mapping[str, _Argument], form: str, shape: Shape) -> None:
-    """Mark as unset the fields of the decoded Pydantic models that the sender had not set.
+    """Restore which fields of the decoded Pydantic models are unset, as described by `shape`.
 
-    If the input has no `form`, `shape` describes it as one value, although it may have held several arguments.
+    If `form` is empty, `shape` describes the whole input as one value, even if it was split into several arguments.
     """
     if form:
         restore_unset(list(given.values()), shape.unset)

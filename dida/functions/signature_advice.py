@@ -48,7 +48,10 @@ def check_not_method_call(
 
 
 def _as_declared(function: Callable[..., Any]) -> object:
-    """Return the class attribute that holds a function, such as its `staticmethod`, or None for a local class."""
+    """Look a function up by its qualified name, and return the raw attribute, such as a `staticmethod` object.
+
+    Return None if the lookup fails, as it does for a method of a local class.
+    """
     found: object = sys.modules.get(function.__module__)
     for name in function.__qualname__.split("."):
         found = inspect.getattr_static(found, name, None)

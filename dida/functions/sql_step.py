@@ -24,16 +24,22 @@ NO_STATE = "an SQL step cannot use ctx.state or ctx.storage, because a retry may
 
 current_step: ContextVar[SqlStep | None] = ContextVar("sql_step", default=None)
 after_commit: ContextVar[Callable[[], None] | None] = ContextVar("after_sql_commit", default=None)
-"""A callback for just after an SQL step's commit. The test host sets it, to simulate a worker's death there."""
+"""A callback to run just after an SQL step commits. The test harness uses it to simulate a crash there."""
 receipt_suffix: ContextVar[str] = ContextVar("receipt_suffix", default="")
-"""A suffix for the keys of SQL receipts. Tests set it, since keyed and scheduled runs reuse their ids."""
+"""A suffix for the keys of receipts, the database rows that store the results of SQL steps.
+
+Tests set it to keep their receipts apart, because runs that have a key or a schedule reuse their ids.
+"""
 
 
 class SqlStep:
-    """One attempt at an SQL step. An adapter whose framework encodes values itself uses a subclass."""
+    """One attempt at an SQL step, which is a function decorated with `@db.transaction`.
+
+    The adapter for a task framework uses a subclass if that framework encodes values itself.
+    """
 
     can_stop = True
-    """True if `dida.Stop` is a success, and therefore commits."""
+    """True if raising `dida.Stop` counts as success, so that the transaction commits."""
 
     def __init__(
         self, mark: Any, input: str, codec: Codec, new_context: Callable[[], BaseContext], timeout: float | None = None
@@ -49,7 +55,7 @@ class SqlStep:
         self._original_outputs: dict[str, str] = {}
 
     def is_own_call(self) -> bool:
-        """Return False if the function is being called by something other than its step, such as a hook."""
+        """Return True if this step is what calls the function, and False for another caller, such as a hook."""
         return True
 
     def input(self) -> str:
@@ -61,7 +67,11 @@ class SqlStep:
         return self._timeout
 
     def copy_argument(self, value: object) -> object:
-        """Return a copy of an argument, if possible, so that a rerun of the body does not see this run's changes."""
+        """Return a deep copy of an argument, or the argument itself if it cannot be copied.
+
+        If the transaction is retried, it then does not see what the earlier try changed. A context is replaced by a new
+        one.
+        """
         if type(value) is type(self.context):
             return self._new_context()
         try:
@@ -70,11 +80,17 @@ class SqlStep:
             return value
 
     def encode(self, result: object) -> str:
-        """Encode the step's result for its receipt. This precedes the commit, so an error rolls the step back."""
+        """Encode the step's result for its receipt, the database row that stores the result.
+
+        This happens before the commit, so an encoding error rolls the transaction back.
+        """
         return self.checked(self._codec.encode_large(result, "result"))
 
     def checked(self, output: str) -> str:
-        """Validate a step's output, and return it with its blobs inlined, since its SQL receipt outlives them."""
+        """Validate a step's output, and return it with blob references replaced by their contents.
+
+        The output is stored in the SQL database, where it outlives the blobs.
+        """
         whole = expanded(output)
         output_of(pack(output, "the result") if link_of_context(self.context).room else whole)
         return whole
@@ -86,5 +102,8 @@ class SqlStep:
         return result
 
     def original(self, output: str) -> str:
-        """Return an output as the committing attempt wrote it. Without annotations, decoding may change its form."""
+        """Return the text that the committed attempt stored for this output, or else `output` unchanged.
+
+        The two can differ, because a result without a type annotation may change when it is decoded and encoded again.
+        """
         return output if type(output) is Packed else self._original_outputs.get(output, output)

@@ -25,9 +25,10 @@ MAX_CONFLICTS = 10_000
 
 
 class AnyDeleted(Request, frozen=True):
-    """A local request, never sent to a node, that asks whether any of these kept blobs has been deleted.
+    """A request that asks whether any of these blobs, which were stored with `keep=True`, has been deleted.
 
-    The answer is False if the blob store is unreachable, since code that only passes handles on needs no access to it.
+    It is answered locally, and never sent to a node. The answer is False if the blob store is unreachable, because code
+    that only passes blob handles along should not need the store.
     """
 
     references: tuple[str, ...]
@@ -60,7 +61,10 @@ class AsyncState:
         return cast(M, noted)
 
     def expect_await(self, call: str, start: Callable[[], Awaitable[T]]) -> Coroutine[Any, Any, T]:
-        """Return a coroutine that makes a change. Until it is started, `check_awaited` fails and names `call`."""
+        """Wrap `start` in a coroutine, and track whether that coroutine is awaited.
+
+        Until the coroutine starts, `check_awaited` raises an error that quotes the text `call`.
+        """
 
         async def change() -> T:
             del self._unstarted[token]

@@ -65,7 +65,10 @@ class Storage(ABC):
         return self.call(Delete(key, version))
 
     def commit(self, checks: Mapping[str, Version | None], writes: Mapping[str, str | None]) -> Committed:
-        """Apply all `writes` (None deletes) if every key of `checks` has that version (None: is absent)."""
+        """Apply all `writes` atomically, provided that every key in `checks` has the given version.
+
+        In `writes`, None deletes the record. In `checks`, None requires that the record does not exist.
+        """
         return self.call(Commit(dict(checks), dict(writes)))
 
     def transact(self, fn: Callable[[State], T]) -> T:
@@ -134,7 +137,10 @@ class AsyncStorage(ABC):
         return self.call(Delete(key, version))
 
     def commit(self, checks: Mapping[str, Version | None], writes: Mapping[str, str | None]) -> Awaitable[Committed]:
-        """Apply all `writes` (None deletes) if every key of `checks` has that version (None: is absent)."""
+        """Apply all `writes` atomically, provided that every key in `checks` has the given version.
+
+        In `writes`, None deletes the record. In `checks`, None requires that the record does not exist.
+        """
         return self.call(Commit(dict(checks), dict(writes)))
 
     async def transact(self, fn: Callable[[AsyncTransaction], Awaitable[T]]) -> T:

@@ -9,7 +9,10 @@ import msgspec
 
 
 def has_surplus(text: str, names: tuple[str, ...], positional: int) -> bool:
-    """Return True for an array of over `positional` items, or an object with a member that is not in `names`."""
+    """Return True if a JSON array or object has more items than a function's parameters can take.
+
+    That is an array with more than `positional` items, or an object with a key that is not in `names`.
+    """
     is_array = text.lstrip().startswith("[")
     try:
         _decoder(names[:positional] if is_array else names, is_array).decode(text)

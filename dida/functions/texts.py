@@ -61,11 +61,11 @@ class Raised:
     coded: bool = False
     """True for a DidaError, whose message is shown without the class name."""
     failure_kind: str = ""
-    """The kind by which failures are grouped."""
+    """The category under which the failure is counted: the exception's class name, or a code for a DidaError."""
 
     @property
     def reason(self) -> str:
-        """The exception in one line, to be read after the operator's name."""
+        """A one-line description that follows the operator's name, such as "raised KeyError: 'x'"."""
         return self._verb + self._error
 
     @property

@@ -26,17 +26,23 @@ BACKOFF, MAX_BACKOFF = 0.004, 0.1
 
 
 class Backoff(Request, frozen=True):
-    """A local request, never sent to a node, to pause after a conflict. Its result is the current time.
+    """A request to pause after a transaction's conflict. It is handled locally, and never sent to a node.
 
-    In a run the result is None, since the step's timeout applies. There the transaction may queue for the conflicting
-    records, for a limited time. An atomic step may get `IN_LINE` instead, and then waits in the scheduler's ledger.
+    Outside a run, the result is the current time, which is checked against the deadline. In a run, the result is None,
+    because the step's timeout applies instead.
+
+    In a run, the transaction may also queue for the contended records, for a limited time. An atomic step may get the
+    error `IN_LINE` instead, and then waits at the scheduler.
     """
 
     seconds: Seconds
 
 
 class StepCommit(Commit, frozen=True):
-    """The commit of an atomic step, whose output goes into the run's journal with it."""
+    """The commit of a step that runs as one transaction (an atomic step).
+
+    It also carries the step's output, which is recorded with the commit in the run's journal of storage calls.
+    """
 
     usage: ClassVar[str] = ""
     output: str = ""
@@ -51,7 +57,10 @@ class _Discarded(BaseException):
 
 
 class AsyncTransaction(AsyncState):
-    """One try of a transaction. It has the methods of `ctx.state`, but buffers writes, which its reads then see."""
+    """One attempt at a transaction, with the same methods as `ctx.state`.
+
+    Writes are buffered until the commit. Later reads in the transaction see them.
+    """
 
     def __init__(self, call: Caller, snapshot: Mapping[str, Version | None]) -> None:
         super().__init__(call)
@@ -120,11 +129,13 @@ async def transact(
     seconds: float,
     commit: Callable[[AsyncTransaction, T], Commit] = lambda tx, result: Commit(tx.checks, tx.writes),
 ) -> T:
-    """Run `body` as a transaction, and retry it after conflicts. Raises timed-out if they last for `seconds`.
+    """Run `body` as a transaction, and retry it after conflicts.
 
-    In a run, the step's timeout applies instead. Either way, it gives up after `MAX_CONFLICTS` tries.
+    Raises timed-out after `MAX_CONFLICTS` tries, or once the conflicts have lasted for `seconds`. In a run, the step's
+    timeout applies in place of `seconds`.
 
-    An exception from `body` propagates only if its reads were current. Storage errors and cancellations always do.
+    If `body` raises an exception after reading stale data, it is retried too. Storage errors and cancellations always
+    propagate.
     """
     snapshot: dict[str, Version | None] = {}
     ends = None

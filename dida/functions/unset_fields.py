@@ -27,9 +27,10 @@ from dida.functions.leaves import JSON_LEAVES, is_leaf
 MAX_DESCRIPTION_BYTES = 32 * 1024
 """The size limit for a compressed description of unset fields, which shares a protocol line with the input."""
 TOO_MANY = "too many"
-"""The placeholder for a description of unset fields that is too long.
+"""The placeholder that is sent when the description of unset fields is too long.
 
-The sender cannot raise an error instead, since a project with older defaults needs no description.
+The sender does not raise an error, because the receiver may not need the description. A project with an older
+`defaults` setting does not use it.
 """
 _UNSET = "?"
 _EXTRA = "*"
@@ -50,9 +51,10 @@ def describe_unset(value: Any) -> str:
 
 
 def restore_unset(value: Any, description: str, may_have_moved: bool = False) -> None:
-    """Mark the fields that `description` lists as unset in the models of a decoded value. Raises InvalidValue.
+    """Mark fields of the Pydantic models in `value` as unset, as listed in `description`.
 
-    Set `may_have_moved` if a validator may have reordered items. Then only fields that have their default become unset.
+    Set `may_have_moved` if a validator may have reordered items. A field is then marked only if it still has its
+    default. Raises InvalidValue.
     """
     if description == TOO_MANY:
         raise InvalidValue(
@@ -131,10 +133,12 @@ def _has_default(model: Any, name: str) -> bool:
 
 
 def written_to_validate(value: Any, write: Callable[[Writer], str]) -> str:
-    """Serialize and validate a value with `write`. If that fails, try again without the models' unset fields.
+    """Return `write(encoder)`, where `write` serializes `value` with that JSON encoder and validates it.
 
-    Pydantic does not validate defaults, so a model may refuse its own unset fields. They are omitted only in that case,
-    since run ids and replays depend on the full text.
+    If that fails, try again with encoders that omit the models' unset fields. Pydantic does not validate defaults, so a
+    model may reject its own default values.
+
+    The full text is always tried first, because run ids and replays depend on it.
     """
     try:
         return write(dump)
@@ -153,7 +157,10 @@ def _without_unset(only_none: bool, model: Any) -> Any:
 
 
 def _pruned(data: Any, kept: Iterable[Any], only_none: bool) -> Any:
-    """Return JSON data without the fields that every variant in `kept` lacks. With `only_none`, drop only nulls."""
+    """Return JSON data without the fields that appear in none of the reduced copies in `kept`.
+
+    With `only_none`, such a field is dropped only if its value is null.
+    """
     forms = [form for form in kept if type(form) is type(data)]
     if isinstance(data, list):
         forms = [form for form in forms if len(form) == len(data)]
@@ -169,9 +176,10 @@ def _pruned(data: Any, kept: Iterable[Any], only_none: bool) -> Any:
 
 
 _LEANER_WRITERS = writer(partial(_without_unset, True)), writer(partial(_without_unset, False))
-"""The fallback JSON writers, which omit unset fields.
+"""The fallback JSON encoders, which omit the unset fields of Pydantic models.
 
-The first omits only those that are None, since another default may be the tag of a union.
+The first encoder omits an unset field only if it is None, because another default may be a union's discriminator. The
+second omits the other defaults too.
 """
 
 

@@ -12,15 +12,18 @@ MAX_WARNINGS = 10
 """The most warnings that are kept for one step or flow."""
 MAX_LENGTH = 500
 NO_RECEIPT = "has no receipt, because"
-"""The phrase in every warning that a `@db.transaction` helper may commit twice.
+"""A phrase that identifies the warnings that a `@db.transaction` helper function may commit twice.
 
-Such warnings are logged. `dida.testing` filters them out by this phrase, so that they fail no test.
+These warnings are logged. `dida.testing` filters them out by this phrase, so that they do not fail tests.
 """
 
 collector: StepVariable[Callable[[str], None] | None] = StepVariable("warnings", None)
 """The callback that receives the warnings of the current step or flow, or None outside one."""
 _recent_advice: deque[str] = deque(maxlen=100)
-"""The beginnings of recent `advise` texts, by which `is_advice` recognizes them among a test's warnings."""
+"""The first part of each recent warning from `advise`.
+
+`is_advice` uses these texts to recognize such warnings among those of a test.
+"""
 
 
 class DidaWarning(UserWarning):

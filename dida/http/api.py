@@ -78,7 +78,10 @@ class NewRun(Struct, forbid_unknown_fields=True, kw_only=True):
     deadline: Annotated[float, Meta(gt=0, le=86_400)] = 10.0
     """Seconds for the run to be accepted."""
     input_form: InputForm | None = None
-    """The form of an `input` that was copied from a run. Without it, unset fields of Pydantic models arrive as set."""
+    """When `input` is copied from another run, that run's `input_form`.
+
+    Without it, the unset fields of Pydantic models arrive as set.
+    """
     run_deadline: Deadline | None = None
     add_fields(vars(), RunOptions, _in_new_run)
 
@@ -103,7 +106,7 @@ class RunFilterQuery(Query):
     since: float | Annotated[str, Meta(max_length=50)] | None = None
     """Runs that began then or later: an age such as `30d`, an ISO date or time, or a Unix time in seconds."""
     until: float | Annotated[str, Meta(max_length=50)] | None = None
-    """Runs that began before then."""
+    """Runs that began before this time, which is written like `since`."""
     tag: list[Annotated[str, Meta(pattern="^[A-Za-z0-9_.:-]+=", max_length=301)]] = []
     """Runs with this tag, as `KEY=VALUE`. It may be repeated."""
     record: Annotated[str, Meta(max_length=2000)] | None = None
@@ -115,7 +118,7 @@ class RunFilterQuery(Query):
     expected: bool | None = None
     """Whether to include expected errors. By default, failures and searches by cause leave them out."""
     sent_by: Name | None = None
-    """Runs that were sent by the run with this whole id."""
+    """Runs that were started by the run with this id. The id must not be abbreviated."""
 
 
 class RunsQuery(RunFilterQuery):
@@ -302,10 +305,11 @@ def read_record(request: Exchange) -> Call[Response]:
 
 
 def change_record(request: Exchange) -> Call[Response]:
-    """Write a record, or delete it if there is no body.
+    """Write a record, or delete it if the request has no body.
 
-    Conditional headers become a compare-and-swap, which is tried before any read. That way a retry gets its first
-    reply, and a refusal makes the read that follows current, whichever replica serves it.
+    Conditional headers become a compare-and-swap, which is tried before the record is read. That order has two
+    benefits. A retried request gets the same reply as the first one. And after a failed swap, the read is up to date on
+    any replica.
     """
     (key,), body, id = request.words, request.body, issued_id(request)
     wanted, unwanted = (conditions.tags(request.headers, name) for name in conditions.HEADERS)

@@ -117,7 +117,10 @@ def _etag(members: Mapping[str, Any]) -> dict[str, str]:
 
 
 def _read(kind: type[Request], request: Exchange) -> Call[Response]:
-    """Return a queue's or schedule's settings as PUT takes them, without counters, which the ETag does not cover."""
+    """Return the settings of a queue or a schedule, in the format that PUT accepts.
+
+    Counters are left out, because the ETag does not cover them.
+    """
     (name,) = request.words
     verb = ListQueues() if kind is ChangeQueue else build(ListSchedules, name=name)
     listing = (yield from request.talk.ask_leader(verb)).object[verb.usage]

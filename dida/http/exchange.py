@@ -77,7 +77,10 @@ class Exchange:
 
 @frozen
 class Route:
-    """An HTTP endpoint: its method, its path, in which `*` matches one segment, and its handler `answer`."""
+    """An HTTP endpoint: a method, a path and the handler `answer`.
+
+    A `*` in the path matches one segment.
+    """
 
     method: str
     path: str
@@ -99,7 +102,7 @@ class Route:
     bare_value: bool = False
     """True if a body `X` may stand for `{"value": X}`."""
     upload: bool = False
-    """True if the body is any bytes. The route gets them as a temporary file, which it closes."""
+    """True if the body is raw bytes instead of JSON. The handler gets a temporary file, and must close it."""
     large_input: bool = False
     """True if the body's `input` may be a large value."""
 

@@ -26,7 +26,11 @@ class Guard:
     """Checks the `Host`, `Origin` and content type of a gateway's requests, and identifies their clients."""
 
     def __init__(self, hosts: Collection[str] = (), gate: Gate | None = None) -> None:
-        """Accept the dotted host names in `hosts`. Without a `gate`, every client has all permissions."""
+        """Set up the checks. `hosts` lists the domain names that are allowed in the `Host` header.
+
+        IP addresses and names without a dot are always allowed. `gate` authenticates clients. Without it, every client
+        has all permissions.
+        """
         self._hosts = {host.lower() for host in hosts}
         self.gate = gate
 

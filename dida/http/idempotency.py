@@ -44,7 +44,10 @@ def issued_id(request: Exchange) -> str | None:
 
 
 def retry_key(problem: DidaError, given: str | None) -> str | None:
-    """Return the key that makes it safe to repeat a request that may have been applied. `given` is the client's."""
+    """Return the idempotency key with which the client can safely retry a failed request, or None.
+
+    There is such a key only if the request may have been applied. `given` is the key that the client sent, if any.
+    """
     id: str = problem.object.get("id", "")
     if not id or problem.code not in (UNKNOWN_OUTCOME, TIMED_OUT, UNAVAILABLE):
         return None
@@ -58,9 +61,9 @@ def key_of(request: Exchange) -> str | None:
 
 
 def call_key_of(request: Exchange) -> str | None:
-    """Return the request's idempotency key, scoped to the caller's token, for a scheduler request's `once` field.
+    """Return the request's idempotency key for the `once` field of a scheduler request, or None.
 
-    Unlike in `key_of`, a key that is too long is hashed instead of refused.
+    As in `key_of`, the key is scoped to the caller's token. But a key that is too long is hashed instead of refused.
     """
     key = request.headers.get("idempotency-key")
     if not key:

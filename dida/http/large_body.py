@@ -16,9 +16,9 @@ MAX_OTHER_FIELDS_BYTES = 2**20
 
 
 def split_input(file: IO[bytes]) -> tuple[Any, str]:
-    """Split a JSON body into its fields, with `input` emptied, and the input's text. This blocks.
+    """Parse a JSON body, and return its fields and, separately, the text of its `input` field.
 
-    The input is never parsed into objects.
+    In the returned fields, `input` is empty. The input is never parsed into objects. This function blocks.
     """
     try:
         with file:

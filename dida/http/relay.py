@@ -56,7 +56,10 @@ def needs_private_connection(refusal: Error | DidaError) -> bool:
 
 
 def _concerns_gateway(refusal: Error) -> bool:
-    """Return True if a node's `forbidden` is about the gateway's permissions, not the connection or sensitive data."""
+    """Return True if a node refused a request because the gateway lacks a permission.
+
+    Return False if the reason was an insecure connection or sensitive data.
+    """
     return not (needs_private_connection(refusal) or refusal.object.get("sensitive"))
 
 

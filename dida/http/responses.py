@@ -208,7 +208,7 @@ class Log:
 class UpgradedFlow(UpgradeInfo):
     """The result of upgrading one flow. `reason` is why it was not upgraded.
 
-    `from` and `to` are versions of the code; null is the workers' own folders.
+    `from` and `to` are versions of the code. Null stands for the code in the workers' own folders.
     """
 
     flow: str | None  # type: ignore[assignment]
@@ -408,7 +408,11 @@ class Statistics:
 
 
 class UsualWorker:
-    """The worker on which a failure mostly occurs. Of the newest `of` runs with that cause, `runs` failed there."""
+    """The worker on which a failure mostly occurs.
+
+    `of` is the number of recent runs with that cause that were examined. `runs` is how many of them failed on this
+    worker.
+    """
 
     worker: str
     runs: int
@@ -431,7 +435,7 @@ class FailureGroup:
     reason: str
     reason_parts: ReasonParts | None
     mostly_on: UsualWorker | None
-    """The worker on which nearly all of the runs failed although others have the task too, if there is one."""
+    """The worker on which nearly all of these runs failed, if there is one and other workers have the task too."""
 
 
 class FailureList(_Warned):

@@ -18,9 +18,9 @@ TEMPORARY_STATUSES = (429, 503, 504)
 
 
 def resumable(method: str, path: str, headers: Mapping[str, str], response: Response) -> Response:
-    """Turn a temporary error into an empty event stream if an EventSource has asked, so that it reconnects.
+    """Replace a temporary error with an empty event stream, if the client is a browser's EventSource.
 
-    Any other client gets the response unchanged.
+    The EventSource then reconnects. Any other client gets the response unchanged.
     """
     if EVENT_STREAM not in headers.get("accept", "").lower() and "last-event-id" not in headers:
         return response

@@ -17,10 +17,10 @@ T = TypeVar("T")
 
 
 def filtered(call: Call[T], caller: Caller, with_arguments: bool = False, with_errors: bool = False) -> Call[T]:
-    """Wrap a call so that the nodes' replies are redacted to what the HTTP caller may see.
+    """Wrap a call to the nodes, so that their replies show only what the HTTP caller may see.
 
-    Even a caller with the runner permission sees a sensitive run's arguments only if `with_arguments` is set, and its
-    error messages only if `with_errors` is.
+    The arguments of a sensitive run are hidden unless `with_arguments` is set. Its error messages are hidden unless
+    `with_errors` is set. That holds even for a caller with the runner permission.
     """
     try:
         effect = next(call)

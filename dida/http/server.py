@@ -274,7 +274,8 @@ class Gateway(Site):
     def refusal_of_account(self, request: Request) -> Response | None:
         """Return a 403 response if the client is a local OS account without the runner permission, or else None.
 
-        It replaces the 413 for an oversized body, since it names the real cause.
+        When such a client's body is too large, this response is sent instead of 413, because the missing permission is
+        the real cause.
         """
         caller = self.guard.gate.shown(request.transport, "") if self.guard.gate else None
         return lacking(Permission.RUNNER, caller.granted, caller.account) if caller and caller.account else None
@@ -306,9 +307,10 @@ class Gateway(Site):
         return None
 
     def look_after(self, connection: BoundedChannel) -> None:
-        """Record activity on a connection, and close one if too many are open.
+        """Record activity on a connection, and close one connection if too many are open.
 
-        That is the one that has been idle longest, and an unauthenticated one if possible.
+        The one that has been idle longest is closed, preferring unauthenticated ones. If none is idle, this connection
+        is closed.
         """
         self._waiting.pop(connection, None)
         self._waiting[connection] = None
@@ -457,9 +459,10 @@ class _Api(Resource):
             request.notifyFinish().addBoth(lambda ended: looks.stop())
 
     async def _follow(self, request: BoundedRequest, response: Response, events: RunEvents | StreamEvents) -> None:
-        """Send events until the run has ended, or the scheduler can't be asked: the client reconnects.
+        """Stream a run's events to the client until the run has finished.
 
-        The next events are fetched only when the client has room for them. One that does not read is disconnected.
+        The stream also ends if the scheduler cannot be reached, and the client then reconnects. More events are fetched
+        only when the write buffer has room. A client that stops reading is disconnected.
         """
         self._streams += 1
         request.registerProducer(backpressure := Backpressure(self._reactor), True)

@@ -36,7 +36,7 @@ class Upload:
         self._waiting: Deferred[None] | None = None
 
     def write(self, data: bytes) -> None:
-        """Append data to the body. After a disk error it is dropped, and `take` raises."""
+        """Append data to the body. After a disk error, further data is dropped, and `take` raises StorageFull."""
         if self._problem:
             return
         self._pending += data
@@ -101,7 +101,8 @@ class Download:
     async def send(self, request: Request, reactor: Any) -> None:
         """Write the body as fast as the client reads.
 
-        After an error, or if the client stalls for `TRANSFER_STALL_SECONDS`, abort the connection so that it notices.
+        After an error, the connection is aborted, so that the client notices the incomplete body. It is also aborted if
+        the client stalls for `TRANSFER_STALL_SECONDS`.
         """
         request.registerProducer(backpressure := Backpressure(reactor, TRANSFER_STALL_SECONDS), True)
         try:

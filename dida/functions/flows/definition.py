@@ -21,9 +21,9 @@ from dida.functions.warnings import warn
 from dida.protocols.wire.flows import Event
 
 AS_WRITTEN = "as written"
-"""A flag that is stored among the defaults in a flow's start event.
+"""A flag that says that a flow received its arguments the way its sender passed them, by position or by keyword.
 
-It means that the flow got its arguments by position or by keyword as the sender wrote them, so replays must too.
+The flag is stored with the default values in the flow's start event, so that every replay makes the same call.
 """
 
 
@@ -34,7 +34,7 @@ def flow(*, name: str = ...) -> Callable[[F], F]: ...
 def flow(function: Any = None, /, *, name: str = "") -> Any:
     """Make an ``async def``, whose first parameter is a `Flow`, a durable workflow.
 
-    `dida.flow` does this, and also adds the methods that send it, which belong to the client.
+    The public `dida.flow` does the same, and also adds the client's methods for starting the workflow.
 
     :param name: the name by which it is started; by default the function's.
     :raises TypeError: for any other kind of function.
@@ -102,7 +102,11 @@ class FlowDefinition(Definition):
         return made
 
     def _bind(self, signature: Signature, replay: Replay, start: Event) -> Bound:
-        """Decode the flow's input. A replay sees the call that the first turn saw, whatever `defaults` says now."""
+        """Decode the flow's input into the arguments of its function.
+
+        A replay passes the arguments the same way as the first execution did, even if the project's `defaults` setting
+        has changed since then.
+        """
         if start.defaults or replay.outputs.is_replaying:
             as_written = AS_WRITTEN in (read_defaults(start.defaults) or ())
         else:

@@ -43,7 +43,10 @@ class Mistakes:
         add_warning(self._warnings, f"{mistake}, so every replay runs it again: {advice}")
 
     def tracked(self, method: str, begin: Callable[[], Coroutine[Any, Any, T]]) -> Coroutine[Any, Any, T]:
-        """Return a coroutine for a call, and remember the caller until it is awaited."""
+        """Return a coroutine that runs `begin`, and track whether the flow awaits it.
+
+        The caller's file and line are remembered, for the warning that `flow.<method>` was never awaited.
+        """
 
         async def call() -> T:
             self._unstarted.pop(reference, None)
@@ -70,7 +73,11 @@ class Mistakes:
             self.discard(coroutine)
 
     def take(self, end: str) -> list[str]:
-        """Return the new warnings. `end` is the kind of the command that has ended the flow, if one has."""
+        """Return the warnings that have not been returned yet.
+
+        If the flow has finished, `end` is the kind of its last command, such as "return" or "raise". Otherwise `end` is
+        empty.
+        """
         dropped, self._dropped = self._dropped, []
         if end not in ("raise", "cancelled"):  # an exception may leave calls behind
             for method, file, line in [*dropped, *(self._unstarted.values() if end else ())]:

@@ -59,7 +59,10 @@ class Outputs:
         return self._closed or (self._progress is not None and self._event < self._progress.reached[0])
 
     def require(self, feature: str) -> None:
-        """Note that the flow uses a feature. If the schedulers are too old for it, the flow awaits their upgrade."""
+        """Check that the schedulers support a feature that the flow uses.
+
+        If they are too old, the first such feature is stored in `refused`. The flow then waits until they are upgraded.
+        """
         if self._progress is None:
             self.refused = self.refused or feature
 
@@ -105,9 +108,10 @@ class Outputs:
             self._others["reply", signal] = Output("reply", signal, [value])
 
     def patched(self, name: str) -> bool:
-        """Return True if the named patch applies at the current event.
+        """Implement `flow.patched`: return True if the flow should use the changed code with this name.
 
-        A patch applies from the event at which the flow first checked for it while not replaying.
+        The first check outside a replay records the current event. The result is True for that event and all later
+        ones.
         """
         if self._is_new("flow.patched") and name not in self._patches:
             if len(self._patches) >= MAX_NAMES:
@@ -119,8 +123,8 @@ class Outputs:
     def close(self, failed: bool = False) -> None:
         """Stop accepting outputs.
 
-        If the flow has `failed`, record how many items it emitted for this event, since a retry may resume in the
-        middle.
+        If the flow has `failed`, record how many stream items it emitted for the current event. A retry needs that
+        count, because it may resume partway through the event.
         """
         if failed and self._progress is not None and not self._closed:
             self._others["failed", ""] = Output("failed", number=self._event, count=self._emitted_for_event)

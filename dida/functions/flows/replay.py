@@ -201,7 +201,10 @@ class Replay:
             drop_tracebacks(self._root.error)
 
     def _settle(self) -> None:
-        """Run the tasks until all are waiting. Signals are handed out only then, so the oldest wins any race."""
+        """Run the flow's coroutines until all of them are waiting.
+
+        A signal is delivered only when no coroutine is ready to run. That way, the oldest signal wins any race.
+        """
         while not self.closed:
             if self._ready:
                 self._step(self._ready.popleft())
@@ -240,7 +243,10 @@ class Replay:
         return task
 
     def _step(self, task: Task, error: BaseException | None = None) -> None:
-        """Resume a task. Every wait checks its condition again, so a needless step does no harm."""
+        """Resume a task's coroutine, or throw `error` into it.
+
+        A spurious wake-up is harmless, because a waiting coroutine always checks its condition again.
+        """
         if task.code is None or self.closed:
             return
         before, self._current = self._current, task
@@ -273,9 +279,10 @@ class Replay:
         raise _Discarded
 
     def caused(self, error: E, task: Task | None = None) -> E:
-        """Tag an exception with the point before the current event, to which a retry rewinds, and return it.
+        """Mark an exception as caused by the current event, and return the exception.
 
-        Also record that `task` (by default the current one) and its ancestors may have seen the exception.
+        If it fails the flow, a retry rewinds the history to just before that event. This also records that `task` and
+        its ancestors may have seen the exception. The default is the current task.
         """
         vars(error)["_dida_rewind"] = self._counts_before_event
         for each in lineage(task or self._current):
@@ -283,17 +290,18 @@ class Replay:
         return error
 
     def call_failed(self, error: E) -> E:
-        """Tag a failed call's exception with its rewind point, and return it.
+        """Mark an exception as caused by a failed call, and return the exception.
 
-        A retry may rewind to that call even if the flow catches the exception.
+        A retry of the flow may rewind the history to that call, even if the flow catches the exception.
         """
         self._failed_call_rewind = self._failed_call_rewind or self._counts_before_event
         return self.caused(error)
 
     def keep_defaults(self, number: int, event: Event, defaults: str) -> None:
-        """Report the defaults that were generated for an event's value, unless the history has them already.
+        """Save the default values that were generated while an event's value was decoded.
 
-        The next reply carries them, so that replays can reuse them.
+        The next reply to the scheduler carries them, so that replays get the same values. Nothing is saved if the event
+        already has recorded defaults.
         """
         if defaults and not event.defaults:
             self._defaults.append((number, defaults))
@@ -352,9 +360,10 @@ class Replay:
             self.emit(Command("drop", target=number))
 
     async def outcome(self, command: Command, since: float = inf) -> tuple[int, Event]:
-        """Issue a call or a timer and wait for it. Return the event that completes it, as (number, event).
+        """Start a call or a timer, and wait for the event that completes it. Return (event number, event).
 
-        For an item of a `map`, `since` is the event count when the map began.
+        If the call is part of a `flow.map`, `since` is the number of events that the flow had received when the map
+        began.
         """
         number = self._begin(command)
         if command.kind == "call":
@@ -382,9 +391,9 @@ class Replay:
             self._failed_call_rewind = None
 
     async def signal(self, wait: Command, codec: Codec, kind: str) -> tuple[Any, str]:
-        """Wait for the next signal that the codec accepts, and return its value and id. Raises TimeoutError.
+        """Wait for the next signal whose value `codec` can decode, and return the value and the signal's id.
 
-        `kind` is the word for it in error messages: "signal" or "request".
+        Raises TimeoutError if the wait times out. `kind` is the noun for error messages: "signal" or "request".
         """
         number, taken = self._begin(wait), False
         self._mailbox.listen(wait.name, number)

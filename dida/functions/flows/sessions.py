@@ -21,16 +21,21 @@ MAX_RECENT_FLOWS = 2000
 MAX_CACHED_BYTES = 2**27
 """The limit on the total size of the events that the cached flows have received."""
 EXTRA_FLOW_TTL_SECONDS = 600.0
-"""How long a flow stays cached once it is no longer recent. It may have moved to another worker."""
+"""Seconds until a cached flow expires, once it is no longer among the most recently used.
+
+The limit is needed because the flow may have moved to another worker.
+"""
 TRIMMED_PER_TURN = 4
 """The most flows that `trim` evicts after one turn. Closing thousands at once would delay other turns."""
 
 
 class Sessions:
-    """An LRU cache of suspended flows. The owner closes those in `evicted`, since that runs their code.
+    """An LRU cache of suspended flows.
 
-    `has_room` says whether there is memory for extra flows, `may_grow` whether there is enough for even more of them,
-    and `now` returns the time in seconds.
+    Evicted flows are put in the list `evicted`. The caller must close them, since closing a flow runs its code.
+
+    Besides the `max_flows` most recently used flows, older ones may stay while `has_room()` reports free memory. They
+    may enlarge the cache only while `may_grow()` is true. `now()` returns the time in seconds.
     """
 
     def __init__(
@@ -90,7 +95,10 @@ class Sessions:
             self.trim(TRIMMED_PER_TURN)
 
     def trim(self, most: int) -> None:
-        """Evict up to `most` of the flows beyond the recent ones, if they have expired or memory is short."""
+        """Evict up to `most` older flows, if they have expired or memory is short.
+
+        The `max_flows` most recently used flows are never evicted here.
+        """
         for _ in range(min(most, len(self._extra))):
             run, expires_at = next(iter(self._extra.items()))
             if self._now() < expires_at and self._has_room():
@@ -103,7 +111,11 @@ class Sessions:
             self._evict_oldest()
 
     def _demote(self, run: str) -> None:
-        """Move a flow from `_recent` to `_extra` if it awaits a call and there is room. Otherwise evict it."""
+        """Take a flow off the list of the most recently used.
+
+        The flow stays cached, with an expiry time, if it is waiting for a call and there is free memory. Otherwise it
+        is evicted.
+        """
         _, replay = self._kept[run]
         if replay.open_calls and self._has_room():
             del self._recent[run]
@@ -112,9 +124,10 @@ class Sessions:
             self._evict_run(run)
 
     def _evict_surplus(self) -> None:
-        """Shrink the cache to `_fitting_bytes` by evicting flows from `_extra`.
+        """Evict older flows until the cache is no larger than its peak size from when it had memory to grow.
 
-        The newest go first, since in a batch the oldest are needed soonest.
+        Only the flows in `_extra` are evicted. The newest of them go first, since a batch needs the oldest ones
+        soonest.
         """
         if self._may_grow():
             self._fitting_bytes = min(MAX_CACHED_BYTES, max(self._fitting_bytes, self._bytes))
@@ -137,8 +150,9 @@ class Sessions:
 
 
 def _size(text: str) -> int:
-    """Return the bytes that a value counts for in the cache.
+    """Return the number of bytes that the cache charges for a value.
 
-    A blob counts only in part, so that a flow with just one is not replayed for every turn.
+    A blob is charged only a fraction of its size. Otherwise a flow with one large blob would be evicted, and so
+    replayed, on every turn.
     """
     return len(text) + (min(large.size, MAX_CACHED_BYTES) // 16 if (large := value_reference(text)) else 0)

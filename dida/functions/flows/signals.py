@@ -9,7 +9,10 @@ from dida.protocols.wire.flows import Event
 
 
 class Mailbox:
-    """A flow's unread signals, identified by event number, and its waits for signals, by command number."""
+    """Holds a flow's unread signals, and its pending waits for signals.
+
+    A signal is identified by the number of its event. A wait is identified by the number of the command that began it.
+    """
 
     def __init__(self) -> None:
         self._unread: defaultdict[str, deque[tuple[int, Event]]] = defaultdict(deque)
@@ -33,7 +36,7 @@ class Mailbox:
         del self._waits[name][wait]
 
     def listener(self, name: str) -> int | None:
-        """Return the oldest wait for a name."""
+        """Return the id of the oldest pending wait for the signal `name`, or None if there is none."""
         return next(iter(self._waits.get(name, ())), None)
 
     def _match(self, name: str) -> None:
@@ -41,9 +44,9 @@ class Mailbox:
             heappush(self._matches, (self._unread[name][0][0], name))
 
     def admit_next(self) -> int | None:
-        """Choose the wait that may `take` a signal next, and return it, or None.
+        """Choose which pending wait receives a signal next. Return its id, or None if no wait has a signal.
 
-        That is the oldest wait for the oldest signal that any task awaits.
+        The oldest signal that is awaited goes first. If several waits want that signal, the oldest wait gets it.
         """
         self._admitted = None
         while self._matches and self._admitted is None:
@@ -53,7 +56,11 @@ class Mailbox:
         return self._admitted
 
     def take(self, name: str, wait: int, at_once: bool) -> tuple[int, Event] | None:
-        """Pop the oldest signal with this name, if `admit_next` chose this wait or `at_once` is set."""
+        """Remove and return the oldest unread signal called `name`, as (event number, event).
+
+        Return None if there is no such signal. Also return None if `admit_next` has not chosen this `wait`, unless
+        `at_once` is set.
+        """
         if not (self._unread.get(name) and (at_once or wait == self._admitted)):
             return None
         self._admitted, found = None, self._unread[name].popleft()

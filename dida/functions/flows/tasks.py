@@ -48,9 +48,10 @@ def lineage(task: Task | None) -> Iterator[Task]:
 
 
 def ranges(numbers: Iterable[tuple[int, bool]]) -> tuple[tuple[int, int], ...]:
-    """Compress the ascending numbers that are flagged True into half-open ranges.
+    """Compress `(number, flag)` pairs into half-open ranges that cover the flagged numbers.
 
-    Once there are `MAX_RANGES`, the last range is extended, and may cover unflagged numbers too.
+    The numbers must ascend. Once there are `MAX_RANGES` ranges, the last one is extended, and may cover unflagged
+    numbers too.
     """
     found: list[tuple[int, int]] = []
     extend = False

@@ -28,10 +28,12 @@ LIFETIME = 3600.0
 
 
 def exchange(folder: MachineFolder, token: Token | None, request: Certify, peer: str, now: datetime) -> Certified:
-    """Answer a worker's `Certify` request with its id, the cluster's settings and, if it names a host, a certificate.
+    """Answer a worker's `Certify` request with the worker's id and the cluster's settings.
 
-    `token` is the valid token that it presented, if any, and `peer` its IP address. The settings are left out if its
-    digest of them is current. Raises DidaError.
+    If the request names a host, the reply also has a certificate. The settings are left out if the request's digest
+    shows that the worker already has them.
+
+    `token` is the valid token that the worker presented, if any. `peer` is the worker's IP address. Raises DidaError.
     """
     if token is None or not token.is_for_workers:
         what = f"the token {token.name} has the role {token.role}" if token else "no valid token was shown"

@@ -26,7 +26,10 @@ ROSTER = "roster.json"
 REVOKED = "revoked"
 """The name of the file that lists the hashes of revoked keys, one on each line."""
 TOKENS = "tokens"
-"""The name of the file of access tokens. Changes that `dida token` makes on a server go into the roster."""
+"""The name of the file that lists the access tokens.
+
+When `dida token` edits this file on a server, the changes are merged into the cluster's member list (the roster).
+"""
 MAX_CLOCK_SETBACK_SECONDS = 60.0
 """Certificates are renewed if the clock is more than this many seconds behind their issue time."""
 
@@ -48,7 +51,7 @@ class Machine(Struct, frozen=True):
     """The flags of `dida join` that every later `dida up` uses."""
     removed: bool = False
     valid_from: float = 0.0
-    """The "not before" time in the machine's certificates, or 0 if an earlier release has stored them."""
+    """The "not before" time of the machine's certificates. It is 0 if an earlier release stored the certificates."""
 
     def is_due(self, now: float) -> bool:
         """Return True if the certificates need renewal: half their lifetime is over, or they date from the future."""
@@ -61,7 +64,7 @@ class Machine(Struct, frozen=True):
 
     @property
     def own_id(self) -> str:
-        """The id of the certificate that stands for the machine itself."""
+        """The id of the certificate that identifies the machine itself."""
         return f"{self.name}-pcs" if self.role in WITH_NODES else self.name
 
     @property
@@ -183,7 +186,10 @@ class MachineFolder:
 
 
 def _with_dates(machine: Machine, pem: str) -> Machine:
-    """Return a machine with its validity times corrected from a certificate, whose issuer's clock may differ."""
+    """Return a copy of `machine` whose validity times agree with the certificate `pem`.
+
+    The times may need correcting because the issuer's clock can differ from this machine's.
+    """
     from cryptography import x509
 
     certificate = x509.load_pem_x509_certificate(pem.encode())

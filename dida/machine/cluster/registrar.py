@@ -172,7 +172,10 @@ class Registrar:
         )
 
     def renew(self, request: Renew, now: datetime) -> Enrolment:
-        """Return new certificates for a member that proves it holds one from this authority, even an expired one."""
+        """Return new certificates for a member of the cluster.
+
+        The member must prove that it holds a certificate from this authority. That certificate may have expired.
+        """
         try:
             old = x509.load_pem_x509_certificate(request.certificate.encode())
             old.verify_directly_issued_by(self._authority)
@@ -200,7 +203,7 @@ class Registrar:
                 self._folder.update_roster(lambda known: known.merged(news))
 
     def remove(self, name: str) -> list[Member]:
-        """Revoke all keys of that name, and return their members."""
+        """Revoke every key of the machine called `name`, and return the member entries of those keys."""
         keys = {key: it for key, it in self._folder.roster().members.items() if it.name == name}
         self._folder.update_roster(lambda roster: roster.merged(Roster(removed=dict.fromkeys(keys, True))))
         return list(keys.values())

@@ -35,7 +35,7 @@ class Standing(Enum):
     ALONE = auto()
     """The machine is in no cluster."""
     EMPTY = auto()
-    """The machine is a listed server whose volume has never been in a cluster."""
+    """The machine is named in DIDA_SERVERS, but its data volume has never been part of a cluster."""
     JOINING = auto()
     """A join was interrupted, so the cluster may or may not have admitted the machine."""
     MEMBER = auto()
@@ -44,9 +44,9 @@ class Standing(Enum):
     REMOVED = auto()
     """The cluster has revoked the machine's key, or has dropped the machine from its list of servers."""
     SUPERSEDED = auto()
-    """The machine is a server that has heard of a newer generation."""
+    """The machine is a server, and has learned that the cluster was since recovered on another server."""
     BEHIND = auto()
-    """The machine is a worker machine that has yet to restart its nodes for a newer generation."""
+    """The machine runs workers, and has not yet restarted them since the cluster's disaster recovery."""
     RECOVERING = auto()
     """A recovery was interrupted while it was moving directories."""
 
@@ -75,16 +75,19 @@ class Facts:
     servers: tuple[str, ...] = ()
     is_revoked: bool = False
     recovered_on: str | None = None
-    """The server that has begun a newer generation than the machine's own, if there is one."""
+    """The server that performed a disaster recovery that this machine has not caught up with, or None."""
     is_recovering: bool = False
     join_marker: str = ""
-    """The path of the file that marks an unfinished join, if it exists."""
+    """The path of the marker file of an unfinished join. It is empty if there is no such file."""
     leave_marker: str = ""
-    """The path of the file that `dida leave` writes, if it exists."""
+    """The path of the marker file that `dida leave` writes. It is empty if there is no such file."""
     has_own_system: bool = False
-    """True if the project has records from outside the cluster, or the user asks for a temporary system."""
+    """True if the machine has a standalone system to run, apart from any cluster.
+
+    That is so if the project has records from outside the cluster, or if the user asks for a temporary system.
+    """
     listed: tuple[str, ...] = ()
-    """The names in DIDA_SERVERS. Only `dida server` sets this fact and the next two."""
+    """The server names in DIDA_SERVERS. Only `dida server` sets this field, `founding` and `has_records`."""
     founding: str = ""
     has_records: bool = False
     has_cluster_data: bool = False
@@ -146,7 +149,10 @@ def require(facts: Facts, action: Action) -> Standing:
 
 
 def require_local_variables(variables: Mapping[str, str], nodes: Collection[str], place: str = "") -> None:
-    """Raise UserError if environment variables would keep clients from the local system with these nodes."""
+    """Raise UserError if an environment variable would stop clients from using `dida up --local`.
+
+    DIDA_URL may point only to the given local `nodes`, and no credentials may be set.
+    """
     require_local_urls(f"DIDA_URL{place}", [variables.get("DIDA_URL", "")], nodes, "unset it")
     for name in _CREDENTIALS:
         if variables.get(name):
@@ -178,14 +184,17 @@ def _is_local_node(url: str, ports: Collection[int]) -> bool:
 
 
 def instead_of_survivor(standing: Standing) -> str:
-    """Return the advice for a machine that cannot recover from its own files."""
+    """Return advice for the user when `dida recover` cannot use this machine's own files."""
     if standing is Standing.RECOVERING:
         return "rename back what the interrupted recovery has set aside as *.old-N, in .dida and with the data"
     return "give the place of a backup, as in dida recover DEST"
 
 
 def _refusal(facts: Facts, standing: Standing, action: Action) -> DidaError:
-    """Return the error for a refused action. The systemd unit does not restart `dida up` after Forbidden."""
+    """Return the error that explains why an action is not allowed.
+
+    The error's class matters: systemd does not restart `dida up` after a Forbidden error.
+    """
     if action is Action.RECOVER_FROM_SURVIVOR:
         return UserError(f"this directory is not a server of a cluster: {instead_of_survivor(standing)}")
     if standing is Standing.RECOVERING:
@@ -229,7 +238,11 @@ class Report(Struct, frozen=True):
     """A random id of the process."""
     listed: tuple[str, ...]
     volume: Literal["empty", "member", "used"]
-    """The state of the server's volume. `used` is neither empty nor able to admit others, as during a join."""
+    """The state of the server's data volume.
+
+    `member` means that the server can admit others to its cluster. `used` means that it cannot, although the volume is
+    not empty, as during a join.
+    """
     founding: str = ""
     generation: tuple[int, str] = (0, "")
     invitation: str = ""
@@ -247,7 +260,10 @@ class Start:
 
 @frozen
 class Found:
-    """The decision to found a cluster, unless the blob store or the backups show that there has been one."""
+    """The decision to create a new cluster.
+
+    It is not carried out if the blob store or the backups show that a cluster has existed before.
+    """
 
 
 @frozen
@@ -259,7 +275,10 @@ class Join:
 
 @frozen
 class Wait:
-    """The decision to wait and ask the other servers again. `reason` is worded to follow "waiting"."""
+    """The decision to wait, and then poll the other servers again.
+
+    `reason` completes a message that begins with "waiting", as in "for db2".
+    """
 
     reason: str
 
@@ -273,10 +292,12 @@ def report_of(facts: Facts, incarnation: str) -> Report:
 
 
 def next_step(facts: Facts, survey: Survey, previous: Survey, is_invited: bool = False) -> Start | Found | Join | Wait:
-    """Decide whether `dida server` starts, founds a cluster, joins one or waits, given the other servers' reports.
+    """Decide what `dida server` does next: start its nodes, create a cluster, join one, or wait.
 
-    `previous` is the survey that the same process finished before it began this one. `is_invited` is True if an admin
-    has given the server an invitation. Raises DidaError if only an admin can help.
+    `survey` has the other servers' reports from the latest round of polling. `previous` has those from this process's
+    round before. `is_invited` is True if an admin has given the server an invitation.
+
+    Raises DidaError if only an admin can help.
     """
     standing = standing_of(facts)
     if facts.role not in (None, "server"):
@@ -310,7 +331,10 @@ def next_step(facts: Facts, survey: Survey, previous: Survey, is_invited: bool =
 
 
 def is_conclusive(facts: Facts, survey: Survey) -> bool:
-    """Return True if this server may start although some others have not answered yet, whatever they answer."""
+    """Return True if enough servers have answered for this cluster member to start its nodes.
+
+    The answers that are still missing from `survey` then cannot change the decision.
+    """
     if standing_of(facts) is not Standing.MEMBER:
         return False
     missing = [name for name in facts.listed if name != facts.name and name not in survey]
@@ -330,9 +354,10 @@ def _obstacle(name: str, report: Report | str | None, listed: tuple[str, ...]) -
 
 
 def _start_step(facts: Facts, members: list[Report]) -> Start | Wait:
-    """Decide that a member starts, or that it waits because most listed servers belong to another cluster.
+    """Decide whether a server that is already a cluster member may start its nodes.
 
-    That cluster was founded with the same certificate authority, so it would wrongly accept this server's scheduler.
+    It must wait if most servers in DIDA_SERVERS belong to a different cluster. That cluster has the same certificate
+    authority, so it would wrongly accept this server's scheduler.
     """
     others = [each.name for each in members if each.founding not in ("", facts.founding)]
     if facts.founding and 2 * len(others) > len(facts.listed):
@@ -359,7 +384,10 @@ def _removed_error(name: str) -> Forbidden:
 
 
 def was_removed(name: str, servers: ServerList, roster: Roster, generation: Generation) -> bool:
-    """Return True if a server was taken out on purpose. Those that only a recovery has dropped may return."""
+    """Return True if a server was deliberately removed from the cluster.
+
+    Return False for a server that was dropped only by a disaster recovery, since such a server may rejoin.
+    """
     if name not in servers.former:
         return False
     keys = [(it.joined, key) for key, it in roster.members.items() if (it.name, it.role) == (name, "server")]
@@ -371,9 +399,10 @@ def was_removed(name: str, servers: ServerList, roster: Roster, generation: Gene
 
 
 def awaited_for_majority(servers: ServerList, serving: Collection[str]) -> list[str]:
-    """Return the servers that a new cluster still awaits, or none once a majority is up.
+    """Return the servers that a newly created cluster is still waiting for.
 
-    `serving` has the ids of the storage nodes that serve together.
+    The list is empty once a majority is up, or once the list of servers has changed. `serving` has the ids of the
+    storage nodes that are serving together.
     """
     missing = [name for name in servers.names if f"s{servers.number_of(name)}" not in serving]
     return missing if servers.version == FOUNDING and 2 * len(missing) >= len(servers.names) else []

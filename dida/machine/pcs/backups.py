@@ -42,7 +42,10 @@ _log = Logger("dida.pcs.backups")
 
 
 class ScheduleState(Struct, frozen=True):
-    """The state of scheduled backups, which `dida up` records. The PCS evaluates it, so a hung backup is noticed."""
+    """The state of scheduled backups, which `dida up` writes to a file.
+
+    The PCS, a separate process, checks that file. A backup that hangs is therefore still noticed.
+    """
 
     to: str
     since: float
@@ -56,7 +59,10 @@ class ScheduleState(Struct, frozen=True):
     seen: tuple[str, ...] = ()
     """The names of the newest backups that the destination has had."""
     vanished_at: float | None = None
-    """When the backups in `seen` were found missing. It is reset once they are back, or a manual backup is made."""
+    """The Unix time at which the backups in `seen` were found missing, or None.
+
+    It is reset to None when any of them reappears, or when a manual backup is made.
+    """
     pruning_problem: str = ""
     """Why this machine could not delete old backups."""
     defects: tuple[str, ...] = ()
@@ -76,7 +82,7 @@ def schedule_state(folder: Path) -> ScheduleState | None:
 
 
 def system_name(folder: Path) -> str:
-    """Return the name by which the project with that `.dida` is known in backups."""
+    """Return the name that identifies a system in its backups. `folder` is the project's `.dida`."""
     authority = _text(StateFolder(folder).membership / "ca.pem")
     if recovered := generation_of(folder).system:
         return recovered
@@ -86,10 +92,12 @@ def system_name(folder: Path) -> str:
 
 
 def store_system_name(folder: Path, data: str | None) -> None:
-    """Store the name that identifies a one-machine system in backups.
+    """Store the name that identifies a one-machine system in its backups.
 
-    A system that has run before keeps its name, but a copy of its directory gets a new one. The name is also stored
-    beside the records, once there are any, since a container may retain nothing else.
+    A system that has run before keeps its name. A copy of its directory gets a new name.
+
+    Once the system has records, the name is also stored in the data directory, because a container may lose everything
+    else.
     """
     files = StateFolder(folder)
     here = folder.resolve()
@@ -110,13 +118,16 @@ def store_system_name(folder: Path, data: str | None) -> None:
 
 
 def _read_id(file: Path) -> tuple[str, Path]:
-    """Read a system's stored name, which is empty if there is none, and the `.dida` path that it was stored for."""
+    """Read a system-id file, and return the system's name and the `.dida` path that the name belongs to.
+
+    The name is empty if none is stored.
+    """
     name, _, home = _text(file).strip().partition(" ")
     return name, Path(os.fsdecode(unquote_to_bytes(home)))
 
 
 def _derived_name(folder: Path) -> str:
-    """Return the name that release 0.4 gives a one-machine system."""
+    """Return a hash of the host name and `folder`, which is how release 0.4 names a one-machine system."""
     return _short_hash(ascii((socket.gethostname(), str(folder.resolve()))))
 
 
@@ -144,7 +155,10 @@ class BackupPort:
         """For each key, the name of its machine, and the times of its first and last contact."""
 
     def setup(self, secrets: bool) -> Ok:
-        """Answer `backup-setup` with the system's configuration or, with `secrets`, its authority's key and tokens."""
+        """Answer a `backup-setup` request with the system's configuration.
+
+        With `secrets`, answer with the certificate authority's private key and the access tokens instead.
+        """
         machine = self._membership.read()
         if machine is not None and machine.role != "server":
             raise BadRequest("this machine is not a server: ask a server")
@@ -179,7 +193,10 @@ class BackupPort:
         return Ok((), {"highest": highest, "behind": self._generations.is_behind()})
 
     def on_visit(self, visit: Visit | None) -> None:
-        """Record a contact from a machine with a certificate, to detect those that must rejoin after a recovery."""
+        """Record that a machine has connected with a certificate.
+
+        The status uses these contacts to name the machines that must rejoin the cluster after a recovery.
+        """
         if visit is None or visit.identity is None or visit.identity.kind in ("storage", "scheduler", "worker", "http"):
             return
         now = monotonic()

@@ -37,7 +37,10 @@ If no reply comes within a grace period after that, the PCS counts as silent.
 RETRY_INTERVAL = 0.5
 """Pause before the next request to a PCS that did not answer, in seconds."""
 OWN_TIME = 60.0
-"""How long one `own` request stays open, in seconds. It is the lease that keeps an owner's nodes running."""
+"""The length of the lease that keeps a client's nodes running, in seconds.
+
+The lease is an `own` request, which the PCS holds open for this long.
+"""
 OWN_INTERVAL = 20.0
 """Seconds between two renewals of an owner's lease (`own`). It is below `OWN_TIME`, so that leases overlap."""
 
@@ -56,7 +59,10 @@ class NodeTable:
 
 
 def stop_error(entry: NodeEntry, lines: list[str]) -> str:
-    """Describe how a stopped node failed, with the last error in its `lines`; empty if it exited cleanly."""
+    """Return an error message for a node that did not exit cleanly, or else an empty string.
+
+    The message quotes the last error in `lines`, the node's output.
+    """
     if not _FAILED_EXIT.match(entry.ended):
         return ""
     errors = _LOGGED_ERROR.findall("\n".join(lines))
@@ -65,10 +71,10 @@ def stop_error(entry: NodeEntry, lines: list[str]) -> str:
 
 
 def joint_activity(status: Mapping[str, Any], ids: Iterable[str], cpu_seconds: dict[str, float]) -> Activity:
-    """Return the combined CPU activity of nodes that start together, and may wait for each other.
+    """Return the combined CPU activity of nodes that start together and may wait for each other.
 
-    The PCS's `status` lists only nodes that are slow to start. So `cpu_seconds` is updated to remember each node's CPU
-    time, which still counts once that node is ready.
+    A node's CPU time should still count after the node is ready. But the PCS's `status` lists only nodes that are slow
+    to start. So this function remembers each node's latest CPU time in `cpu_seconds`.
     """
     reported = status.get("activity", {})
     found = {id: Activity(*reported[id]) for id in ids if id in reported}
@@ -90,13 +96,13 @@ class PcsListener(Protocol):
 
 
 class Pcs:
-    """The client of one PCS. Each call raises the DidaError that the PCS replied."""
+    """The client of one PCS. If the PCS replies with an error, the call raises it as a DidaError."""
 
     def __init__(self, reactor: Any, address: Address, owner: str = "") -> None:
         self.reactor = reactor
         self.address = address
         self.owner = owner
-        """The owner name whose nodes this client keeps running while it watches the table."""
+        """The name under which this client leases nodes. They keep running while the client watches the table."""
         self.answers = True
         self.replication_factor: int | None = None
         """The replication factor that the PCS gives to storage nodes: 0 for none, and None if it has not said."""
@@ -176,7 +182,10 @@ class Pcs:
             owned.addErrback(self._not_owned)
 
     def _not_owned(self, failure: Failure) -> None:
-        """Handle a failed `own` request by making the next one due at once. The watch loop reports the outage."""
+        """Handle a failed lease renewal (`own`) by making the next renewal due at once.
+
+        The failure is not reported here, because the watch loop reports the outage.
+        """
         failure.trap(DidaError, CancelledError)
         self._next_own = 0.0
 

@@ -48,7 +48,7 @@ class ClusterPort:
         self._folder = MachineFolder(folder)
         self._registrar = Registrar(self._folder) if self._machine.role == "server" else None
         self._failures: OrderedDict[str, float] = OrderedDict()
-        """By address, the time at which all its failures will be forgiven."""
+        """For each client address, the time at which its failed attempts to join or renew will all have expired."""
         self._present: dict[str, float] = {}
 
     @property
@@ -92,7 +92,11 @@ class ClusterPort:
         return status
 
     def other_nodes(self) -> list[tuple[str, str, Address]]:
-        """Return the role, id and address of the other servers' nodes, and of the present worker machines' PCSs."""
+        """Return the (role, id, address) of the nodes on the cluster's other machines.
+
+        For a server, its nodes are listed. For a worker machine, only its PCS is listed, and only if the machine has
+        been in contact within `PRESENCE_SECONDS`.
+        """
         machine, active, now = self._machine, self._folder.roster().active(), self._reactor.seconds()
         self._present = {
             key: time for key, time in self._present.items() if key in active and now < time + PRESENCE_SECONDS
@@ -159,9 +163,11 @@ class ClusterPort:
             raise advised(Unavailable, f"{self._machine.name} cannot reach {where}", advice, waiting_for=awaited)
 
     async def _change(self, add: str = "", remove: str = "") -> None:
-        """Add or remove a server, provided that all other machines run a release that supports such changes.
+        """Add a server to the cluster, or remove one.
 
-        An outdated machine that is off does not block removing another that is off, or neither could ever be removed.
+        Raises BadRequest if another machine runs a release that is too old for such changes. There is one exception:
+        when the server to remove is down, outdated machines that are also down are ignored. Otherwise two such machines
+        would block each other's removal.
         """
         roster = self._folder.roster()
         names = {it.name for key, it in roster.active().items() if it.role in WITH_NODES and key not in roster.upgraded}
@@ -197,10 +203,13 @@ class ClusterPort:
         return ok(running=True)
 
     def roster(self, digest: str, visit: Visit | None, servers: ServerList | None = None) -> Ok:
-        """Answer `roster` with the member list and the servers, unless the asker's `digest` is current.
+        """Answer a `roster` request with the cluster's member list and its list of servers.
 
-        If another server asks with a newer list of `servers` from the same generation, adopt it. A server thus catches
-        up even if all its peers were replaced while it was off.
+        Both lists are left out if `digest` shows that the client already has them.
+
+        If the client is another server, `servers` is its own list. This machine adopts that list if it is newer and no
+        disaster recovery lies between the two. A server thus catches up even if all its peers were replaced while it
+        was down.
         """
         roster = self._folder.roster()
         if visit is not None and visit.key:

@@ -9,8 +9,8 @@ from typing import Any
 class DataLoss:
     """Detects and reports storage groups that have lost their records.
 
-    A loss shows as a new lineage id, which a group gets only when it starts empty. A group without disks does so after
-    all its nodes have died.
+    A group gets a new id for its history, the lineage id, only when it starts empty. A changed id therefore shows a
+    loss. This happens to a group without disks after all its nodes have died.
     """
 
     def __init__(self) -> None:

@@ -19,7 +19,7 @@ STATUS_POLL_INTERVAL = 0.5
 REPORT_TIME = 5.0
 """Seconds for the outcomes of the last durable steps to reach the scheduler."""
 LAST_SECOND = 1
-"""A stopping worker is about to interrupt its steps once it reports at most this many seconds left."""
+"""The remaining drain time, in seconds, at which the user is told that steps are about to be interrupted."""
 RAISE_DRAIN = "to allow more time, raise drain under [worker] in dida.toml"
 ONLY_DURABLE = "only durable runs are awaited, and dida down --wait lets all runs finish"
 DEADLOCKED = "a step is waiting for work that no worker can do during this stop; dida down --wait lets runs finish"
@@ -37,7 +37,7 @@ class DrainWatch:
     is_waiting: bool = False
     """True if the worker's last status showed steps for which the stop waits."""
     must_hurry: bool = False
-    """True once the worker is held up only by work for which the stop does not wait."""
+    """True once the worker should be told to hurry, because none of its remaining work needs to be awaited."""
     waiting_for: list[str] = Factory(list)
     """The steps for which the stop waits, as of the worker's last status."""
     _report_time: float = REPORT_TIME

@@ -30,7 +30,10 @@ class GatewayLink:
         self._address = address
 
     def ask(self, request: Request, seconds: float) -> Deferred[Reply]:
-        """Return the status of the gateway; DidaError if it does not reply in time, or for any other request."""
+        """Send a `Status` request to the gateway, and return the reply.
+
+        Fails with DidaError if the gateway does not reply within `seconds`, or if the request is of any other kind.
+        """
         return Deferred.fromCoroutine(self._ask(request)).addTimeout(seconds, self._reactor, self._too_late)
 
     def _too_late(self, result: object, seconds: float) -> Any:

@@ -30,7 +30,10 @@ def command_line(*words: str, output: str | None = None) -> list[str]:
 
 
 def runs_users_code(words: Sequence[str]) -> bool:
-    """Return True if a command line may start a worker that executes an operators folder in its own process."""
+    """Return True if a node with this command line may run users' code in its own process.
+
+    That is a worker without `--app`, which may load a folder of operators.
+    """
     return "dida-worker" in words and not any(word.startswith("--app=") for word in words)
 
 

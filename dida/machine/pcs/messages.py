@@ -67,7 +67,7 @@ class NodeEntry:
     restarting: bool = False
     """Whether it has ended and will be restarted."""
     drain: float = 0.0
-    """Its `--drain` in seconds, if the PCS is new enough to say so."""
+    """Seconds that the node gets to finish its work when it stops (`--drain`). An older PCS leaves this at 0."""
 
 
 @frozen
@@ -91,17 +91,24 @@ class Start(Request, frozen=True):
     url: Url
     gossip_delay: Milliseconds = 0
     replica: Replica = 0
-    """A storage node's replica number. With 0, it gets its number in `storage`, or else the next one."""
+    """The replica number of the storage node to start.
+
+    If this is 0, the number is taken from the node's own entry in `storage`. Without such an entry, the node gets the
+    highest number there plus one.
+    """
     storage: Members = []
-    """The storage nodes, each as `R=ID@URL`. A new worker ignores them."""
+    """The system's storage nodes, each as `REPLICA=ID@URL`. They are ignored when a worker is started."""
     worker: Members = []
-    """The workers, each as `ID=URL`. Only a new scheduler uses them."""
+    """The system's workers, each as `ID=URL`. They are used only when a scheduler is started."""
     owner: Owner = ""
     """The node's owner, if any. The node is stopped if that owner's keep-alives (`own`) cease for a while."""
     fresh: bool = False
     """True to start with an empty data folder. An existing one is renamed."""
     options: Members | None = None
-    """Extra command-line options, in place of --node-option. They also apply to later nodes of the same role."""
+    """Extra command-line options for the node, which replace those from the PCS's `--node-option`.
+
+    They also apply to later nodes of the same role, unless `only_this` is set.
+    """
     only_this: bool = False
     """True if `options` apply only to this node, and not to later ones."""
     permission: ClassVar[Permission] = Permission.ADMIN
@@ -132,15 +139,19 @@ class Stop(Request, frozen=True):
     about: ClassVar[str] = "stop that node gracefully (SIGTERM); without ID: all nodes started here; {within: seconds}"
     id: Name | None = None
     within: Seconds | None = None
-    """Seconds until a second signal stops the node at once. With None, its `--drain` applies."""
+    """Seconds that the node gets to stop gracefully, before a second SIGTERM makes it exit at once.
+
+    If this is None, the node's own `--drain` time applies.
+    """
     forget: bool = False
     """True if the node is no longer needed, so that it is not reported as dead."""
     back_within: Seconds | None = None
-    """For a worker's restart, how long the status may show it as restarting after its exit, in seconds."""
+    """Seconds after a worker's exit for which the status may show it as restarting. Set for a planned restart."""
     replaced_within: Seconds | None = None
-    """For a storage node's or scheduler's restart, how long the status may show it as restarting, in seconds.
+    """Seconds after a storage node's or scheduler's exit for which the status may show it as restarting.
 
-    The time counts from its exit. An earlier release would take any node with `back_within` for a worker.
+    It is set for a planned restart. `back_within` cannot serve here, because earlier releases assume that a node with
+    that field is a worker.
     """
     deadline: Seconds = STOP_DEADLINE
     permission: ClassVar[Permission] = Permission.ADMIN
@@ -219,7 +230,7 @@ class Tell(Request, frozen=True):
 
 
 OF_PROJECT = (BackupSetup, ExchangeGeneration)
-"""The verbs that need the project of `dida up`."""
+"""The request types that a PCS can answer only if `dida up` runs it for a project."""
 PCS = vocabulary(
     *NODE,
     Start,
@@ -238,4 +249,4 @@ PCS = vocabulary(
     *TOKEN_VERBS,
     *OF_PROJECT,
 )
-"""The verbs of a PCS; `crash` takes a node's id here."""
+"""All request types that a PCS accepts. Unlike on other nodes, `crash` may name the node to kill."""

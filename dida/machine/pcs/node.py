@@ -79,7 +79,10 @@ RELAYED = vocabulary(
     *(Ping, Status, System, Slow, WorkerDebug, ListRecords, Read, Home, Versions, ListOperators, ListRuns, ListWorkers),
     TryImport,
 )
-"""The verbs that `tell` may forward to a node: queries, the debug and gossip-delay switches, and a trial import."""
+"""The request types that `tell` may forward to a node.
+
+They are the queries, the requests that set debugging and the gossip delay, and the request to try an import.
+"""
 
 
 class PcsNode(NodeCommands):

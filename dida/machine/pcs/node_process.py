@@ -30,19 +30,23 @@ PROBE_INTERVAL = 0.03
 SLOW_START = 5.0
 """Seconds after which a start or a stop counts as slow."""
 SLOW_PROBE_INTERVAL = 0.25
-"""Seconds between two probes of a slow node. It is long, so that answering them does not look like progress."""
+"""Seconds between two readiness probes of a node that is slow to start.
+
+The interval is long, so that the CPU time spent on answering probes is not mistaken for progress.
+"""
 FIRST_OUTPUT_TIMEOUT = 1.0
 """Time after which a starting node is probed though it has printed nothing, in seconds."""
 PROBE_TIMEOUT = 2.0
 """Time-out for one probe, in seconds."""
 REFRESH_INTERVAL = 2.0
-"""Seconds between two polls of a gateway's status, which has its problems."""
+"""Seconds between two polls of a gateway's status, in which the gateway reports its problems."""
 STABLE_UPTIME_SECONDS = 60.0
 """The uptime after which a node's count of consecutive failures starts again, in seconds."""
 IDLE_POLLS_BEFORE_FORCING = 4
-"""How many polls in a row must show no unrepeatable steps before a stopping worker is forced to exit.
+"""How many polls in a row must find a stopping worker safe to interrupt before it is forced to exit.
 
-That gives it time to report the last such step.
+It is safe once it runs no step that cannot be repeated. The extra polls give it time to report the last such step's
+result.
 """
 GRACEFUL_EXITS = ("exit status 0", "signal SIGTERM", "signal SIGINT")
 """The exit statuses and signals that count as a graceful shutdown, and not as a failure."""
@@ -67,9 +71,10 @@ class NodeListener(Protocol):
 
 
 class NodeProcess:
-    """One node's process, and its row in the PCS's table. `words` is its command line, and `drain` its `--drain`.
+    """Supervises one node's process, and maintains the node's row in the PCS's table.
 
-    A node that is shutting down is killed `grace` seconds after its `--drain`, unless it is making progress.
+    `words` is the node's command line. `drain` is the number of seconds that the node gets to finish its work when it
+    stops. After `grace` more seconds it is killed, unless it is making progress.
     """
 
     def __init__(
@@ -111,7 +116,7 @@ class NodeProcess:
 
     @property
     def is_slow(self) -> bool:
-        """Whether it has been starting or stopping for a while."""
+        """True if the node has been starting or stopping for at least `SLOW_START` seconds."""
         began = self.since if self.entry.state == "starting" else self._asked_at
         return self.alive and began is not None and self.reactor.seconds() - began >= SLOW_START
 
@@ -190,10 +195,10 @@ class NodeProcess:
                 self.status = (await self.link.ask(Status(), PROBE_TIMEOUT)).object
 
     async def _until_listening(self) -> None:
-        """Wait until the node's port accepts connections. Probing begins at its first output, or after
-        `FIRST_OUTPUT_TIMEOUT`.
+        """Wait until the node's port accepts connections.
 
-        These steady probes are cheaper than the link's own attempts to connect.
+        Probing begins when the node first prints something, or after `FIRST_OUTPUT_TIMEOUT`. These probes are cheaper
+        than letting `self.link` try to connect.
         """
         if not self._first_output.called:
             self._first_output.addTimeout(FIRST_OUTPUT_TIMEOUT, self.reactor, lambda result, seconds: None)
@@ -223,10 +228,12 @@ class NodeProcess:
         return gone
 
     def end(self, within: float | None = None) -> Deferred[None]:
-        """Stop the process gracefully. The Deferred fires when it has exited.
+        """Stop the process gracefully, with SIGTERM. The Deferred fires when it has exited.
 
-        After `within` seconds, a second signal stops it at once. After its `--drain`, it is killed if it makes no
-        progress. Both are postponed while a worker has steps that cannot run again.
+        If `within` is given, a second SIGTERM after that many seconds makes the node exit at once. Once the node's
+        `--drain` time is over, it is killed if it makes no progress.
+
+        Neither happens while a worker is running steps that cannot be repeated.
         """
         if not self.alive:
             return succeed(None)
@@ -241,7 +248,7 @@ class NodeProcess:
         return gone
 
     def force(self) -> None:
-        """Send the second signal, which ends a stopping node whatever steps it has."""
+        """Send a stopping node a second SIGTERM, so that it exits even if steps are still running."""
         self._signal("TERM")
 
     def _until(self, gone: Deferred[None], work: Coroutine[Any, Any, None]) -> None:
@@ -262,7 +269,10 @@ class NodeProcess:
         self._signal("KILL")
 
     async def _await_drain(self) -> None:
-        """Wait for the node's `--drain` time. Start over whenever a worker reports that its steps have longer left."""
+        """Wait for the time that the node gets to finish its work (`--drain`).
+
+        The wait starts over whenever a worker reports that its steps have more than that time left.
+        """
         ends = self.reactor.seconds() + self.drain
         while (left := ends - self.reactor.seconds()) > 0:
             await deferLater(self.reactor, min(left, 1.0))
@@ -312,7 +322,7 @@ class NodeProcess:
         return gone
 
     def give_up(self) -> bool:
-        """Cancel its restart; return False if none was planned."""
+        """Cancel the node's pending restart. Return False if there was none."""
         if self.again is None:
             return False
         self.again.cancel()
