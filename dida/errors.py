@@ -88,7 +88,10 @@ class DidaError(Error):
     """
 
     from_code = False
-    """True if the error was created from a code, as a node's error reply is, and not by a broken connection."""
+    """True if the error was built from an error code, as happens for a node's error reply.
+
+    It is False if a subclass was raised directly, for example because a connection broke.
+    """
 
     def __init__(self, code: str, *words: str, object: Mapping[str, Any] | None = None) -> None:
         super().__init__(code, *words)
@@ -205,7 +208,7 @@ class LostUpdate(_Coded, code=LOST_UPDATE):
 
 
 class SessionExpired(_Coded, code=SESSION_EXPIRED):
-    """The storage has forgotten the ids of this client session's updates, by which it detects duplicates."""
+    """The client's session has expired, so the storage can no longer detect duplicates of its updates."""
 
 
 class TimedOut(_Coded, code=TIMED_OUT):

@@ -25,9 +25,9 @@ class Adapter(NamedTuple):
     has_commit_hooks: bool = False
     """True if the framework itself can postpone a task until Django commits."""
     entry_submodule: str = ""
-    """The submodule in which the framework also looks for the application if the setting names a package.
+    """The submodule, such as `celery`, in which the framework looks for the application if given a package.
 
-    It is set only if the framework's own worker imports the configured module before anything else.
+    It is empty unless the framework's own worker imports the configured module before anything else.
     """
 
     def is_task(self, value: object) -> bool:
@@ -59,7 +59,10 @@ RESERVED_PREFIXES = ("dida.", "celery.")
 """The name prefixes of built-in tasks."""
 
 PERIODIC_SENDER = "dida.celery.beat."
-"""The name prefix of the operators that send periodic Celery tasks. Any worker runs them, even a reserved one."""
+"""The name prefix of the operators that send periodic Celery tasks.
+
+Any worker runs these operators, even a worker that is reserved for certain queues.
+"""
 
 RELAY_MODULE = "dida.sql.relay_process"
 """The main module of the process that relays an application's SQL outboxes."""

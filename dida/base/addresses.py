@@ -78,9 +78,9 @@ class ProxiedAddress(Address, frozen=True):
 
 
 def split_urls(texts: Iterable[str], bare_names: bool = False) -> list[str]:
-    """Split comma-separated lists of URLs, and add `SERVER_PORT` to the host names that have no port.
+    """Split comma-separated lists of URLs, and add the default port (`SERVER_PORT`) where it is missing.
 
-    A name that is not in a list gets the port only with `bare_names`, since outside a cluster a missing port is a
+    A single name, with no comma, gets the port only if `bare_names` is true. Outside a cluster, a missing port is a
     mistake.
     """
     urls = []

@@ -21,7 +21,11 @@ MAX_KEYS, MAX_TOTAL_KEY_LENGTH = 64, 4000
 
 
 def is_conflict(awaited: Mapping[str, Version | None]) -> bool:
-    """Return True if a step awaits these records because of a conflict, as opposed to awaiting a change."""
+    """Return True if a step is waiting because its transaction conflicted with another one.
+
+    `awaited` holds the keys and versions of the records that the step waits for. False means an ordinary wait for a
+    record to change.
+    """
     return OUTDATED in awaited.values()
 
 

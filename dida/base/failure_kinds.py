@@ -7,7 +7,10 @@ from enum import StrEnum
 
 
 class FailureKind(StrEnum):
-    """The kind of a failure without an exception. Other failures use their exception's name or DidaError code."""
+    """Labels for failures that have no exception, such as a lost worker.
+
+    Other failures are labelled with their exception's name or their DidaError code.
+    """
 
     IMPORT = "import failure"
     INVALID_OUTPUT = "invalid output"

@@ -76,10 +76,12 @@ def _names_descriptor(path: str) -> bool:
 
 
 def prepare_private(path: str | os.PathLike[str]) -> None:
-    """Create an empty private file for a library that takes no mode. If that fails, the library will report why.
+    """Create an empty, owner-only file before a library such as SQLite creates it with default permissions.
 
-    An existing file is not opened, since closing it would release the locks that SQLite holds on it in this process.
-    SQLite gives its journals the mode of their database.
+    Errors are ignored, since the library will report them. SQLite gives its journals the same permissions as the
+    database.
+
+    An existing file is not opened, because closing it would release this process's SQLite locks on it.
     """
     with suppress(OSError):
         os.close(private(os.path.realpath(path), os.O_WRONLY | os.O_CREAT | os.O_EXCL))

@@ -19,4 +19,7 @@ def _same(value: T) -> T:
 
 
 interned = cast("Callable[[T], T]", lru_cache(MAX_INTERNED)(_same))
-"""Returns a recently seen object equal to the argument, or else the argument. For strings and tuples of them."""
+"""A function like `sys.intern`, for strings and tuples of strings.
+
+It returns a recently seen object that equals its argument, or else the argument itself.
+"""

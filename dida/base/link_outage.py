@@ -33,24 +33,27 @@ MAX_WITNESSES = 3
 DELAY_WINDOW = 10.0
 """How long a link is still reported as delaying work after the last delay, in seconds."""
 STALE_OUTAGE_SECONDS = 30.0
-"""How long an address that no node can reach is still probed after the last failed request to it, in seconds."""
+"""How many seconds to keep probing an address that no node can reach, counted from the last failed request."""
 
 
 class LinkOutage(Struct):
     """The results of probing one address that has stopped answering. Its first answer ends the outage."""
 
     failed_at: float
-    """When a request other than a round's ping last failed."""
+    """The time of the last failed request to the address, not counting the pings that probe it."""
     delayed_at: float = -inf
     is_broken: bool = False
     witness: str = ""
     """The node that has reached the address in the last round, if any."""
     rounds: int = 0
     streak: int = 0
-    """The number of consecutive rounds with the same result: a witness reached the address, or none did."""
+    """How many rounds of probes in a row have agreed on whether another node can reach the address."""
 
     def choose_witnesses(self, candidates: Sequence[str]) -> list[str]:
-        """Return the nodes to ask in the next round: the last successful witness, or else candidates in rotation."""
+        """Choose the other nodes that will try the address in the next round of probes.
+
+        If a node reached the address in the last round, only that node is asked. Otherwise the candidates take turns.
+        """
         if self.witness:
             return [self.witness]
         first = self.rounds * MAX_WITNESSES

@@ -69,9 +69,10 @@ def make_empty_file(path: AnyPath, mode: int = 0o666) -> None:
 
 
 def open_source(path: str, flags: int) -> int:
-    """Open a file that is to be copied for another account, and return its descriptor.
+    """Open a file that will be copied for another account, and return its descriptor.
 
-    Raises PermissionError if a symbolic link that another account controls leads to a file of root's.
+    Raises PermissionError if root owns the file and the path goes through a symbolic link that another account
+    controls.
     """
     parent, is_redirected = _open_directory(Path(path).parent)
     try:
@@ -115,7 +116,10 @@ def make_new_directory(path: AnyPath, mode: int, owner: Owner | None = None) -> 
 
 @contextmanager
 def staging_directory(target: Path) -> Iterator[Path]:
-    """Yield a temporary directory beside `target`, in which to build its replacement for the same owner."""
+    """Yield a temporary directory in which to build a replacement for `target`.
+
+    The directory is next to `target`. As root, it is given to the owner of `target`.
+    """
     path = target.with_name(f"{target.name}.{os.urandom(6).hex()}")
     make_new_directory(path, stat.S_IRWXU, owner_of(target))
     try:
@@ -158,7 +162,10 @@ def _parent_of(path: AnyPath, wanted: Owner | None) -> Iterator[tuple[int, Owner
 
 
 def _open_directory(path: Path) -> tuple[int, bool]:
-    """Open a directory. Return its descriptor, and whether the path has a link that another account controls."""
+    """Open a directory, and return `(descriptor, is_redirected)`.
+
+    `is_redirected` is true if the path goes through a symbolic link that an account other than root controls.
+    """
     flags = getattr(os, "O_PATH", os.O_RDONLY) | os.O_DIRECTORY | os.O_NOFOLLOW
     names = list(path.parts)
     links = 0
@@ -199,9 +206,10 @@ def _open_or_create(parent: int, name: str, flags: int, mode: int, owner: Owner 
 
 
 def _open_link_within_account(link: AnyPath, flags: int, mode: int) -> int | None:
-    """Open or create a symbolic link's target if the link's owner also owns the target's directory.
+    """Open or create the target of a symbolic link, or return None if that might be unsafe.
 
-    That is safe, since the owner controls every entry there. Otherwise return None.
+    It is safe if the link's owner also owns the target's directory, and so already controls every file there. Root's
+    own links also give None, as do links to anything but a regular file.
     """
     account = os.lstat(link).st_uid
     if account == 0 or (os.path.exists(link) and not os.path.isfile(link)):
@@ -214,10 +222,10 @@ def _open_link_within_account(link: AnyPath, flags: int, mode: int) -> int | Non
 
 
 def _open_existing(parent: int, name: str, flags: int, mode: int) -> int:
-    """Open an existing file in the directory `parent`.
+    """Open an existing file in the directory `parent`, but refuse an unsafe symbolic link.
 
-    A symbolic link that root does not own must lead to a file of the link's owner, a FIFO or a character device.
-    Otherwise PermissionError is raised.
+    A link is safe if it belongs to root or to the owner of its target. A link to a FIFO or a character device is safe
+    too. Any other link raises PermissionError.
     """
     entry = os.lstat(name, dir_fd=parent)
     if not stat.S_ISLNK(entry.st_mode):
@@ -240,7 +248,8 @@ def _open_existing(parent: int, name: str, flags: int, mode: int) -> int:
 def _change_owner(descriptor: int, owner: Owner | None, parent: int, name: str) -> None:
     """Change the owner of a new file or directory, if possible.
 
-    The change is undone if it locks out a root that lacks CAP_DAC_OVERRIDE or CAP_FOWNER.
+    The change is undone if this process would lose access to the file. That happens when root lacks CAP_DAC_OVERRIDE or
+    CAP_FOWNER.
     """
     if owner is None or owner.uid == 0:
         return

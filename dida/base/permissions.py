@@ -44,9 +44,9 @@ ACCESS = "DIDA_ACCESS"
 Its value is JSON that maps each uid to a role.
 """
 OPEN_ACCESS = "DIDA_OPEN_ACCESS"
-"""The environment variable by which `dida up` tells its process-creation service that any account can connect.
+"""The environment variable that says that any account can connect to the nodes.
 
-It is set if the ports could not be restricted.
+`dida up` sets it for its process-creation service if it could not restrict the ports.
 """
 CANNOT_IDENTIFY = (
     "this system cannot tell which account opens a connection, so DIDA is open to every local account: if you share"

@@ -71,7 +71,10 @@ class Ring:
 
 
 class Shards:
-    """Splits replica numbers into groups of `factor`, and maps keys to groups. Without `factor`, there is one group."""
+    """Divides the storage replicas into groups, and assigns each key to a group.
+
+    `factor` is the replication factor: the number of replicas in a group. If it is None, all replicas form one group.
+    """
 
     def __init__(self, named: Iterable[int], factor: int | None) -> None:
         self._named = sorted(set(named))
@@ -81,7 +84,7 @@ class Shards:
 
     @classmethod
     def told(cls, groups: Sequence[Sequence[int]]) -> Shards:
-        """Create an instance from the lists of replica numbers, one for each group, that a storage node sends."""
+        """Build a `Shards` from the layout that a storage node reports: one list of replica numbers per group."""
         named = [replica for group in groups for replica in group]
         return cls(named, len(groups[0]) if len(groups) > 1 else None)
 

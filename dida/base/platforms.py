@@ -32,7 +32,10 @@ def asks_to_inherit_contexts(variables: Mapping[str, str]) -> bool:
 
 
 def node_environment(variables: Mapping[str, str]) -> dict[str, str]:
-    """Return the environment for a new node, given that of the process-creation service which starts it."""
+    """Return the environment variables for a new node.
+
+    `variables` is the environment of the process-creation service that starts the node.
+    """
     environment = {**variables, **EMPTY_THREAD_CONTEXTS}  # a worker without [app] runs tasks itself
     if asks_to_inherit_contexts(variables):
         environment[_GIVEN_INHERIT_CONTEXT] = "1"

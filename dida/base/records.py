@@ -19,7 +19,10 @@ _TASK_NAME = re.compile(r"(?=.{1,200}$)[\w<][\w<>]*([.:-]+[\w<>]+)+")
 
 
 def is_child(run: str) -> bool:
-    """Return True if the id is that of a child: the one-step run that executes a step of a durable run."""
+    """Return True if the id belongs to a child run.
+
+    The scheduler creates a child run to execute a single step of a durable run.
+    """
     return "~" in run
 
 
@@ -67,8 +70,9 @@ class Access(Struct, frozen=True):
     how: str
     """The kind of access: `read`, `written`, `updated`, `deleted`, `refused` or `stale`.
 
-    `updated` is by `update_if_value_is`, `replace` or `create`. `refused` means that a conditional update or deletion
-    found another version. `stale` means that a refused update found this version deleted or replaced.
+    - `updated`: the step changed the record with `update_if_value_is`, `replace` or `create`.
+    - `refused`: a conditional update or deletion failed, because the record had an unexpected version.
+    - `stale`: a failed conditional update showed that this version had been deleted or replaced.
     """
     key: str
     version: Version

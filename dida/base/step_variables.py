@@ -29,7 +29,10 @@ _variables: list[StepVariable[Any]] = []
 
 
 class StepVariable(Generic[T]):
-    """A `ContextVar` that, where it is not set, falls back to the value that the thread inherited from an attempt."""
+    """A `ContextVar` whose value passes from a running step to the threads that work for the step.
+
+    A value that a thread sets itself takes precedence. The inherited value applies only until the step's attempt ends.
+    """
 
     def __init__(self, name: str, default: T) -> None:
         self._own: ContextVar[T] = ContextVar(name)
@@ -39,7 +42,7 @@ class StepVariable(Generic[T]):
         _variables.append(self)
 
     def get(self, default: None = None) -> T:
-        """Return the current value, or else the default that the variable was made with."""
+        """Return the value set in this context, or else the inherited value, or else the constructor's default."""
         inherited = _inherited.get()
         if inherited is None or inherited.attempt.is_closed:
             return self._own.get(self.default)

@@ -120,7 +120,7 @@ def prepare_directory(path: str) -> str:
 
 
 def check_mounted(path: str) -> None:
-    """Raise Unavailable if a former blob directory has lost its marker file, for example by being unmounted."""
+    """Raise Unavailable if a previously used blob directory lacks its marker file, as after an unmount."""
     marker = os.path.join(path, MARKER)
     if not os.path.exists(marker):
         raise Unavailable(
@@ -130,9 +130,10 @@ def check_mounted(path: str) -> None:
 
 
 def check_same_store(data: str, place: str) -> None:
-    """Check that the blob directory `place` is still mounted, if the scheduler used it last time.
+    """Raise Unavailable if the scheduler's previous blob directory is no longer mounted.
 
-    `data` is the scheduler's data directory. Raises Unavailable.
+    `place` is the configured store, and is checked only if the scheduler also used it last time. `data` is the
+    scheduler's data directory.
     """
     with suppress(OSError), open(os.path.join(data, LAST_STORE), "rb") as last:
         if "://" not in place and os.fsdecode(last.read()) == os.path.abspath(place):
@@ -145,10 +146,13 @@ def _headroom(space: os.statvfs_result) -> int:
 
 
 class Directory:
-    """Implements `Files` for a directory, and checks that its marker file holds `id`, unless that is empty."""
+    """Implements `Files` for a directory.
+
+    If `id` is not empty, operations first check that the directory's marker file contains that id.
+    """
 
     def __init__(self, path: str, id: str, what: str = "blob store", is_private: bool = False) -> None:
-        """`what` describes the directory in error messages. With `is_private`, only their owner can read its files."""
+        """`what` describes the directory in error messages. `is_private` makes new files owner-only."""
         self.where = path
         self._what = what
         self._opener = private if is_private else None

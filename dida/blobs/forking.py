@@ -27,9 +27,10 @@ def keep_s3_usable_in_forks() -> None:
 
 
 def outside_parent(request: Callable[P, T]) -> Callable[P, T]:
-    """Decorate a function that uses obstore, so that it runs in a fork after `keep_s3_usable_in_forks`.
+    """Decorate a function that sends S3 requests, so that it can run in a short-lived child process.
 
-    The function must have a deadline, and a result that MessagePack can encode.
+    A child is used only if this process has called `keep_s3_usable_in_forks`. The function must have a deadline, and
+    MessagePack must be able to encode its result.
     """
 
     @wraps(request)

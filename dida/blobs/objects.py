@@ -291,7 +291,10 @@ class Bucket:
 
 @cache
 def _first_process() -> int:
-    """Return the id of the process that has obstore's threads. A fork lacks them, and its requests would hang."""
+    """Return the id of the first process that used obstore.
+
+    Only that process has obstore's threads. In a later fork, requests would hang.
+    """
     return os.getpid()
 
 

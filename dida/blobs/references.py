@@ -32,7 +32,10 @@ _REFERENCE = re.compile(PREFIX + r"(text|bytes|file|kept):([0-9a-f]{64}):(0|[1-9
 
 
 class Reference(NamedTuple):
-    """A parsed reference to a blob. `token` distinguishes the holders of equal content stored with `keep=True`."""
+    """A parsed reference to a blob.
+
+    `token` is set for a blob that was stored with `keep=True`. It tells apart separate uploads of the same content.
+    """
 
     kind: str
     digest: str
@@ -98,16 +101,20 @@ def _pack(kind: str, content: bytes, what: str, inner: Mapping[Reference, bytes]
 
 
 def pack_bytes(value: object, what: str, limit: int = MAX_INLINE) -> str | None:
-    """Return a reference to a value if it is bytes whose JSON would exceed the limit. Raises InvalidValue."""
+    """Turn large `bytes` into a blob reference with the content attached. Return None for any other value.
+
+    Large means that the JSON encoding would exceed `limit` bytes. Raises InvalidValue above `MAX_VALUE`.
+    """
     if type(value) is bytes and (len(value) + 2) // 3 * 4 + 2 > limit:
         return _pack("bytes", value, what, {})
     return None
 
 
 def pack(text: str, what: str, limit: int = MAX_INLINE, room: int = MAX_ON_LINE) -> str:
-    """Replace a text with a packed reference if it is too long or looks like one. Otherwise return it unchanged.
+    """Turn a long text into a blob reference with the content attached. Return a short text unchanged.
 
-    Too long means over `limit` bytes, or over `room` bytes after JSON escaping. Raises InvalidValue above `MAX_VALUE`.
+    Long means over `limit` bytes, or over `room` bytes after JSON escaping. A text that could be mistaken for a
+    reference is converted too. Raises InvalidValue above `MAX_VALUE`.
     """
     if len(text) <= min(limit, room) // MAX_ESCAPED_CHARACTER_BYTES and not text.startswith(PREFIX):
         return text
@@ -128,16 +135,20 @@ def size_on_line(text: str) -> int:
 
 
 def raw_bytes(text: str) -> bytes | None:
-    """Return the content of a packed reference of the kind `bytes`, or None for any other text."""
+    """Return the bytes that are attached to a blob reference.
+
+    Return None unless `text` is a `Packed` string that consists of one reference of the kind `bytes`.
+    """
     if isinstance(text, Packed) and (found := value_reference(text)) and found.kind == "bytes":
         return text.contents.get(found)
     return None
 
 
 def opened(text: str) -> str:
-    """Return the content of a packed reference of the kind `text`, or any other text unchanged.
+    """Replace a reference to a large text with the text itself.
 
-    References to bytes stay packed, so that the bytes need not be encoded.
+    The content must be attached to the reference (see `Packed`). Any other string is returned unchanged. References to
+    bytes are left in place, so that the bytes need not be encoded.
     """
     if not (isinstance(text, Packed) and (found := value_reference(text)) and found.kind == "text"):
         return text
@@ -149,7 +160,10 @@ def opened(text: str) -> str:
 
 
 def expanded(text: str) -> str:
-    """Return a packed text as a plain string, with its references replaced by the contents that it carries."""
+    """Return a plain string in which each blob reference is replaced by the content attached to it.
+
+    Only a `Packed` string has attached contents. Any other string is returned unchanged.
+    """
     if not isinstance(text, Packed):
         return text
     if (content := raw_bytes(text := opened(text))) is not None:

@@ -18,9 +18,9 @@ STALL_SECONDS = 20.0
 MIN_DISK_BYTES_PER_SECOND = 2**20
 """The lowest transfer rate that is expected of a call, in bytes per second."""
 LINGER_SECONDS = 30.0
-"""How long a child process's stalls are still reported after it has exited.
+"""How long a store is still reported as stalled after the child process that noticed it has exited.
 
-That bridges the gap between a timeout ending one stuck child and the next child reporting the stall.
+A timeout may kill the stuck child, and the next child needs time to notice the same stall.
 """
 STALL_CHECK_INTERVAL = 1.0
 

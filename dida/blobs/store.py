@@ -48,7 +48,7 @@ SWEEP_POLL_SECONDS = 0.25
 BACKUP_HOLD_PREFIX = "dida-backup-"
 """The name prefix of the file by which a running backup prevents all deletions of blobs."""
 HOLD_SECONDS = 180.0
-"""The age at which the file by which a backup blocks the deletion of blobs counts as abandoned."""
+"""The age in seconds at which a backup's lock file counts as abandoned. That file blocks the deletion of blobs."""
 
 Source = bytes | bytearray | memoryview | BinaryIO
 
@@ -73,7 +73,10 @@ class BlobStore(ABC):
 
     @abstractmethod
     def put_file(self, chunks: Iterable[bytes], token: str) -> Reference:
-        """Store a file, and return its reference. With a `token`, the blob does not expire until it is released."""
+        """Store a file, and return its reference.
+
+        A non-empty `token` means `keep=True`: the blob does not expire until `release` is called.
+        """
 
     @abstractmethod
     def release(self, reference: Reference) -> None:
@@ -106,9 +109,10 @@ class BlobStore(ABC):
             self.put_value(reference, content)
 
     def load(self, text: str, members: Callable[[str], Iterable[Reference]] = lambda text: ()) -> str:
-        """Read the large values that a text refers to, and return the text with them attached, as a `Packed`.
+        """Read the large values that `text` refers to, and return `text` with their contents attached.
 
-        The text may itself be a reference. `members` finds the references that are nested in the value.
+        `text` may itself be a blob reference. `members` is a function that lists the references nested inside the
+        value.
         """
         whole = value_reference(text)
         contents = {whole: self._read(whole)} if whole else {}
@@ -242,9 +246,10 @@ substitutes: dict[str, FileStore] = {}
 
 @lru_cache(maxsize=16)
 def store_at(location: str, timed: bool = False) -> FileStore:
-    """Return the store at a location that `prepare` has returned. Raises InvalidValue if that is empty.
+    """Return the blob store at `location`, which is a result of `prepare`.
 
-    With `timed`, the calls of a directory have a deadline, as those of a bucket always do.
+    `timed` adds a timeout to each call on a directory. Calls on an S3 bucket always have a timeout. Raises InvalidValue
+    if `location` is empty.
     """
     if not location:
         raise InvalidValue(NO_STORE)

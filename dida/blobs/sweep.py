@@ -48,10 +48,10 @@ class _Problems:
 def sweep(
     files: Files, named: Collection[str], now: float, grace: float, delete: bool = True, spared: Collection[str] = ()
 ) -> int:
-    """Renew the leases of the blobs in use (`named`), delete expired blobs, and return how many were deleted.
+    """Delete the expired blobs, and return how many were deleted. Raises DidaError.
 
-    The `spared` blobs are not deleted either, but get no new lease, which `erase` would mistake for a use by another
-    run. Raises DidaError.
+    `named` lists the blobs in use, whose leases are renewed. The blobs in `spared` are kept too, but their leases are
+    not renewed. `erase` would mistake a renewal for a use by another run.
     """
     times, problems = files.listing(), _Problems()
     for digest in (live := _with_parts(files, named, times)):
@@ -91,11 +91,13 @@ def clock_lead(files: Files, wall: Callable[[], float]) -> float:
 
 
 def erase(files: Files, used: Mapping[str, float], named: Collection[str], lead: float = 0.0) -> int:
-    """Delete the blobs in `used`, which maps hashes to their time of last use, without a grace period.
+    """Delete the given blobs at once, without a grace period, and return how many were deleted.
 
-    A blob stays if it has `keep=True`, is in `named`, or was stored again after its last use. The store's clock is
-    coarse, and a writer's may be wrong, so it stays if either says that it was stored again. `lead` is the result of
-    `clock_lead`.
+    `used` maps each blob's hash to the time of its last use. A blob stays if it has `keep=True`, is in `named`, or was
+    stored again after that time.
+
+    Two clocks are checked, since the store's clock is coarse and a writer's clock may be wrong. Either can show that a
+    blob was stored again. `lead` is the result of `clock_lead`.
     """
 
     def is_renewed(digest: str) -> bool:

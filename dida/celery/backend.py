@@ -32,7 +32,10 @@ LONG_POLL_SECONDS = 1.0
 
 
 class Backend(KeyValueStoreBackend):  # type: ignore[misc]
-    """Stores task states, results and groups in DIDA's ledger. A bare `dida://` means the broker's system."""
+    """A Celery result backend that stores task states, results and groups in DIDA's scheduler.
+
+    If the URL is just `dida://`, the backend uses the same DIDA system as the broker.
+    """
 
     key_t = str
     supports_autoexpire = True
@@ -40,7 +43,10 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
 
     @cached_property
     def store(self) -> ResultStore:
-        """The client for the results in the ledger. It uses the broker's connection settings unless given its own."""
+        """The client that reads and writes the results.
+
+        It uses the broker's connection settings, unless the backend has settings of its own.
+        """
         options = self.app.conf.result_backend_transport_options or {}
         if self.url in (None, SCHEME) and options.keys().isdisjoint(("timeout", "tls", "token")):
             return ResultStore(broker_of(self.app))

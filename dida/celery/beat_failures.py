@@ -24,7 +24,10 @@ class TimeDropped(SchedulingError, NonRetryable):  # type: ignore[misc]
 
 
 def failure_to_send(label: str, problem: BaseException, hides_message: bool) -> Exception:
-    """Return the error to raise for an unsent periodic task: SchedulingError if worth retrying, else TimeDropped."""
+    """Return the error to raise when a periodic task could not be sent.
+
+    It is a SchedulingError if a retry may help. Otherwise it is TimeDropped, which skips this occurrence.
+    """
     if isinstance(problem, SchedulingError) and problem.__context__:  # its text has Celery's name for the entry
         problem = problem.__context__
     description = type(problem).__name__

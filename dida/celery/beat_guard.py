@@ -34,9 +34,10 @@ def refuse_beat(sender: Any, **details: Any) -> None:
 
 
 def notice_beat() -> None:
-    """Detect from the call stack that this is `celery beat`, and raise ImproperlyConfigured if it would send twice.
+    """Check the call stack to find out whether this process is `celery beat`.
 
-    `celery beat --quiet` imports the transport only when it is about to send a task, too late for `beat_init`.
+    If it is, and DIDA already sends the periodic tasks, raise ImproperlyConfigured. The `beat_init` signal is not
+    enough, because `celery beat --quiet` imports the transport only after that signal.
     """
     beat = sys.modules.get("celery.beat")
     if beat is None or Beat.is_running:
@@ -65,9 +66,10 @@ def _is_set_in_project() -> bool:
 
 
 def _is_set_in_system(app: Any) -> bool:
-    """Return True if the running system has schedules for an imported application, and False if it cannot be asked.
+    """Return True if DIDA already has schedules for an application that this process has imported.
 
-    This is needed because beat's own container may lack dida.toml.
+    This asks the running system, because the container of `celery beat` may lack dida.toml. If the request fails, the
+    result is False.
     """
     with suppress(OperationalError, UserError), connected(broker_of(app), "look for periodic tasks") as client:
         return any(application_of(each.declared_by) in sys.modules for each in client.schedules())

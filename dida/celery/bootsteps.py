@@ -57,7 +57,10 @@ class Bootsteps:
         self._started: list[Any] = []
 
     def create(self) -> None:
-        """Instantiate and include the bootsteps. Every process must, since many steps only connect signal receivers."""
+        """Instantiate the bootsteps, and call their `include` methods.
+
+        Every process must do this, since many bootsteps exist only to connect signal receivers.
+        """
         for kind in sort_steps(self._worker.app)[0]:
             with _logging_errors(kind):
                 self._all.append(kind(self._worker))

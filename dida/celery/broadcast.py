@@ -44,7 +44,8 @@ class AwaitedReplies(Replies):
     def note(self, page: Mapping[str, Any]) -> None:
         """Record the workers' replies and failures from one response of the scheduler.
 
-        Workers that share a node name yield one reply once all have answered: the first error, or else the first reply.
+        Several workers may share a Celery node name. Once all of them have answered, one reply is chosen for that name:
+        the first error, or else the first reply.
         """
         self._by_worker |= {id: json.loads(text) for id, text in page.get("replies", {}).items()}
         self._by_worker |= {id: {"error": why} for id, why in page["failed"].items()}

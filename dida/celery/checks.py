@@ -46,7 +46,10 @@ def warnings_for(app: Any, earlier_modules: Container[str] = ()) -> list[str]:
 
 
 def setup_advice(app: Any, module: str) -> list[str]:
-    """Return advice to name a `setup` function if the application in `module` looks unconfigured after its import."""
+    """Return a warning if the application still looks unconfigured after `module` was imported.
+
+    The warning suggests naming a `setup` function in dida.toml.
+    """
     has_tasks = any(not is_built_in(name) for name in app.tasks)
     if app.conf.broker_write_url and (has_tasks or not any(_connection(app.conf))):
         return []

@@ -33,15 +33,16 @@ COMPLETE_WEIGHT = 2**32
 Each finished header task adds 1, and the entry that records the chord's size adds `COMPLETE_WEIGHT - size`.
 """
 SIZE = "~size"
-"""The name of the entry that records a chord's size.
+"""The name of the entry that records how many tasks a chord's header has.
 
-It sorts last, so a reader that gets it has read all other entries before the group was closed.
+This name sorts last. So a reader that receives this entry has also received all the others, even if the chord's entries
+are cleared in the meantime.
 """
 CLOSED = "closed"
 HAS_FAILED = "dida_has_failed"
-"""The message header that marks a retry of a chord's task, if a hook has sent it after the task had failed.
+"""The message header that marks a retry which was sent after a chord's task had already failed.
 
-Such a retry does not revive the failed chord; only `dida retry` does.
+One of the task's hooks can send such a retry. It does not revive the failed chord; only `dida retry` does.
 """
 
 _logger = get_logger("celery.backends.dida")
@@ -127,9 +128,10 @@ class Chord:
         return maybe_signature(request.chord, app=self._backend.app)
 
     def _abandon(self) -> None:
-        """Give up on an incomplete chord by storing `CLOSED` as the value of its group of results.
+        """Give up on an incomplete chord, by marking it as `CLOSED` in the result store.
 
-        The value is stored as `interim`, which the ledger evicts last, so the remaining tasks do not reopen the group.
+        The marker must last, or the remaining header tasks would reopen the chord. So it is stored as an `interim`
+        value, the kind that is evicted last.
         """
         self._store.put(self._group, CLOSED, self._ttl, finality="interim")
 

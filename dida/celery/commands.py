@@ -50,10 +50,12 @@ def _is_built_in(function: Any) -> bool:
 
 
 def runs_on_workers(name: str) -> bool:
-    """Return True for a custom command, which is sent to the workers. The sender need not have registered it.
+    """Return True if a remote-control command is a custom one, which must be sent to the workers.
 
-    Of the commands that DIDA answers, an application may replace only `ping`. The others would look for tasks in the
-    memory of Celery's worker, and so `revoke` would do nothing.
+    A name that this process has not registered also counts as custom.
+
+    An application may override `ping`, but no other command in `ANSWERED_COMMANDS`. Such an override would look for
+    tasks in the memory of Celery's worker, so that `revoke`, for example, would do nothing.
     """
     if name in ANSWERED_COMMANDS and name != "ping":
         return False

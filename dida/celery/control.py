@@ -42,9 +42,10 @@ MAX_RESERVED = 10_000
 ATTRIBUTES = ("exchange", "routing_key", "rate_limit")
 """The task attributes that `inspect registered` shows by default."""
 TASK_COMMANDS = ("revoke", "terminate", "registered", "active", "reserved", "scheduled", "query_task")
-"""The commands that are answered for every worker.
+"""The remote-control commands about tasks. Every worker appears in their replies.
 
-The others, on which health checks rely, are answered only for workers that have the Celery application.
+For other commands, only the workers that have the Celery application appear, because health checks rely on those
+replies.
 """
 
 Groups = Mapping[str, Sequence[Node]]
@@ -148,9 +149,10 @@ def _query(client: Client, given: Any, nodes: Sequence[Node]) -> list[tuple[Node
 def _messages(
     client: Client, entries: Iterator[dict[str, Any]], nodes: Sequence[Node]
 ) -> Iterator[tuple[Node, TaskMessage, dict[str, Any]]]:
-    """Yield the worker, the message and the entry for each listed run that is a Celery task.
+    """Yield `(worker, message, entry)` for each entry of a run listing that is a Celery task.
 
-    A task without a worker is attributed to the first that could take it, or else to the first of all.
+    A task that has no worker is shown under the first worker that could run it. If none could, it is shown under
+    `nodes[0]`.
     """
     by_id = {node.id: node for node in nodes}
     for entry in entries:

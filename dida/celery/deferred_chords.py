@@ -19,9 +19,10 @@ PROPERTY = "dida_chords"
 class _Setup(NamedTuple):
     members: dict[str, Any]
     body: ref[Any] | None = None
-    """A weak reference to the chord's body.
+    """A weak reference to the chord's body, for a setup that must be attached to several messages.
 
-    If it is set, every message carries this setup until the header is sent or the body is garbage-collected.
+    Such a setup is attached until the chord's header has been sent or the body is garbage-collected. With None, the
+    setup is attached only to the next message.
     """
 
 
@@ -29,14 +30,17 @@ _pending: ContextVar[tuple[_Setup, ...]] = ContextVar("chord_setups", default=()
 
 
 def defer_opening(chord: str, shape: Any, body: Any) -> None:
-    """Make the next messages tell their workers to initialize a chord. `shape` is the result of `Chord.shape_of`."""
+    """Arrange for the workers to initialize a chord, by attaching instructions to the next messages.
+
+    `shape` describes how the header's results are nested (see `Chord.shape_of`).
+    """
     _add(_Setup({"chord": chord, "opening": uuid4().hex}, ref(body)))
     if shape is not None:
         _add(_Setup({"chord": chord, "shape": shape}))
 
 
 def defer_size(chord: str, size: int) -> None:
-    """Attach a chord's size to the next message, which is the last of its header."""
+    """Attach a chord's size to the next message, which must be the last task of the chord's header."""
     _pending.set(tuple(_Setup(each.members) if each.members["chord"] == chord else each for each in _pending.get()))
     _add(_Setup({"chord": chord, "size": size, "key": uuid4().hex}))
 
@@ -54,7 +58,10 @@ def attach_setups(message: TaskMessage) -> None:
 
 
 def apply_setups(app: Any, message: TaskMessage) -> None:
-    """Store a message's chord setups in the result backend. It is safe to repeat. Raises kombu's OperationalError."""
+    """Initialize chords in the result backend, following the instructions attached to a message.
+
+    It is safe to repeat. Raises kombu's OperationalError.
+    """
     for setup in message.properties.pop(PROPERTY, ()):
         from dida.celery.chords import Chord  # slow to import, and a sender only attaches setups
 

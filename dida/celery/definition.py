@@ -66,7 +66,10 @@ def epilogue_for(app: Any) -> Definition:
 
 
 def offer_to_test(client: Client, applications: Iterable[Any], name: str) -> None:
-    """Register a task with a test's system, which may not have loaded the task's application."""
+    """Register the named task with the DIDA system that a test is using.
+
+    That system may not have loaded the task's application.
+    """
     for app in applications:
         if name in app.tasks:
             offer_operators(client, [app.tasks[name], epilogue_for(app).function])
@@ -75,7 +78,8 @@ def offer_to_test(client: Client, applications: Iterable[Any], name: str) -> Non
 class TaskDefinition(Definition):
     """The operator definition of a Celery task.
 
-    DIDA does not retry the task's own failures. The `retries` are for a lost process, which the next attempt handles.
+    DIDA does not retry a task that fails by itself. The `retries` option is set only so that another attempt can take
+    over when the task's process is lost.
     """
 
     is_checked_at_import = False

@@ -144,7 +144,10 @@ class Delivery:
         return None
 
     def _has_committed(self) -> bool:
-        """Return True if an earlier attempt has committed the task's SQL, which outranks a timeout, loss or expiry."""
+        """Return True if an earlier attempt has already committed the task's SQL transaction.
+
+        The commit then stands, even if the task has since timed out, lost its process or expired.
+        """
         sql = link_of_context(self._context).sql_attempt
         if sql is None:
             if link_of_context(self._context).is_settling:  # it has no decision, so it is in doubt
@@ -159,7 +162,7 @@ class Delivery:
     def _hard_limit(self, request: Any) -> float | None:
         """Return the hard time limit in seconds, from the request, the task or the settings.
 
-        Before Celery 5.7, only the pool applies the limit in the settings.
+        The settings must be read here, because before version 5.7 Celery leaves `task_time_limit` to its pool.
         """
         return request.time_limits[0] or self._task.time_limit or self._task.app.conf.task_time_limit or None
 
@@ -328,9 +331,10 @@ class Delivery:
         raise Continue(seconds, Continuation(input, queue, priority, is_retry, expires), why)
 
     def _give_way(self) -> NoReturn:
-        """Abort an attempt that may not decide the task's outcome, by raising Unsettled or a final StepFailed.
+        """Abort this attempt, because it is not allowed to decide the task's outcome.
 
-        If the ledger accepts the failure after all, it queues a run that reports it to Celery.
+        Raises Unsettled if the task's SQL may have committed, and otherwise a final StepFailed. If the scheduler
+        accepts that failure after all, it queues a run to report the failure to Celery.
         """
         if self._ending.unsettled is not None:
             raise self._ending.unsettled

@@ -20,7 +20,10 @@ from dida.functions.parameters import Arguments
 DIRECT = "dida_direct"
 """The message header that marks a direct call. Its retries inherit it."""
 STAMP = "dida_outcome"
-"""The name of the stamp on the tasks that replace a direct call. Its value is `ORIGINAL_TASK_ID/TOKEN`."""
+"""The name of the Celery stamp that links replacement tasks to the run that awaits their result.
+
+It is added when a directly called task replaces itself. Its value is `ORIGINAL_TASK_ID/TOKEN`.
+"""
 
 
 def message_for(task: Any, arguments: Arguments, id: str) -> TaskMessage:
@@ -34,7 +37,10 @@ def message_for(task: Any, arguments: Arguments, id: str) -> TaskMessage:
 
 
 def stamp_of(stamps: dict[str, Any] | None) -> str:
-    """Return the `STAMP` among a task's stamps, or an empty string if the task does not replace a direct call."""
+    """Return the value of `STAMP` in a task's Celery stamps, or an empty string if it is absent.
+
+    The stamp is present only if the task is part of the replacement for a directly called task.
+    """
     stamp = (stamps or {}).get(STAMP) or ""
     return str(stamp[0] if isinstance(stamp, list) else stamp)
 
@@ -47,7 +53,11 @@ class _Visitor(StampingVisitor):  # type: ignore[misc]
 
 
 def stamp_replacement(request: Any, replacement: Any, token: str) -> None:
-    """Stamp the signature that replaces a direct call or one of its replacements. `token` makes a new stamp unique."""
+    """Add `STAMP` to the signature that replaces a task, if a direct caller awaits the result.
+
+    A directly called task creates a new stamp, which `token` makes unique. A task that is itself a replacement passes
+    its own stamp on.
+    """
     stamp = stamp_of(request.stamps)
     if request.get(DIRECT):
         stamp = request.properties[STAMP] = f"{request.id}/{token}"

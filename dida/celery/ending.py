@@ -46,7 +46,7 @@ SUPERSEDED = "another attempt, or a cancellation, has decided how the task ends"
 class Ending:
     """Records one attempt's outcome, and lets Celery act on it only if no other attempt has decided first.
 
-    In a plain run, and beside nodes of release 0.4, it records nothing.
+    Nothing is recorded if the run is not durable, or if the system still has nodes of release 0.4.
     """
 
     def __init__(self, task: Any, message: TaskMessage, context: Context, limits: TimeLimits) -> None:
@@ -79,7 +79,10 @@ class Ending:
         return self.outcome
 
     def decide(self, outcome: Outcome) -> bool:
-        """Record an outcome, unless this attempt has one already. Return False if it may not decide the outcome."""
+        """Record `outcome` as the task's outcome, unless this attempt has already recorded one.
+
+        Return False if this attempt is not allowed to decide, for example because another attempt was first.
+        """
         if self.outcome is None and not self.refusal:
             self.outcome = outcome
             if self._link.identity is not None:
@@ -89,7 +92,10 @@ class Ending:
         return not self.refusal
 
     def close(self) -> None:
-        """Exit the `sent_once` block for the callbacks, which is still open if the tracer was interrupted."""
+        """Stop deduplicating the callbacks that the task sends, by leaving their `sent_once` block.
+
+        The block is still open if Celery's tracer was interrupted.
+        """
         self._callbacks.close()
 
     @contextmanager
@@ -107,9 +113,10 @@ class Ending:
     # --- the body ---------------------------------------------------------------------------------
 
     def call_body(self, body: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        """Call the task's body or replay its recorded outcome, and record a new outcome before Celery acts on it.
+        """Call the task's body, and record its outcome before Celery acts on it.
 
-        A success is not recorded unless `_success_has_effects`. Raises Ignore if this attempt may not decide.
+        If an earlier attempt has recorded an outcome, replay that outcome instead. A success is recorded only if it has
+        side effects (`_success_has_effects`). Raises Ignore if this attempt is not allowed to decide the outcome.
         """
         self.has_entered = self._is_in_body = True
         try:
@@ -135,7 +142,10 @@ class Ending:
         return result
 
     def _leave_open_if_in_doubt(self, problem: Exception) -> None:
-        """Leave the outcome to the next attempt if an error, such as a soft time limit, may follow an SQL commit."""
+        """Leave the outcome to the next attempt if the task's SQL may have committed despite this error.
+
+        For example, a soft time limit can fire just after the commit.
+        """
         sql = self._link.sql_attempt
         if self.outcome is None and (isinstance(problem, Unsettled) or (sql is not None and sql.may_have_committed)):
             self.unsettled = problem if isinstance(problem, Unsettled) else Unsettled(repr(problem))
@@ -158,9 +168,10 @@ class Ending:
         return outcome.result
 
     def _success_has_effects(self) -> bool:
-        """Return True if a success has side effects, such as callbacks, hooks or a write to a separate result backend.
+        """Return True if the task's success would have side effects.
 
-        Otherwise it at most stores a result, which can be part of the run's last commit.
+        Examples are callbacks, hooks, and a write to a separate result backend. Without them, a success at most stores
+        a result, which can be committed together with the end of the run.
         """
         task, request = self.task, self.task.request
         if any(getattr(request, name) for name in CANVAS) or stamp_of(request.stamps) or _has_hooks(task):
@@ -170,9 +181,9 @@ class Ending:
 
     @property
     def _has_own_backend(self) -> bool:
-        """True if the result backend is the ledger that holds this run.
+        """True if the task stores its result in the same DIDA system that runs it.
 
-        It is False for a direct call, which may have come from another system.
+        It is always False for a task that was called as a DIDA operator, since that call may come from another system.
         """
         backend = self.task.backend
         if type(backend) is not Backend or self._message.headers.get(DIRECT):
@@ -180,7 +191,10 @@ class Ending:
         return backend.url in (None, SCHEME) or backend.url == self.task.app.conf.broker_write_url
 
     def replace(self, send: Callable[[Any], Any], signature: Any) -> Any:
-        """Record that the task replaces itself with `signature`, and then `send` that once. Wraps `on_replace`."""
+        """Handle `on_replace`: record that the task replaces itself, and then call `send(signature)`.
+
+        The replacement's tasks are deduplicated, in case a later attempt sends them again.
+        """
         if not self.decide(Outcome("replaced", {"signature": signature})):
             raise Ignore(self.refusal)
         assert self.outcome is not None
@@ -195,9 +209,10 @@ class Ending:
         return task_id == self._message.id and not (self._is_in_body or self._is_marking)
 
     def mark(self, method: str, act: Callable[[], object], request: Any, problem: BaseException | None) -> None:
-        """Call `act`, the backend's `mark_as_*` method, unless this attempt may not decide the outcome.
+        """Report the task's outcome to the result backend by calling `act`.
 
-        That method stores the result, notifies the chord and, for a failure, calls the errbacks.
+        `act` is one of the backend's `mark_as_*` methods. It stores the result, notifies the chord, and calls the
+        errbacks of a failure. It is skipped if this attempt is not allowed to decide the outcome.
         """
         if self.outcome is None and problem is not None:  # it was raised outside the body
             self.decide(Outcome.of_exception(self.task, problem))
@@ -226,9 +241,10 @@ class Ending:
         return not counts_each_part_once(backend) and backend.get_state(self._message.id) in states.READY_STATES
 
     def may_update_state(self) -> bool:
-        """Return False if the attempt is superseded, so that `update_state` must be skipped.
+        """Return False if `update_state` must be skipped because this attempt is no longer the current one.
 
-        DIDA's own backend checks that itself as it stores the state.
+        If the result backend is the DIDA system that runs the task, no request is sent here. That backend makes the
+        same check when it stores the state.
         """
         if self._link.identity is not None and not (self.refusal or self._has_own_backend):
             with self._asking_leader():
@@ -236,9 +252,10 @@ class Ending:
         return not self.refusal
 
     def before_put(self, request: PutResult) -> PutResult | None:
-        """Intercept a write to DIDA's result backend, and return the request to send.
+        """Intercept a write to DIDA's result backend. Return the request to send, or None to send nothing.
 
-        Return None for the small result of a success without other effects. The run's last commit stores it instead.
+        Nothing is sent if the task succeeded with a small result and no side effects. That result is committed together
+        with the end of the run.
         """
         identity = self._link.identity
         if identity is None or self._link.ended or not self._has_own_backend:

@@ -28,7 +28,10 @@ from dida.protocols.wire.runs import SENT_BY
 
 
 def record_ending(app: Any, message: TaskMessage, context: Context) -> None:
-    """Report to Celery that a task's run was cancelled or failed by DIDA, so that nobody awaits its result for ever."""
+    """Tell Celery that DIDA has cancelled a task's run or marked it as failed.
+
+    Otherwise a caller could wait for the task's result for ever.
+    """
     task = app.tasks.get(message.name)
     with handling(task, message, context), intercepting(None), sent_once(f"{SENT_BY}{context.run}/end"):
         _record(app, message, *link_of_context(context).ending or ("cancelled", ""))

@@ -34,7 +34,7 @@ SUPPORTED = (
 )
 """The `broker_*` and `worker_*` settings that DIDA supports.
 
-Any other, even of a future release, is reported if it is changed.
+Changing any other setting with these prefixes causes a warning. That includes settings that future Celery releases add.
 """
 _TRANSPORT_OPTIONS = ("timeout", "tls", "token", "outbox")
 _KOMBU_OPTIONS = ("max_retries", "interval_start", "interval_step", "interval_max", "connect_retries_timeout")
@@ -71,7 +71,10 @@ _UNSENT_SIGNALS = {
 
 
 def _changed_settings(conf: Any) -> Iterator[str]:
-    """Yield the changed settings that DIDA does not read. Warnings leave out their values, which may be secret."""
+    """Yield the names of the settings that differ from Celery's defaults, but that DIDA does not read.
+
+    Their values are left out, since they may be secret.
+    """
     for name, default in sorted(DEFAULTS.items()):
         is_relevant = name.startswith(("broker_", "worker_")) or name in _ADVICE
         if is_relevant and name not in SUPPORTED and conf.get(name) not in (None, default):
@@ -79,7 +82,7 @@ def _changed_settings(conf: Any) -> Iterator[str]:
 
 
 def unsupported_settings(conf: Any) -> Iterator[str]:
-    """Yield a warning for each changed setting whose effect the application may miss."""
+    """Yield a warning for each changed setting that DIDA ignores, although the application may depend on it."""
     for name in _changed_settings(conf):
         if name in _ADVICE:
             yield f"{name} is unsupported: {_ADVICE[name]}"
@@ -96,7 +99,10 @@ def harmless_settings(conf: Any) -> Iterator[str]:
 
 
 def operator_options(tasks: list[Any]) -> dict[str, list[Any]]:
-    """Map each option of `dida.operator` to the Celery tasks that set it. On a Celery task, it is a mere attribute."""
+    """Find the options of `dida.operator` that are set on Celery tasks, where they have no effect.
+
+    The result maps each option's name to the tasks that set it.
+    """
     found: dict[str, list[Any]] = {}
     for option in sorted(Options.__annotations__.keys() - {"name", "queue", "priority"}):  # Celery has these too
         for task in tasks:

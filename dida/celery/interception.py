@@ -54,7 +54,10 @@ def intercept_methods(task: Any) -> None:
 
 
 def build_tracer(task: Any, hostname: str) -> Any:
-    """Build Celery's tracer for a task, such that it calls the body through the current `Ending`."""
+    """Build Celery's tracer for a task, with a hook that records the outcome of the task's body.
+
+    The hook calls the body through the current `Ending`.
+    """
     kind = type(task)
     with _building, _replaced(task, "before_start", _around_before_start(task, task.before_start)):
         if trace.task_has_custom(task, "__call__") and not hasattr(kind.__call__, MARKER):
@@ -66,7 +69,10 @@ def build_tracer(task: Any, hostname: str) -> Any:
 
 @contextmanager
 def _replaced(task: Any, name: str, wrapper: Function) -> Iterator[None]:
-    """Replace a task's method with `wrapper` within the block. It stays if another library wraps it meanwhile."""
+    """Replace a task's method with `wrapper` for the duration of the block.
+
+    The original is not restored if another library has wrapped the method in the meantime.
+    """
     members = vars(task)
     original = members.get(name)
     members[name] = wrapper
@@ -101,7 +107,10 @@ def ending_of(task: Any) -> Ending | None:
 
 
 def _around_body(task: Any, body: Function) -> Function:
-    """Wrap a task's body so that it runs through the current `Ending`. If `task` is None, `body` is unbound."""
+    """Wrap a task's body so that the current `Ending` can record its outcome.
+
+    If `task` is None, `body` is an unbound method that gets the task as its first argument.
+    """
 
     @wraps(body)
     def call_body(*args: Any, **kwargs: Any) -> Any:

@@ -64,7 +64,10 @@ class TaskMessage(Struct, frozen=True):
 
     @property
     def summary(self) -> str:
-        """The arguments as Celery logs them, from `argsrepr` and `kwargsrepr`, in which a sender can hide values."""
+        """The task's arguments as Celery logs them.
+
+        The text comes from the headers `argsrepr` and `kwargsrepr`, so values that the sender has hidden stay hidden.
+        """
         texts = (self.headers.get(name) for name in ("argsrepr", "kwargsrepr"))
         text = " ".join(str(each) for each in texts if each not in (None, "()", "[]", "{}")) or "()"
         return shortened(text, MAX_SUMMARY)

@@ -77,10 +77,10 @@ def _hostname(client: Client, url: str) -> str:
 
 
 def addressed(nodes: Sequence[Node], command: Mapping[str, Any]) -> dict[str, list[Node]]:
-    """Return the workers that a command addresses, grouped by the node name under which they reply.
+    """Return the workers that a command is addressed to, grouped by their Celery node name.
 
-    `celery@HOST` stands for all workers of that host. They reply as one, because kombu takes only one reply for each
-    destination, and its caller looks for the name that it has asked for.
+    The name `celery@HOST` stands for all workers on that host. They give one combined reply under that name. This is
+    because kombu accepts only one reply per destination, and the caller looks the reply up by the name it asked for.
     """
     groups: dict[str, list[Node]] = {}
     for node in nodes:

@@ -13,9 +13,9 @@ from dida.client.sending.task_options import current_options
 from dida.errors import UserError
 
 HEADER = "dida_options"
-"""The message header that holds a task's id and the options for its retries.
+"""The message header that passes `dida.task_options` on to a task's retries. It also holds the task's id.
 
-Celery copies it into the retries, some of which become separate runs.
+Celery copies the header into each retry. Some retries become separate runs.
 """
 KEPT_BY_RETRIES = ("queue_key", "tags")
 """The `dida.task_options` that a task's retry inherits.
@@ -26,9 +26,10 @@ UNLOCK = "celery.chord_unlock"
 
 
 def attach_options(task: TaskMessage, queues: int) -> Mapping[str, Any]:
-    """Return the `dida.task_options` for a message, and save those for its retries in a header. Raises UserError.
+    """Return the `dida.task_options` that apply to a message. Raises UserError.
 
-    `queues` is the number of queues that the message goes to.
+    The options that retries inherit are also saved in a header of the message. `queues` is the number of queues that
+    the message goes to.
     """
     noted = task.headers.pop(HEADER, None) or {}
     options: Mapping[str, Any]
@@ -56,7 +57,7 @@ def _running_id() -> str | None:
 def _check_can_join(task: TaskMessage, queues: int) -> None:
     """Raise UserError if a message cannot safely be deduplicated by `unique` or `debounce`.
 
-    A message that joins another run is never executed under its own id, so nothing may wait for it.
+    A duplicate message never runs under its own task id, so nothing must wait for that id.
     """
     refusal = f"{task.name} cannot be sent with unique or debounce"
     if task.name == UNLOCK or task.headers.get("group") or _has_successors(task):

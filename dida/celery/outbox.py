@@ -57,9 +57,10 @@ def configured_outbox(options: Mapping[str, Any] | None) -> Any:
 
 
 def current_outbox(options: Mapping[str, Any] | None) -> Any:
-    """Return the database whose outbox takes a message that is sent now, or None to send it straight to DIDA.
+    """Return the database whose outbox should take the next message, or None to send it straight to DIDA.
 
-    What Celery itself sends to continue a canvas belongs to no transaction, and neither do the tasks of `celery beat`.
+    Two kinds of message belong to no transaction, and so bypass the outbox: those that Celery sends to continue a
+    canvas, and those of `celery beat`.
     """
     is_unlocking = getattr(get_current_task(), "name", "") == "celery.chord_unlock"
     if current_series() is not None or is_unlocking or Beat.is_running:
@@ -82,9 +83,10 @@ def send_through(outbox: Any, envelope: Envelope, task_id: str) -> None:
 
 @cache
 def _guard_results() -> None:
-    """Patch Celery's result classes to raise instead of waiting for a task whose outbox row is uncommitted.
+    """Patch Celery's result classes so that waiting for an uncommitted task raises an error.
 
-    Patching a backend would not do, since the application may have any.
+    Such a task cannot start until its outbox row is committed. The result classes are patched because the application
+    may use any result backend.
     """
     AsyncResult.get = AsyncResult.wait = _unless_held(AsyncResult.get)
     ResultSet.join_native = _unless_held(ResultSet.join_native)  # join() calls get()
@@ -119,9 +121,12 @@ def _awaited_tasks(result: Any) -> Iterator[str]:
 
 @cache
 def install() -> None:
-    """Patch `delay_on_commit` to insert its outbox row inside the transaction, since a crash would lose a commit hook.
+    """Patch `delay_on_commit` and `apply_async_on_commit` to work with the outbox.
 
-    Without an outbox, the hook captures the current `dida.task_options`, whose block may end before the commit.
+    With an outbox, the task's row is inserted inside the transaction, because a crash would lose a commit hook.
+
+    Without an outbox, a commit hook is still used. It remembers the current `dida.task_options`, since their `with`
+    block may end before the commit.
     """
     from celery.contrib.django.task import DjangoTask  # Django is optional
 

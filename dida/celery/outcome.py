@@ -92,7 +92,10 @@ class Outcome:
             request.errbacks = None  # the callbacks may have been sent
 
     def encode(self, task: Any) -> Decision:
-        """Serialize the outcome as a `Decision`, without the values that none of the task's serializers accepts."""
+        """Serialize the outcome as a `Decision`, the form in which it is recorded.
+
+        A value is left out if none of the task's serializers can encode it.
+        """
         empty = [name for name in CANVAS if not self.values.get(name, True)]
         details = {name: _dumps(task, value) for name, value in self.values.items() if name not in empty}
         summary = " ".join([self.kind, self.token, *empty])
@@ -127,7 +130,8 @@ def _accepted(task: Any) -> set[str]:
 def _dumps(task: Any, value: object) -> tuple[str, str, bool, str] | None:
     """Serialize a value with the first accepted serializer that can encode it, or return None.
 
-    Pickle comes first, since it preserves the most types. The application's own come before JSON, as they may encrypt.
+    Pickle is tried first, since it preserves the most types. The application's serializers come next, since they may
+    encrypt. JSON is last.
     """
     accepted = _accepted(task)
     preferred = ["pickle"] if PICKLE in accepted else []

@@ -77,9 +77,10 @@ class PeriodicSender:
         self.periodic = Periodic(application, tuple(schedules), is_enabled=True)
 
     def send(self, input: str, key: str, due: datetime | None) -> str:
-        """Send the periodic task that `input` names, at most once for each `key`. Return its id, or else a status text.
+        """Send the periodic task that `input` names, at most once for each `key`.
 
-        Raises LookupError if this version of the code lacks the entry, and SchedulingError if sending fails.
+        Return the task's id, or a status message if there is no id. Raises LookupError if this worker's `beat_schedule`
+        lacks the entry, and SchedulingError if sending fails.
         """
         schedule, position = split_input(input)
         entry = self._entries.get(schedule) or self._unnamed.get(position)
@@ -111,7 +112,10 @@ class PeriodicSender:
         return entry.task not in self._app.tasks or any(name in call for name in sensitive)
 
     def _due_entry(self, entry: Entry, due: datetime | None, hides_arguments: bool) -> Any:
-        """Return a copy of an entry for one occurrence, since sending mutates it and threads may send at once."""
+        """Return a copy of a schedule entry, to be sent once.
+
+        A copy is needed because sending modifies the entry, and several threads may send it at the same time.
+        """
         original = entry.original
         options = dict(original.options)
         if "headers" in options:

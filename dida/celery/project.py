@@ -35,7 +35,10 @@ from dida.worker.runner.code.integration import Integration
 
 
 def _find_application(name: str) -> Any:
-    """Find an application as `celery -A` does, but raise the import errors that Celery mistakes for a wrong guess."""
+    """Find an application as `celery -A` does, but without hiding import errors.
+
+    Celery tries several module names, and treats an error inside a module as if the module did not exist.
+    """
     if ":" in name:
         return symbol_by_name(name)
     failures: list[Exception] = []
@@ -86,9 +89,10 @@ class Project(Integration):
         return definition_of_task(task)
 
     def destinations(self) -> list[tuple[str, list[str], str]]:
-        """Return the settings for the broker and the result backend, each with its URLs and advice on making it local.
+        """Return the broker and result backend settings, for the safety check of `dida up --local`.
 
-        The backend's URLs are listed only if it is DIDA or on another machine.
+        Each item has a setting's name, its URLs, and advice on pointing it at the local system. The result backend's
+        URLs are listed only if the backend is DIDA or is on another machine.
         """
         advice = f'set it to "{SCHEME}", and check the CELERY_ variables of the environment'
         broker = self.app.conf.broker_write_url or []
@@ -110,7 +114,11 @@ class Project(Integration):
         return [sys.modules[name] for name in sorted(self.app.loader.task_modules) if name in sys.modules]
 
     def with_tasks(self, found: list[object]) -> list[object]:
-        """Return `found` plus the operators that run Celery's tasks, send periodic ones and report cancelled ones."""
+        """Return `found` plus an operator for each Celery task.
+
+        The helper operators are added too: one reports cancelled and lost tasks, and one sends periodic tasks if those
+        are enabled.
+        """
         tasks = list(self.app.tasks.values())
         if self.defaults.celery_rate_limits_apply:
             for task in tasks:
@@ -122,11 +130,14 @@ class Project(Integration):
         return [*found, *map(definition_of_task, tasks), epilogue_for(self.app)]
 
     def periodic(self) -> Periodic:
-        """Return the schedules for `beat_schedule`, of which there are none without `beat = true`."""
+        """Return the DIDA schedules for `beat_schedule`. There are none unless dida.toml sets `beat = true`."""
         return self._sender.periodic if self._sender else Periodic(application_name(self.source))
 
     def details(self, name: str) -> dict[str, Any]:
-        """Return an operator's extra fields for listings: `built_in`, and for `EPILOGUE` the application's queues."""
+        """Return the extra fields that listings show for an operator.
+
+        A built-in operator gets the flag `built_in`. The `EPILOGUE` operator also gets the application's queues.
+        """
         if name == EPILOGUE:
             return {"built_in": True, "queues": list(filter(is_queue_name, queue_names(self.app)))}
         return {"built_in": True} if is_built_in(name) else {}

@@ -19,7 +19,10 @@ class Replies:
         self._ready = dict(ready)
 
     def take(self, timeout: float | None) -> dict[str, Any]:
-        """Remove and return one node's reply. Raises TimeoutError, without waiting if no more replies are due."""
+        """Remove and return one node's reply, or raise TimeoutError.
+
+        If no more replies are expected, the error is raised without waiting.
+        """
         if not self._ready:
             raise TimeoutError
         name = next(iter(self._ready))

@@ -21,9 +21,10 @@ _NOT_THE_APPLICATION = ("__main__", "celery", "dida", "tests")
 
 
 def missing_transports(first: Any) -> Iterator[str]:
-    """Yield a warning for each application besides `first` that has a `dida://` URL but no transport.
+    """Yield a warning for each application, except `first`, that uses `dida://` without DIDA's transport.
 
-    An import of `dida.celery` is enough. It is sought in the source, since this process has imported it anyway.
+    There is no warning if the project imports `dida.celery`, which registers the transport. The source code is searched
+    for that import, because this process has always loaded the module itself.
     """
     modules = {
         name: module

@@ -19,9 +19,9 @@ from dida.celery.message import TaskMessage
 from dida.functions.warnings import collector
 
 holds_back: ContextVar[Callable[[TaskMessage, str], bool] | None] = ContextVar("holds_back", default=None)
-"""A hook that sees each message and its queue while a task runs.
+"""A hook that can stop a message from being sent while a task runs. It gets the message and the queue.
 
-It returns True for the task's own retry, which continues the same run instead of being sent.
+It returns True for the task's own retry. That retry is not sent, but continues the current run.
 """
 
 
@@ -56,9 +56,10 @@ _series: ContextVar[Series | None] = ContextVar("series", default=None)
 
 
 def current_series() -> Series | None:
-    """Return the `Series` of the enclosing `sent_once` block, or None.
+    """Return the `Series` that generates keys and ids for the enclosing `sent_once` block, or None.
 
-    An errback that is called inline gets None, since it may send different tasks each time.
+    The result is also None inside an errback that Celery calls inline. Such an errback may send different tasks each
+    time.
     """
     series = _series.get()
     return series if series is not None and series.sender == _sender() else None
@@ -79,7 +80,10 @@ def sent_once(key: str, is_canvas: bool = True) -> Iterator[Series]:
 
 
 def _sender() -> tuple[object, object]:
-    """Identify the running task and its attempt. In a test, a task's attempt runs inside that of its sender."""
+    """Return a value that identifies the running task and its attempt.
+
+    The attempt is included because in a test, a task runs nested inside the task that sent it.
+    """
     return get_current_task(), collector.get()
 
 

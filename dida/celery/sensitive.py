@@ -37,7 +37,10 @@ def handling(task: Any, message: TaskMessage, context: Context) -> Iterator[None
 
 
 def with_values_of_others(are_sensitive: bool) -> AbstractContextManager[None]:
-    """Return a context manager that treats the current task as sensitive if it handles others' sensitive values."""
+    """Return a context manager for code that handles the values of other tasks.
+
+    If `are_sensitive` is true, the current task counts as sensitive within the block.
+    """
     return _sensitivity(are_sensitive or in_sensitive_task.get())
 
 

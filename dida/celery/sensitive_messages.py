@@ -15,14 +15,14 @@ from dida.celery.sending import current_series
 from dida.protocols.wire.runs import MAX_CARRIED
 
 HEADER = "dida_sensitive"
-"""The header that marks a message as sensitive, because a sensitive task's canvas has sent it.
+"""The header that marks a message as sensitive.
 
-The message may have that task's result as an argument.
+It is set on the messages that continue a sensitive task's canvas, since their arguments may include that task's result.
 """
 MAX_NAME = 200
-"""The maximum length of an operator name in `CallInfo.carries`. Longer ones are truncated.
+"""The length to which the operator names found in a message's body are truncated (`CallInfo.carries`).
 
-They can come from arguments that merely resemble a Celery signature.
+Overlong names can come from arguments that merely look like a Celery signature.
 """
 
 in_sensitive_task: ContextVar[bool] = ContextVar("in_sensitive_task", default=False)

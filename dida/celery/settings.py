@@ -43,10 +43,10 @@ def queue_names(app: Any) -> list[str]:
 
 
 def rate_limit_of(task: Any) -> float:
-    """Return the starts per second that a task's `rate_limit` allows, or 0. Raises UserError.
+    """Return a task's `rate_limit` in starts per second, or 0 for no limit. Raises UserError.
 
-    Celery has copied `task_default_rate_limit` and the annotations to each task. That includes its built-in tasks,
-    which are exempt here: a limit for the whole cluster would hold up every chord.
+    Celery has already applied `task_default_rate_limit` and the annotations to every task. Celery's built-in tasks are
+    exempt here, because a cluster-wide limit on them would delay every chord.
     """
     if is_built_in(task.name) or task.app.conf.worker_disable_rate_limits:
         return 0.0

@@ -27,9 +27,10 @@ NO_REPLACE = "{} has @db.transaction, so it cannot replace itself: use a chain, 
 
 
 def prepare_task(task: Any) -> None:
-    """Configure an SQL task: rerun it after a lost worker, and forbid `replace` and `retry(throw=False)` in its body.
+    """Configure a Celery task that has `@db.transaction`.
 
-    The receipt that is committed with the transaction cannot record those outcomes.
+    The task is run again if its worker is lost. Its body may not call `replace` or `retry(throw=False)`, because those
+    outcomes cannot be recorded in the transaction.
     """
     task.acks_late = task.reject_on_worker_lost = True
     task.retry = _unless_unsettled(_refusing(task, "retry", MUST_RAISE, _does_not_throw))
@@ -37,7 +38,10 @@ def prepare_task(task: Any) -> None:
 
 
 def _unless_unsettled(retry: Callable[..., Any]) -> Callable[..., Any]:
-    """Wrap `retry` to re-raise Unsettled, so that `autoretry_for` spends no retry on waiting for the database."""
+    """Wrap a task's `retry` method so that it re-raises an `Unsettled` error instead of retrying.
+
+    That error means that the task is waiting for its database to answer. `autoretry_for` must not use up a retry on it.
+    """
 
     def method(*args: Any, **kwargs: Any) -> Any:
         if isinstance(problem := sys.exception(), Unsettled):
@@ -65,9 +69,10 @@ def _refusing(task: Any, name: str, why: str, is_refused: Callable[..., bool]) -
 
 
 class TaskStep(SqlStep):
-    """The SQL step of a Celery task.
+    """Runs a Celery task's body in an SQL transaction that commits only once.
 
-    It commits a whole `Outcome` as its receipt, so the body's changes to callbacks and chains are stored too.
+    The transaction stores the task's whole `Outcome`, and not just its result. So any changes that the body makes to
+    callbacks and chains are stored too.
     """
 
     can_stop = False
@@ -124,7 +129,8 @@ class TaskStep(SqlStep):
     def _model_codec(self) -> Codec | None:
         """Return the codec for the task's return annotation, or None.
 
-        With `pydantic=True`, Celery dumps the returned model only after the transaction.
+        It is needed to store a Pydantic model in the transaction. With `pydantic=True`, Celery serializes the model
+        only after the commit.
         """
         with suppress(Exception):  # an annotation is the application's code
             return codec(get_type_hints(inspect.unwrap(self._task.run))["return"], is_result=True)

@@ -34,8 +34,8 @@ def stats_of(nodes: Sequence[Node], applications: Sequence[Any]) -> dict[str, An
 def queues_of(nodes: Sequence[Node], existing: Sequence[QueueInfo], applications: Sequence[Any]) -> list[Any]:
     """Return the queues from which the workers take tasks.
 
-    That includes queues that do not exist yet, but that the settings or a worker's reservation name. Their first task
-    creates them, but some applications send none until they see a worker.
+    A queue that does not exist yet is included if the settings name it or a worker is reserved for it. DIDA creates a
+    queue with its first task, but some applications send no task until they see a worker on the queue.
     """
     known = {queue.name: queue for queue in existing}
     names = {*known, *(name for app in applications for name in queue_names(app))}

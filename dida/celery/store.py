@@ -31,22 +31,26 @@ Value = str | bytes
 TEXT, BYTES = "t", "b"
 """The first character of a stored value."""
 MAX_INLINE_IN_GROUP = 16 * 1024
-"""The maximum bytes of an inline result of an unfinished chord.
+"""The size in bytes above which a result in an unfinished chord goes to the blob store.
 
-Larger ones go to the blob store, because the ledger cannot evict them to make room.
+The limit is low because the scheduler cannot evict such results to make room.
 """
 MAX_GROUP_KEY = 445
-"""The maximum length of a chord's key. It leaves room to append a task's index without `short_key` cutting it."""
+"""The maximum length of a chord's key.
+
+The keys of the chord's results append a task's index to this key. The limit keeps `short_key` from cutting off that
+index.
+"""
 
 before_put: ContextVar[Callable[[PutResult], PutResult | None] | None] = ContextVar("before_put", default=None)
-"""A hook that sees each write of a result while a task runs.
+"""A hook that can change or suppress each write of a result while a task runs.
 
-It returns the request to send, or None if it has the result stored in another way.
+It returns the request to send. It returns None if the result will be stored in another way.
 """
 
 
 class GroupsFull(OperationalError):
-    """The ledger has no room for another result of an unfinished chord."""
+    """The scheduler has no room to store another result of an unfinished chord."""
 
 
 def short_key(key: str, limit: int = MAX_KEY) -> str:
@@ -58,15 +62,19 @@ def short_key(key: str, limit: int = MAX_KEY) -> str:
 
 
 class ResultStore:
-    """A key-value client for the results in the ledger. All methods may raise kombu's OperationalError."""
+    """A key-value client for the Celery results that DIDA's scheduler stores.
+
+    All methods may raise kombu's OperationalError.
+    """
 
     def __init__(self, destination: Destination) -> None:
         self._destination = destination
 
     def put(self, key: str, value: Value | None, ttl: float | None = None, **members: Any) -> int:
-        """Store a value, or delete it if it is None. Raises GroupsFull.
+        """Store a value under a key, or delete the key if the value is None.
 
-        Return the total weight of the value's group, by which a chord tells that it is complete.
+        The results of a chord form a group, and each has a weight. The return value is the group's total weight, which
+        shows whether the chord is complete. Raises GroupsFull if the scheduler has no room for a chord's result.
         """
         if not members.get("group"):
             return self._put(key, value, ttl, MAX_INLINE, members)
@@ -98,7 +106,11 @@ class ResultStore:
         return found[key][1] if found else None
 
     def changes(self, known: Mapping[str, int], wait: float, latest: float = inf) -> dict[str, tuple[int, Value]]:
-        """Return the revision and value of some keys whose revision differs from `known`. Wait up to `wait` seconds."""
+        """Wait up to `wait` seconds for any of the keys in `known` to change.
+
+        `known` maps each key to the last revision that the caller has seen. Return the revision and value of the
+        changed keys, though possibly not of all of them.
+        """
         return self._page(GetResults(dict(known), wait), latest=latest)[0]
 
     def parts(self, group: str, on_sensitive: Callable[[], None] | None = None) -> dict[str, Value]:

@@ -18,11 +18,15 @@ from dida.protocols.wire.options import MAX_DELAY
 
 MIN_LIMIT_SECONDS = 0.001
 _SEEN_RETRY = "dida_retry"
-"""The message property with the id of the last `dida retry` before the message was created."""
+"""The message property that shows that a message was created after a `dida retry`. It holds that retry's id."""
 
 
 def with_limits_of_code(message: TaskMessage, task: Any, retry_id: str) -> TaskMessage:
-    """After a `dida retry`, increase an older message's time limits to the task's, which may have been corrected."""
+    """Increase a message's time limits to those in the task's current code, after a `dida retry`.
+
+    The user may have corrected the limits before retrying. A message that was created after the `dida retry` is
+    returned unchanged.
+    """
     if not retry_id or message.properties.get(_SEEN_RETRY) == retry_id:
         return message
     conf = task.app.conf
@@ -35,7 +39,10 @@ def with_limits_of_code(message: TaskMessage, task: Any, retry_id: str) -> TaskM
 
 
 def made_after(message: TaskMessage, retry_id: str) -> TaskMessage:
-    """Mark a `self.retry()` message as newer than the last `dida retry`, so that its time limits are left alone."""
+    """Mark a message from `self.retry()` as created after the last `dida retry`.
+
+    `with_limits_of_code` then leaves the message's time limits unchanged.
+    """
     return replace(message, properties={**message.properties, _SEEN_RETRY: retry_id}) if retry_id else message
 
 

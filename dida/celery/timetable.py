@@ -21,7 +21,10 @@ from dida.protocols.wire.settings import build
 
 KEEP_BEAT = "or remove beat = true from [app] and keep running celery beat"
 MAX_ENTRIES = 200
-"""The maximum number of periodic tasks. Their schedules must fit in one message with a worker's operator names."""
+"""The maximum number of periodic tasks.
+
+A worker reports all their schedules in one message, together with its operator names.
+"""
 MAX_NAME = 100
 
 
@@ -35,7 +38,10 @@ class Entry(NamedTuple):
     schedule: str
     """The name of the entry's DIDA schedule."""
     position: str = ""
-    """An unnamed entry's position among those of its task, which identifies it if its times change (`input_for`)."""
+    """For an unnamed entry, its position among the entries that send the same task.
+
+    The position identifies the entry even if its times change (see `input_for`).
+    """
 
 
 def scheduler_class(app: Any) -> Any:
@@ -92,7 +98,11 @@ def _is_unnamed(entry: Any) -> bool:
 
 
 def _schedule_name(readable: str, exact: str) -> str:
-    """Sanitize `readable` into a schedule name. Unless that equals `exact` and fits, append a checksum of `exact`."""
+    """Turn `readable` into a valid schedule name.
+
+    `exact` is the text that identifies the entry. Its checksum is appended if the name differs from `exact` or is too
+    long.
+    """
     name = re.sub(r"[^\w.:-]+", "-", readable)
     if name == exact and len(name) <= MAX_NAME:
         return name

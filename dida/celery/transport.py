@@ -72,10 +72,10 @@ class Channel(virtual.Channel):
         return QueueLengths(self)
 
     def basic_publish(self, message: dict[str, Any], exchange: str, routing_key: str, **options: Any) -> None:
-        """Publish a task as a run or an outbox row, or execute a remote command.
+        """Submit a task as a run, insert it into an outbox, or execute a remote-control command.
 
-        It returns once the run is stored or the row is inserted. The exceptions are a send within `dida.bulk`, which
-        may be buffered, and a task's own retry, which continues the current run.
+        Normally the task is stored by the time this returns. Inside `dida.bulk`, it may only be buffered. A task's own
+        retry is not submitted, but continues the current run.
         """
         headers, properties = message["headers"], message["properties"]
         if "task" not in headers or "id" not in headers:
@@ -212,9 +212,10 @@ class Channel(virtual.Channel):
 
 
 def _submit_in_series(client: Client, request: Run) -> str:
-    """Submit a run within `sent_once`, and return its id, or an empty string if a different run has its key.
+    """Submit a run under an idempotency key from `sent_once`, and return the run's id.
 
-    That happens if an earlier attempt has sent the same message with another sender in its headers.
+    Return an empty string if a different run already has that key. This happens when an earlier attempt sent the same
+    message, but its headers named another sender.
     """
     with suppress(IdInUse):
         return submit(client, request)
@@ -233,9 +234,10 @@ class QueueLengths:
 
 
 def _is_inside_declare() -> bool:
-    """Return True within `Queue.declare()`. Sending calls that and discards the length, so it must not cost a request.
+    """Return True if kombu's `Queue.declare()` is on the call stack.
 
-    The channel gets the same arguments as from `Queue.queue_declare()`, which returns the length.
+    kombu calls that method when it sends a task, and ignores the queue's length. So the length need not be fetched.
+    Only the stack tells this call from `Queue.queue_declare()`, which does need the length.
     """
     return _is_inside("Queue.declare", 7)
 
@@ -294,17 +296,24 @@ class Transport(virtual.Transport):
         self.destination = replace(found[0], url=tuple(url for each in found for url in each.url))
         self._has_outbox = bool((client.transport_options or {}).get("outbox"))
         self.is_checked = False
-        """True once the connection counts as healthy. One that was opened only for sending needs a successful send."""
+        """True once the connection counts as healthy.
+
+        A connection that was opened only to send a task counts as healthy after a successful send.
+        """
         self.known_queues: set[str] = set()
         self.replies = Replies({})
         """The replies to a remote command that have not been delivered to `reply_queue` yet."""
         self.reply_queue = ""
 
     def establish_connection(self) -> Any:
-        """Connect, and raise OperationalError if DIDA does not answer, since health checks rely on that.
+        """Connect, and raise OperationalError if DIDA does not answer. Health checks rely on that error.
 
-        The check is skipped inside steps and flows, and for a send, which finds out by itself. A sender with an outbox
-        does not need DIDA, and `celery beat` survives a failed send but not a failed connection, so they skip it too.
+        DIDA is not contacted in these cases:
+
+        - Inside a step or a flow.
+        - When connecting for a send, which notices an outage by itself.
+        - With an outbox, which works while DIDA is down.
+        - In `celery beat`, which survives a failed send but not a failed connection.
         """
         notice_beat()
         may_be_down = Beat.is_running or self._has_outbox
@@ -317,9 +326,10 @@ class Transport(virtual.Transport):
         return super().establish_connection()
 
     def verify_connection(self, connection: Any) -> bool:
-        """Return False if the connection was opened only for sends and none has succeeded, except within a send.
+        """Return True if the connection counts as healthy, or if a task is being sent right now.
 
-        A health check then contacts DIDA, although a failed send has left the connection open.
+        A connection that was opened for sending stays open even if the send fails. Returning False for it makes a
+        health check contact DIDA.
         """
         return self.is_checked or _is_inside_publish()
 

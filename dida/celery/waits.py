@@ -31,15 +31,18 @@ ALWAYS_REPORTED_TASKS = MAX_AWAITED // 2
 The later ones are reported in rotation.
 """
 _UNFINISHED = "_dida_unfinished"
-"""The name of the attribute in which a Celery result caches its `_Unfinished`.
+"""The name of the attribute in which a Celery result caches the unfinished tasks that it depends on.
 
-Polls of all the results that come later in the canvas share it.
+The cache is an `_Unfinished`. It is reused whenever a later result of the same canvas is polled.
 """
 _POLL_COUNTER = "_dida_turns"
 """The attribute that counts how often a result was polled."""
 
 _before_group: ContextVar[Any] = ContextVar("before_group", default=None)
-"""The parent result of the group whose results are being checked one by one. They have no link to it themselves."""
+"""While a group's results are checked one by one, the result of the task that precedes the group.
+
+Only the group has that result as its `parent`. The group's members have no link to it.
+"""
 
 
 @cache
@@ -55,16 +58,20 @@ def install() -> None:
 
 
 class _Unfinished:
-    """The unfinished tasks that some results depend on. One report to the worker can name only some of them."""
+    """The unfinished tasks that the given Celery results depend on.
+
+    They are reported to the worker in batches, since one report holds only a limited number of ids.
+    """
 
     def __init__(self, results: list[Any]) -> None:
         self._tasks = deque(_tasks_of(results))
         self._later = cycle(list(self._tasks)[ALWAYS_REPORTED_TASKS:])
 
     def next_ids(self) -> list[str]:
-        """Return the task ids for the next report: the earliest ones, and some of the rest in rotation.
+        """Return the next batch of task ids to report to the worker.
 
-        Celery may not notice that an early one has finished, so without rotation the rest might never be named.
+        A batch has the earliest tasks, plus a rotating selection of the later ones. Celery may not notice that an early
+        task has finished, so without rotation the later tasks might never be reported.
         """
         while self._tasks and self._tasks[0]._cache is not None:
             self._tasks.popleft()
@@ -74,7 +81,10 @@ class _Unfinished:
 
 
 def _earlier_than(result: Any) -> list[str]:
-    """Return the ids of some unfinished tasks that precede a polled result's task in its canvas."""
+    """Return the ids of unfinished tasks that come before `result` in its canvas.
+
+    Each call may return only some of them.
+    """
     before = [each for each in (_before_group.get(), result.parent) if each is not None]
     if not before:
         return []

@@ -175,9 +175,10 @@ class Worker(Lifecycle):
                 signals.worker_shutting_down.send(sender=self.hostname, sig="SIGTERM", how="Warm", exitcode=0)
 
     def on_stopping_in_child(self) -> None:
-        """Send `worker_shutting_down` in a child that runs the tasks of a `solo` or `threads` pool.
+        """Send the signal `worker_shutting_down` in a child process, if the pool is `solo` or `threads`.
 
-        In Celery, such tasks share the memory of the process that gets the signal.
+        In Celery, these pools run their tasks in the process that gets the signal. So the tasks may rely on what its
+        receivers change in memory.
         """
         has_such_tasks = is_solo(self.app) if self.is_pooled else self.pool_cls == "threads"
         if has_such_tasks:

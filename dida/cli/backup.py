@@ -27,7 +27,10 @@ class _Backup(click.Group):
     """
 
     def resolve_command(self, context: click.Context, words: list[str]) -> Any:
-        """Choose the single-node backup if the first word is not a subcommand, or is a storage node's data folder."""
+        """Resolve a subcommand, or fall back to `dida backup FOLDER FILE`, which backs up a single node.
+
+        The fallback applies if the first word is not a subcommand, or if it names a storage node's data folder.
+        """
         from dida.storage.disk.folder import IDENTITY
 
         if words[0] not in self.commands or os.path.isfile(os.path.join(words[0], IDENTITY)):

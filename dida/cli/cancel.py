@@ -63,9 +63,10 @@ def cancel(runs: tuple[str, ...], dry_run: bool, url: str | None, form: str, **f
 
 
 def _await_skipped(d: Client, plan: CancellationPlan, request: ListRuns) -> None:
-    """Wait briefly for the cancelled workflows to cancel their own calls.
+    """Wait briefly for the cancelled workflows to cancel the runs that they have started.
 
-    Then cancel directly the calls of workflows that have not seen their cancellation, and warn about the rest.
+    If a workflow has not noticed its cancellation by then, its runs are cancelled directly. A warning reports any runs
+    that remain.
     """
     from dida.console.cancellation import CANCEL_WAIT
     from dida.console.tables import counted

@@ -96,7 +96,7 @@ class Flow:
 
             await flow.options(queue="payments", undo=refund).call(charge, order)
 
-        ``undo`` is a compensation that gets the arguments of the call, and is owed exactly if the call succeeds.
+        ``undo`` is a compensation that gets the call's arguments. It is registered if and only if the call succeeds.
         ``queue``, ``priority`` and ``delay`` say where and when a call starts, ``deadline`` limits it, and ``tags``
         label it.
         """
@@ -290,7 +290,9 @@ class Flow:
     async def signal(self, name: str, type: Any = Any, timeout: Duration | None = None) -> Any: ...
     @_awaited
     async def signal(self, name: str, type: Any = Any, timeout: Duration | None = None) -> Any:
-        """Return the next signal of that name, even one sent earlier. Signals of another type are rejected.
+        """Wait for the next signal with this name, and return its value.
+
+        A signal that was sent before this call also counts. A signal whose value does not fit ``type`` is rejected.
 
         :raises TimeoutError: if none arrives within ``timeout``.
         """
@@ -316,7 +318,10 @@ class Flow:
         return await self._replay.signal(wait, codec(type, self._replay.legacy), kind)
 
     def publish(self, name: str, value: object) -> None:
-        """Set the value that `Run.published` returns for a name, also while the flow is parked and after its end."""
+        """Publish a named value, which clients read with `Run.published`.
+
+        The value stays readable while the flow is parked, and after the flow has ended.
+        """
         check_name(name, "a published value")
         self._replay.outputs.publish(str.__str__(name), to_json_text(value, f"published value {name!r}"))
 
@@ -333,12 +338,18 @@ class Flow:
         self._replay.outputs.emit(to_json_text(value, "emitted item"))
 
     def patched(self, name: str) -> bool:
-        """Return False while the flow replays a part of its history that older code has recorded, and else True."""
+        """Guard a change to the flow's code: return True if the new code should run.
+
+        It returns False while the flow replays history that was recorded before the change.
+        """
         check_name(name, "a patch")
         return self._replay.outputs.patched(str.__str__(name))
 
     def on_failure(self, function: Target, /, *args: Any, **kwargs: Any) -> None:
-        """Register a compensation. If the flow fails or is cancelled, they run newest first."""
+        """Register a compensation: a call to make if the flow fails or is cancelled.
+
+        Compensations run newest first.
+        """
         if self._start is not None:
             raise InvalidValue("the delay of a compensation counts from the failure: give a duration, not a datetime")
         self._replay.emit(self._compensation(function, args, kwargs))
@@ -357,7 +368,7 @@ class Flow:
 
     @property
     def scheduled_at(self) -> datetime | None:
-        """The time of the schedule that this run stands for, in UTC; None without a schedule."""
+        """The time for which a schedule started this run, in UTC. It is None if the run has no schedule."""
         return EPOCH + timedelta(seconds=self._replay.scheduled) if self._replay.scheduled else None
 
     def uuid(self) -> UUID:
