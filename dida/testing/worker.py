@@ -37,7 +37,10 @@ from dida.worker.server.run_storage import LiveCalls, RunStorage
 STOPS_WITHIN = 10.0
 """The seconds within which a paused zombie worker must stop after it is fenced and resumed."""
 MAX_ATTEMPTS = 10_000
-"""The most attempts at a step that retries on its worker. The test cannot act between them, so more would not help."""
+"""The most attempts at a step that is retried on its worker.
+
+The test cannot change anything between these attempts, so more of them would not help.
+"""
 
 Meanwhile = Callable[[MemoryStorage], object] | None
 """An optional callback that changes the storage between a crash and the next execution, as other clients might."""
@@ -47,19 +50,22 @@ Meanwhile = Callable[[MemoryStorage], object] | None
 class Crash:
     """The worker of the step at `position` dies once.
 
-    It dies right after its storage call number `call` (from 1), or its update number `update` (reads do not count),
-    or else at its end.
+    With `call`, it dies right after the storage call with that number, counting from 1. `update` is the same, but does
+    not count reads. With neither, the worker dies at the end of the step.
 
-    What the step has done by then stays, but its outcome is lost; another worker executes it again.
+    What the step has done by then stays, but its outcome is lost. Another worker executes the step again.
     """
 
     position: int
     call: int | None = None
     update: int | None = None
     event: int | None = None
-    """For a flow, the number (from 1) of the turn before which the crash happens. Only `every_crash` sets it."""
+    """For a flow, the number of the turn before which the crash happens, counting from 1.
+
+    A turn is one stretch of the flow's code between two waits. Only `every_crash` sets this field.
+    """
     sql_commit: int | None = None
-    """The worker dies just after the run's SQL commit of that number, from 1."""
+    """The number of the run's SQL commit right after which the worker dies, counting from 1."""
 
     def __attrs_post_init__(self) -> None:
         if self.call is not None and self.update is not None:
@@ -89,7 +95,10 @@ class Surroundings:
         raise NotImplementedError
 
     def keep_defaults(self, request: Execute, text: str) -> str:
-        """Return the argument defaults first generated for the step's input, or `text` if this is the first time."""
+        """Store `text` as the step's generated default arguments, unless some are already stored.
+
+        Return the stored defaults.
+        """
         raise NotImplementedError
 
     def printed(self, request: Execute) -> Printed:
@@ -149,7 +158,7 @@ class LocalWorkers:
                 following = self._after_crash(accepted)
 
     async def attempt_once(self, request: Execute) -> Outcome:
-        """Make one attempt at the request's next step, whatever its retries. Raises StepFailed."""
+        """Make a single attempt at the request's next step, without retries. Raises StepFailed."""
         attempt = effects.Attempt(request, History(request), Budget(request, self._surroundings.now()))
         return await self._attempt(attempt, self._surroundings.printed(request))
 

@@ -52,9 +52,9 @@ class EndedClients:
         self._visit_one()
 
     def with_key(self, request: Run) -> Run:
-        """Return the submission to send, perhaps with its id marked as an idempotency key.
+        """Return the submission to send, and perhaps mark its id as an idempotency key.
 
-        Only a submission with such a key is safe to repeat once its run is gone.
+        Without an idempotency key, a submission is not safe to repeat after its run has been removed.
         """
         plan = self._world.plan
         if not (plan.packs and request.id):
@@ -63,9 +63,9 @@ class EndedClients:
         return self._requests.setdefault(request.id, replace(request, retry=is_keyed))
 
     def on_commit(self) -> None:
-        """Record the runs that have succeeded, and read the call tree of each flow as soon as it is final.
+        """Record the runs that have succeeded, and read the final call tree of each flow among them.
 
-        That is nearly always before the flow is packed.
+        The tree is read at once, so nearly always before the ledger compresses the flow.
         """
         if not self._world.plan.packs:
             return
@@ -117,10 +117,10 @@ class EndedClients:
             assert tree == first, f"the tree of {job.id} was {first}, and is {tree}"
 
     def _list(self, cursor: str, found: list[str], expected: list[Job], term: int) -> None:
-        """Page through the default queue's runs, and check that each `expected` run in it is listed once, unless
-        removed.
+        """Page through the runs of the default queue, and check the listing.
 
-        The check is skipped if the leader has changed, since the new one lacks the cursor.
+        Each `expected` run of that queue must appear exactly once, unless it may have been removed. The check is
+        skipped if the leader has changed, since a new leader does not know the cursor.
         """
 
         def listed(reply: Ok) -> None:

@@ -157,9 +157,10 @@ class Execution:
         self._ask(self.runs.shard_of(key), ask, read, errors.NO_SUCH_RECORD, avoid=replica, secures=meta.run)
 
     def _log_of_journal(self, shards: list[Fenced]) -> list[Done]:
-        """Return the storage calls of the run's earlier steps, with the versions that the journal records.
+        """Return the storage calls that the run made in its earlier steps.
 
-        A version differs from the original if a lost write was repeated.
+        Each update gets the version from the storage's journal of the run. That version is new if the write was lost
+        and then repeated.
         """
         steps: dict[int, list[Done]] = {}  # each as a whole: a later execution may have made fewer calls
         for _, log in sorted(self.runs._finished.get(self.request.meta.run, []), key=lambda each: each[0]):
@@ -411,7 +412,10 @@ def _records(log: list[Done]) -> tuple[Access, ...]:
 
 
 def _with_journal_version(done: Done, version: Version | None) -> Done:
-    """Return a call with the version that the journal records, which differs if a lost write was repeated later."""
+    """Return a completed call with `version`, which the storage has recorded for it.
+
+    Only a successful update can change. Its version is new if the write was lost and then repeated.
+    """
     if done.value is not None or version in (None, done.version):
         return done
     return attrs.evolve(done, version=version)

@@ -20,12 +20,12 @@ STOP_RESTART_DELAYS = (0.01, 0.03, 0.2)
 DRAIN_TIMEOUT = 100.0
 """The most seconds that a stopping node waits for others to take over. It is longer than a simulation."""
 SHORT_DRAIN_TIMEOUT = 15.0
-"""The drain timeout in seconds for a stopping node from which no other node may be able to take over.
+"""The most seconds that a stopping node waits for a takeover that may never come.
 
-That happens if the other members are leaving, gone or too few for a majority.
+No node can take over if the other members are leaving, gone or too few for a majority.
 """
 STRANDING_DRAIN_TIMEOUT = 2.0
-"""The drain timeout in seconds when the only node that stays is paused."""
+"""The most seconds that a stopping node waits for a takeover when the only remaining node is paused."""
 PAUSED_FOR = (0.1, 0.3, 0.7, 2.0, 3.5)
 """The possible lengths of a node's pause in seconds, some shorter and some longer than its lease."""
 FULL_DISK_SECONDS = (0.05, 0.5, 2.0)
@@ -35,7 +35,8 @@ SLOW_SYNCS = (0.15, 0.4)
 SIDE_CHANGE_FAILPOINTS = ("install.send", "level.answered", "flush.receive")
 """The failpoints in a view change at which a member may move to the other side of a partition.
 
-They lie before the new view is sent, before it is made, and where the old one is stopped.
+The first is just before the new view is sent, and the second is before that view is built. The third is where the old
+view stops.
 """
 MIN_HEARTBEAT_DROP_INTERVAL = 0.5
 """The least seconds between two dropped heartbeats in a plan without partitions, so that the group stays whole."""
@@ -208,7 +209,8 @@ class Faults:
     def _dispensable(self, node: Node) -> bool:
         """Return True if the group can keep serving without this node.
 
-        That takes another serving member of the newest view or, in majority mode, a quorum of them.
+        Another member of the newest view must be serving. In majority mode, the other serving members must form a
+        quorum.
         """
         newest = self.cluster.newest_view()
         if newest is None:
@@ -231,9 +233,10 @@ class Faults:
     # --- planned stops --------------------------------------------------------------------------
 
     def _stop(self) -> None:
-        """Gracefully stop one node or several at once, or begin a rolling restart of all.
+        """Gracefully stop one or several nodes, or begin a rolling restart of all nodes.
 
-        Another node may crash at the same moment, which changes the view before much was handed over.
+        Sometimes a random node also crashes at the same moment. The view then changes before the stopping node has
+        handed over much of its state.
         """
         nodes = list(self.cluster.nodes.values())
         self.rng.shuffle(nodes)
@@ -250,7 +253,11 @@ class Faults:
             self._roll(nodes)
 
     def _stop_one(self, node: Node, then: Callable[[], None] = lambda: None) -> bool:
-        """Gracefully stop a node if another one stays, and return True if so. It restarts after it has exited."""
+        """Begin a node's graceful shutdown, and return True if it has begun.
+
+        Nothing happens if the node is down or already stopping, or if no other node would preserve the state. The node
+        restarts after it has exited, and `then` is called.
+        """
         if node.replica is None or node.replica.context.leaves or not self._stays_without(node):
             return False
         self.happened["stops"] += 1
@@ -259,10 +266,10 @@ class Faults:
         return True
 
     def _stays_without(self, node: Node) -> bool:
-        """Return True if another node would preserve the group's state if this one stopped.
+        """Return True if another node would preserve the group's state if this node stopped.
 
-        In a plan without partitions or pauses, a node that is about to join is enough, and so is a part of a majority
-        that others will join.
+        In a plan without partitions or pauses, the other node need not be serving yet. It may be about to join, or be
+        waiting for more nodes to make a majority.
         """
         if self._dispensable(node):
             return True
@@ -289,7 +296,10 @@ class Faults:
             at += pause * self.rng.random()
 
     def _strand(self) -> None:
-        """Pause a node until it is removed, and resume it once the others have shut down. They return at the end."""
+        """Leave one node behind: pause it, shut down all other nodes, and then resume it.
+
+        The pause is long enough for the node to be removed from the view. The other nodes restart when the faults end.
+        """
         cluster, stranded = self.cluster, self._any_node()
         others = [node for node in cluster.nodes.values() if node is not stranded]
 
@@ -321,10 +331,11 @@ class Faults:
             self.cluster.stop(node, self._drain)
 
     def _would_fork(self, node: Node) -> bool:
-        """Return True if stopping this node could let a paused or excluded node diverge, and the plan forbids that.
+        """Return True if stopping this node could cause a split brain that the plan forbids.
 
-        Under `available`, a paused node cannot tell whether the others crashed, or first went on without it. Plans with
-        `strand` test that case, and require the loss to be reported.
+        The risk comes from another node that is paused or excluded from the view. In `available` mode, a paused node
+        cannot tell whether its peers just crashed, or first continued without it. Plans with `strand` test that case,
+        and require the loss to be reported.
         """
         newest = self.cluster.newest_view()
         if self.plan.majority or self.plan.forks or newest is None or self._dispensable(node):
@@ -336,15 +347,19 @@ class Faults:
 
     @property
     def _drain(self) -> float:
-        """The drain timeout in seconds for a stopping node.
+        """The most seconds that a stopping node waits for another node to take over.
 
-        It is short where no member may be able to take over: in a majority of two, or while servers are being removed.
+        The wait is shorter if a takeover may be impossible. That applies to two nodes in majority mode, and to plans
+        that remove servers.
         """
         return SHORT_DRAIN_TIMEOUT if self._is_majority_of_two or self.plan.resizes else DRAIN_TIMEOUT
 
     @property
     def _is_majority_of_two(self) -> bool:
-        """True for two nodes in majority mode, where neither can change the view alone or take over from the other."""
+        """True if the group has exactly two nodes and is in majority mode.
+
+        Neither node can then change the view alone, or take over from the other.
+        """
         return self.plan.majority and len(self.cluster.nodes) == 2
 
     def left(self, node: Node) -> None:
@@ -371,7 +386,11 @@ class Faults:
     # --- links ----------------------------------------------------------------------------------
 
     def _cut(self) -> None:
-        """Make a partition: two sides, one node alone, or one link; in both directions or in one."""
+        """Partition the network for a while, unless it is already partitioned.
+
+        The partition separates two groups of nodes, isolates one node, or breaks one link. It may block only one
+        direction.
+        """
         cluster, rng = self.cluster, self.rng
         if cluster.cut:
             return
@@ -413,7 +432,10 @@ class Faults:
         self._cut_off(one, other)
 
     def _turn(self, node: Node) -> None:
-        """Move a peer from this node's side of the partition to the other side, which holds up its messages."""
+        """Move a random peer from this node's side of the partition to the other side.
+
+        Messages between the node and that peer are then delayed.
+        """
         one, other = self._sides if node.url in self._sides[0] else reversed(self._sides)
         if len(one) > 1:
             self._turns -= 1

@@ -25,7 +25,10 @@ async def _book(flow: Flow, operator: str) -> str:
 
 
 async def race(flow: Flow, input: str) -> str:
-    """Race two undoable calls and a timer, and return the winner's tag, if any. The losing calls must be undone."""
+    """Race a timer and two calls that have compensations. The losing calls must be compensated.
+
+    If a call wins, return its unique tag.
+    """
     return str(await flow.first(_book(flow, "own"), _book(flow, "transfer"), flow.sleep(0.3)))
 
 
@@ -40,7 +43,10 @@ async def saga(flow: Flow, input: str) -> str:
 
 
 async def listener(flow: Flow, heard: str) -> str:
-    """Collect the signals, each racing a timer, across restarts. A lost wake-up leaves it waiting for ever."""
+    """Receive one signal, append it to `heard`, and restart until the last signal has come.
+
+    The first wait for each signal has a timeout, and the second has none. So a lost wake-up makes the flow hang.
+    """
     try:
         heard += await flow.signal("next", str, timeout=0.3)
     except TimeoutError:
@@ -52,7 +58,10 @@ async def listener(flow: Flow, heard: str) -> str:
 
 
 async def relay(flow: Flow, input: str) -> str:
-    """Call five steps in sequence, some racing a timer. Their inputs depend on the flow's clock, which tests replay."""
+    """Call five steps in sequence, and race some of them against a timer.
+
+    The inputs contain the flow's clock time, so a replay must reproduce that time.
+    """
     for number in range(5):
         call = flow.call(flow.random.choice(RELAYED), f"{number} {flow.now().timestamp()}")
         input += str(await (flow.first(flow.sleep(0.02), call) if number % 2 else call))[:4]
@@ -62,9 +71,10 @@ async def relay(flow: Flow, input: str) -> str:
 
 
 async def cashier(flow: Flow, input: str) -> str:
-    """Call atomic steps in sequence, which the worker may execute speculatively.
+    """Call atomic steps in sequence. The worker may execute them speculatively.
 
-    Now and then, await a timer or a plain step, which must wait for their commit.
+    Now and then, the flow awaits a timer or a non-atomic step. These must wait until the earlier atomic steps have
+    committed.
     """
     for number in range(12):
         if number % 4 == 3:
@@ -74,7 +84,10 @@ async def cashier(flow: Flow, input: str) -> str:
 
 
 async def talker(flow: Flow, input: str) -> list[str]:
-    """Answer three requests, emitting stream items between steps that also emit. Return what readers should see."""
+    """Answer three requests. After each, emit a stream item and call a step that also emits items.
+
+    Return the items that a reader of the stream should see.
+    """
     items, total, failure = [], 0, None
     for _ in range(3):
         request = await flow.request("add", int)
@@ -99,7 +112,10 @@ def root_of(job: Job, jobs: Mapping[str, Job]) -> Job:
 
 
 def judge_flows(jobs: Mapping[str, Job]) -> Iterator[str]:
-    """Yield a message for each call that was not compensated correctly, and each listener that misheard its signals."""
+    """Check the finished flows, and yield a message for each violation.
+
+    Each call must be compensated correctly. Each `listener` flow must have received every signal exactly once.
+    """
     booked = Counter(job.input for job in jobs.values() if job.undo and job.phase == DONE)
     undone = Counter(job.input for job in jobs.values() if job.undoing)
     for job in jobs.values():

@@ -31,9 +31,9 @@ class Workers(Protocol):
 
 
 class Followers:
-    """The step outcomes and the flow sessions that each simulated worker process holds in memory.
+    """The run outcomes and the suspended flows that each simulated worker holds in memory.
 
-    Each caches only two flows, so that many turns must replay.
+    A worker caches only two flows, so that flows must often be replayed.
     """
 
     def __init__(self, world: Workers) -> None:
@@ -47,7 +47,10 @@ class Followers:
             self._outcomes[worker.incarnation][report.message.run] = report, log
 
     def take(self, worker: Process, turn: Turn) -> dict[str, Any] | None:
-        """Run one turn of a flow, and return the reply's fields, or None if the worker lacks the flow's session."""
+        """Resume a flow on a worker until it waits again, and return the fields of its reply.
+
+        Return None if the request continues a flow that the worker no longer has in memory.
+        """
         sessions = self._sessions[worker.incarnation]
         replay = sessions.take(turn)
         while sessions.evicted:

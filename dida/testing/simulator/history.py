@@ -30,10 +30,12 @@ class Shown(NamedTuple):
 
 @define(eq=False)
 class Event:
-    """One operation of a client session, with its outcome. All events of a history use the same clock.
+    """One operation of a client session, with its outcome.
 
-    `value` is the value written, or the one read at `version`. For a refused `updateif`, `seen` and `version` are what
-    it was compared with. `returned` is infinite while it is unknown.
+    `value` is the value that was written, or that was read at `version`. If a compare-and-swap (`updateif`) was
+    refused, `seen` and `version` describe the record that it found.
+
+    All events of a history use the same clock. The time `returned` is infinite while it is unknown.
     """
 
     session: str
@@ -50,7 +52,10 @@ class Event:
     version: Version | None = None
     seen: str | None = None
     wanted: Version | None = None
-    """The version that a read asked for, or the version (with the value `old`) that is to be replaced or deleted."""
+    """The version that the request names: the one to read, replace or delete.
+
+    For a replacement or a deletion, `old` is the value of that version.
+    """
     node: str = ""
     view: str = ""
     """The view of the node that answered, if known."""

@@ -26,7 +26,10 @@ Update = tuple[str, str | None]
 
 @define
 class LastCopies:
-    """Accounts for the updates that a cluster no longer serves: saved to a file, or lost with their last holder."""
+    """Tracks the legitimate reasons why an update may be missing from a cluster.
+
+    A node may have saved the update to a file. Or its last copy was lost with a process or a disk.
+    """
 
     config: Config
     nodes: tuple[Node, ...]
@@ -34,7 +37,10 @@ class LastCopies:
     in_orphans: set[Update] = Factory(set)
     _ended: set[Update] = Factory(set)
     _replaced_below: dict[str, Version] = Factory(dict)
-    """For each key, the version below which a saved or lost copy had already evicted versions (`max_versions`)."""
+    """For each key, the version below which updates may be missing because of `max_versions`.
+
+    A copy that was saved or lost had already evicted those older versions.
+    """
 
     def on_saved(self, output: Discarded | GivenUp) -> None:
         """Record the updates that a node saves to a backup or orphan file before it drops them."""
@@ -67,7 +73,10 @@ class LastCopies:
                 self._note_replaced(state)
 
     def accounts_for(self, update: Update, version: Version | None = None) -> bool:
-        """Return True if a missing update was saved to a file, lost with its last holder, or evicted by newer ones."""
+        """Return True if there is a legitimate reason why an update is missing.
+
+        It may have been saved to a file, lost with the last node that had it, or evicted by newer versions.
+        """
         if update in self.in_backups or update in self.in_orphans or update in self._ended:
             return True
         if version is not None and version < self._replaced_below.get(update[0], version):
@@ -75,9 +84,9 @@ class LastCopies:
         return any(update in _updates_in(_records_of(node.forgotten)) for node in self.nodes)
 
     def _states_of(self, node: Node) -> list[ReplicaState]:
-        """Return the node's state from memory or disk, as a list of at most one.
+        """Return a list with the node's state from memory or disk, or an empty list if it has none.
 
-        A snapshot that it is loading counts only once the node is in a view.
+        A snapshot that the node is loading counts only after the node has joined a view.
         """
         replica = node.replica
         if replica is None:

@@ -109,10 +109,12 @@ class LastingLinks:
         return wrong
 
     def _take_members_away(self, keys: list[str]) -> None:
-        """Crash the members that an excluded node can reach, and restart them once it could have begun its own view.
+        """Isolate a node that is excluded from the view, by crashing the members that it can reach.
 
-        Writes continue meanwhile. It does nothing in majority mode, or unless a node is excluded and a member is beyond
-        its reach.
+        Writes continue meanwhile. The members restart after the excluded node has had time to start a view of its own.
+        `keys` are recent writes that must survive.
+
+        Nothing happens in majority mode, or if no node is excluded, or if the excluded node reaches every member.
         """
         cluster = self._cluster
         members = [node for node in cluster.nodes.values() if answers(cluster, node)]
@@ -135,7 +137,10 @@ class LastingLinks:
             cluster.start(node)
 
     def judge(self, store: Store) -> list[str]:
-        """Return a finding if the final store lacks a write acknowledged just before `_take_members_away`."""
+        """Return an error message if the final store lacks a write that had to survive.
+
+        These writes were acknowledged just before `_take_members_away` crashed some members.
+        """
         lost = [key for key in self._safe_keys if store.newest(key) is None]
         return [f"written while only one view served, and gone: {', '.join(lost)}"] if lost else []
 

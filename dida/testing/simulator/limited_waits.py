@@ -36,7 +36,10 @@ Program = Generator[tuple[str, ...], Any, None]
 
 @define(eq=False)
 class _Step:
-    """A step's use of a thread on its worker. `seen` is its last sign of life, which goes stale after a crash."""
+    """A step's use of a thread on its worker.
+
+    `seen` is the time when the step was last active. It stops advancing if the worker crashes.
+    """
 
     seen: float
     is_borrower: bool
@@ -72,8 +75,9 @@ class LimitedWaits:
             self._submit(run, lambda reply: self._runs.update({id: reply.words[0]}), 0.0)
 
     def attempt(self, request: Execute) -> Generator[tuple[str, ...], Any, str]:
-        """Simulate one attempt, which waits for a thread. An order task then submits two mails, and
-        awaits the second.
+        """Simulate one attempt of an order task or a mail task.
+
+        The attempt first waits for a thread. An order then submits two mails, and waits for the second.
         """
         assert request.parent is not None
         job = self._audit.jobs[request.parent.run]
@@ -96,9 +100,10 @@ class LimitedWaits:
         return "done"
 
     def _take_thread(self, worker: str, step: _Step) -> bool:
-        """Give the step a thread if one is free, and return True if so.
+        """Give the step a thread if one is free, and return True if it got one.
 
-        As on a real worker, a step with a borrowed slot may exceed the limit by the number of waiting threads.
+        A step may have borrowed the slot of a task that is waiting. For such a step, waiting threads do not count
+        toward the thread limit, as on a real worker.
         """
         since = self._world.cluster.now - 2 * REPORT_INTERVAL
         self._steps[worker] = [each for each in self._steps[worker] if each.seen >= since or each is step]

@@ -26,10 +26,16 @@ class BrokenLinks:
     losing: set[Pair] = Factory(set)
     """The (source, target) pairs for which no byte passes in that direction."""
     hanging: set[Pair] = Factory(set)
-    """The (source, target) pairs for which no byte passes either way on connections that the source opens."""
+    """The (source, target) pairs whose connections hang in both directions.
+
+    Only the connections that the source opens are affected.
+    """
     refusing: set[Pair] = Factory(set)
     ever_refused: set[str] = Factory(set)
-    """The nodes to which a link has ever refused connections, so that others may have taken them for dead."""
+    """The nodes that have ever been the target of a link that refuses connections.
+
+    Their peers may have concluded that these nodes were dead.
+    """
     held: list[Callable[[], None]] = Factory(list)
     is_any_broken: bool = False
 

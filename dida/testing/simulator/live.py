@@ -23,8 +23,8 @@ Submit = Callable[[Request, Callable[[Ok], None], float], None]
 class LiveClients:
     """Simulated clients that read streams, send requests to flows, submit debounced runs and wake waiting steps.
 
-    `submit` sends a request after a delay, repeats it until it is answered, and passes on the `Ok`, which is empty
-    after an error.
+    `submit` sends a request after a delay, and repeats it until it is answered. Its callback gets the `Ok` reply, or an
+    empty `Ok` after an error.
     """
 
     def __init__(self, world: SimulatedRuns, submit: Submit, is_committed: Callable[[str], bool]) -> None:
@@ -63,7 +63,10 @@ class LiveClients:
         self._submit(ReadStream(run, after, wait=0.4), read, 0.0)
 
     def _ask(self, run: str, number: int) -> None:
-        """Send a flow its `number`-th request to add one, and check that the total equals `number` despite resends."""
+        """Ask a flow to add one to its total, and check the reply.
+
+        `number` counts these requests from 1. The total must equal `number`, even if a request was sent twice.
+        """
 
         def answered(reply: Ok) -> None:
             assert reply.words in ((), (str(number),)), f"request {number} to {run} was answered {reply.words}"

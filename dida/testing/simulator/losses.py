@@ -61,9 +61,9 @@ class Losses:
             assert result.id in self.forgetting or 0 < result.until <= wall, f"the result {result.id} has disappeared"
 
     def _is_surplus(self, job: Job) -> bool:
-        """Return True if a successful run may be dropped because the ledger has more than `limit` of them.
+        """Return True if the ledger may drop this run because it holds more than `limit` successful runs.
 
-        Top-level runs and the calls of flows are counted separately.
+        Only a successful run may be dropped. Top-level runs and the calls of flows are counted separately.
         """
         alike = sum(each.phase == DONE and bool(each.parent) == bool(job.parent) for each in self._jobs.values())
         return job.phase == DONE and 0 < self._limit < alike

@@ -10,17 +10,20 @@ PROCESSES = 1
 THREADS = 3
 """The number of threads of each simulated worker."""
 POOLED = (*list(PROGRAMS)[:1], *list(LIVE)[:1], POOL_TASK, RATED_TASK)
-"""The operators whose steps wait at the scheduler for one of a worker's PROCESSES."""
+"""The operators that run in a worker's process pool. Their steps wait at the scheduler for a free process."""
 WORKER_LABELS = {"w1": ("gpu",), "w2": ("gpu", "eu"), "w3": ("eu",)}
 OPERATOR_LABELS = {GPU_TASK: "gpu"}
 QUEUE_LABELS = {"local": "eu"}
 OPERATOR_RATES = {RATED_TASK: 3.0}
 RESERVED_WORKER, RESERVED_QUEUE = "w3", "checkout"
-"""The worker that a plan with `reserved` sets aside, and its queue, which exists only in such a plan."""
+"""The worker that is reserved for one queue, and that queue. They apply only if `Plan.reserved` is set."""
 NESTED_QUEUE = "nested"
 """The queue whose tasks wait for other tasks in the same queue."""
 LIMITED_MAIL, KEYED_MAIL = "limited-mail", "keyed-mail"
-"""The queues with a total and a per-key concurrency limit, whose runs some tasks of `NESTED_QUEUE` await."""
+"""Two queues with concurrency limits: the first limits all its runs, and the second limits each key.
+
+Some tasks in `NESTED_QUEUE` wait for runs in these queues.
+"""
 TASKS = (POOL_TASK, GPU_TASK, ANY_TASK, RATED_TASK)
 
 

@@ -57,7 +57,10 @@ from dida.testing.simulator.transfers import Transfers
 MEAN_FLUSH_DELAY = 0.001
 """The mean virtual seconds for which a node processes incoming messages before it flushes its outgoing ones."""
 REFUSAL_TIME = 0.2
-"""The seconds until a message fails on a link that refuses connections, since it waits for the next attempt."""
+"""The seconds until a message fails on a link that refuses connections.
+
+The failure is not immediate, because the message waits for the next attempt to connect.
+"""
 VERB = {kind: verb_of(kind) for kind in PEER}
 _VOCABULARY = vocabulary(*PEER)
 
@@ -71,7 +74,10 @@ class Network:
     reset: float = 0.0
     """The share of messages that cause a connection reset instead of being delivered."""
     late: float = 0.0
-    """The share of messages delayed by up to 0.3 s, with all behind them. That is too short to make a node suspect."""
+    """The share of messages that get an extra delay of up to 0.3 s.
+
+    Later messages on the same connection wait too. The delay is too short to trigger failure detection.
+    """
     stale: float = 0.0
     """The share of the requests in flight on a reset connection that are still delivered, late."""
     sync: float = 0.002
@@ -263,7 +269,10 @@ class Cluster(Events):
         return self.now + node.skew
 
     def _at_node(self, node: Node, epoch: int, event: Callable[[Replica], list[Output]]) -> None:
-        """Give a replica an input, unless that process has ended; a paused one takes it when it resumes."""
+        """Deliver an input to a node's process, unless the process numbered `epoch` has exited.
+
+        A paused process gets the input when it resumes.
+        """
         if node.epoch != epoch or node.replica is None:
             return
         if node.paused:
@@ -401,7 +410,11 @@ class Cluster(Events):
         self.at(delay, lambda: self._at_node(node, epoch, lambda replica: replica.flush(self.time(node))))
 
     def _trigger_failpoint(self, verb: str, step: str, node: Node, then: Callable[[str | None], None]) -> None:
-        """Trigger a failpoint, and call `then` with its action: later if the node pauses, and never if it dies."""
+        """Trigger a failpoint, and call `then` with the action to take, if any.
+
+        If the failpoint pauses the node, `then` is called when the node resumes. If it kills the node, `then` is never
+        called.
+        """
         action = self.failpoint(f"{verb}.{step}", node) if self.failpoint is not None else None
         if action is None:
             then(None)

@@ -49,13 +49,13 @@ class Node:
     disk: list[Entry] = Factory(list)
     """The log entries on the node's disk, including unsynced ones."""
     write_ends: list[int] = Factory(list)
-    """How many entries there were after each write. A segment of the log can end only there."""
+    """The length of `disk` after each write. A log segment may end only at one of these offsets."""
     forgotten: list[Entry] = Factory(list)
     """The entries that were lost with the power or with a disk."""
     slowness: float = 0.0
     """The seconds by which each of its syncs is delayed."""
     lag: float = 0.0
-    """The seconds by which all that it sends is delayed."""
+    """The extra delay in seconds of every message that the node sends."""
     synced: int = 0
     """The number of disk entries that are synced, and so would survive a power loss."""
     disks: int = 0
@@ -84,7 +84,10 @@ class Node:
 
     @property
     def bound(self) -> tuple[int, str]:
-        """The highest ballot that the node has promised on disk to follow, which binds all later incarnations."""
+        """The highest ballot that the node has promised to follow, according to its disk.
+
+        The promise still holds after a restart.
+        """
         promises = (entry for entry in self.disk if isinstance(entry, Promised))
         return max(((entry.number, entry.leader) for entry in promises), default=(0, ""))
 

@@ -33,7 +33,10 @@ class Done:
     value: str | None
     """The value that the call read or found, or None for a successful update."""
     free: bool = False
-    """True for a read of a version that the run had seen before, which may have been executed at any time."""
+    """True for a read of a specific version that the run had seen before.
+
+    Such a read may have been executed at any time, so its order is not checked.
+    """
     asked: str = ""
     """The value that an update asked to write."""
 
@@ -153,7 +156,10 @@ def chance(run: str, previous: str) -> Generator[tuple[str, ...], Any, str]:
 
 
 def deposit(run: str, previous: str) -> Generator[tuple[str, ...], Any, str]:
-    """Atomically add one to a shared counter. After a conflict, the step queues for that key in the ledger."""
+    """Atomically add one to a shared counter.
+
+    After a conflict, the step waits at the scheduler for access to that counter.
+    """
     key = TILLS[crc(run.partition("~")[0]) % len(TILLS)]
     n = yield "r", key
     if (yield "c", key, n, str(int(n) + 1)) is not True:
@@ -164,7 +170,11 @@ def deposit(run: str, previous: str) -> Generator[tuple[str, ...], Any, str]:
 
 
 def move(run: str, previous: str) -> Generator[tuple[str, ...], Any, str]:
-    """Decline a bank transfer. Only speculative steps can make one, in `dida.testing.simulator.atomic`."""
+    """Return "declined" without making a bank transfer.
+
+    A transfer is made only when this operator is executed speculatively. `dida.testing.simulator.atomic` simulates that
+    case.
+    """
     yield from ()
     return "declined"
 
@@ -193,7 +203,10 @@ def gated(run: str, previous: str) -> Generator[tuple[str, ...], Any, str]:
 
 
 def late_task(run: str, previous: str, may_repeat: bool = True) -> Generator[tuple[str, ...], Any, str]:
-    """Record with `once` whether to run a callback or an errback, and only then act on it. The reads add delays."""
+    """Choose between a callback and an errback, store the choice with `once`, and then act on it.
+
+    The reads only add delays between these stages.
+    """
     decision = yield ONCE, DECISION
     if decision is None:
         token = f"{(yield (CHANCE,))}.{(yield (CHANCE,))}"
@@ -209,7 +222,10 @@ def late_task(run: str, previous: str, may_repeat: bool = True) -> Generator[tup
 
 
 def early_task(run: str, previous: str) -> Generator[tuple[str, ...], Any, str]:
-    """Behave like `late_task`, but choose the errback if an earlier attempt began without deciding."""
+    """Behave like `late_task`, except after an attempt that was interrupted before its choice.
+
+    In that case, always choose the errback.
+    """
     return late_task(run, previous, may_repeat=False)
 
 

@@ -42,14 +42,17 @@ class Outages:
         self._faults.repeat(self._plan.outage, self._take_one_away)
 
     def watch(self, node: Node) -> None:
-        """Record the data folders of the members of a node's view, once all of them have entered that view."""
+        """Record the data folder of each member of a node's view.
+
+        Nothing is recorded until all members have installed that view.
+        """
         context = node.replica.context if node.replica is not None else None
         if context is not None and context.view is not None and context.complete:
             for member in context.view.members:
                 self._proven.setdefault(member.folder, context.view.number)
 
     def left(self, node: Node) -> None:
-        """Schedule the start of a server that has shut down for an outage."""
+        """Schedule the restart of a server that has shut down for an outage."""
         self.stopping.remove(node.name)
         self._start_later(node)
 
@@ -101,7 +104,10 @@ class Outages:
         self._start_later(node)
 
     def _may_lose_disk(self, node: Node) -> bool:
-        """Return True if the others can go on without the node's disk, once they have all returned."""
+        """Return True if this node's disk may be destroyed.
+
+        The other nodes must be able to serve without it when they are all running again.
+        """
         nodes = self._cluster.nodes.values()
         if not self._plan.cluster or self._plan.resizes or self._plan.lazy:
             return False
@@ -117,7 +123,10 @@ class Outages:
     # --- the rules ------------------------------------------------------------------------------
 
     def can_serve(self, running: Sequence[Node]) -> bool:
-        """Return True if, judging by their disks, these nodes are a quorum that may succeed one of their last views."""
+        """Return True if the `running` nodes can form a new view, judging only by the disks.
+
+        They must be a quorum of a view that one of them installed last.
+        """
         nodes = self._cluster.nodes.values()
         self._views = {e.view.name: e.view for node in nodes for e in node.disk if isinstance(e, Entered)}
         last = {node.folder: _last_view(node) for node in running}
@@ -133,7 +142,10 @@ class Outages:
         return False
 
     def _back_to_complete(self, view: View) -> list[View]:
-        """Return the view and its ancestors back to one known to be complete, or [] if an ancestor is on no disk."""
+        """Return a view and its predecessors, back to one that all its members are known to have installed.
+
+        Return an empty list if one of the predecessors is not recorded on any disk.
+        """
         chain = [view]
         while True:
             parent = self._views.get(view.previous)

@@ -86,8 +86,9 @@ class PeriodicClients:
         return "done"
 
     def judge(self, jobs: Mapping[str, Job]) -> Iterator[str]:
-        """Yield a message for each scheduled run that did not succeed. `Audit` checks that each due
-        time has one run.
+        """Yield a message for each scheduled run that did not succeed.
+
+        `Audit` checks separately that each due time has one run.
         """
         for job in _sendings(jobs):
             if job.phase != DONE:

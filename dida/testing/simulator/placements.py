@@ -10,21 +10,25 @@ from dida.testing.simulator.needs import POOLED, PROCESSES, RESERVED_QUEUE, RESE
 
 
 def check_labels(worker: str, request: Execute, queue: str) -> None:
-    """Raise AssertionError if a worker lacks a label of a step that it has received."""
+    """Raise AssertionError if a worker has received a step that needs a label which the worker lacks."""
     step = request.chain[request.next - request.base]  # a worker may hand on only the end of a chain
     for label in place_for(step.operator, queue).labels:
         assert label in WORKER_LABELS[worker], f"{request.meta.run} is sent to {worker}, which lacks the label {label}"
 
 
 def check_reservation(worker: str, run: str, queue: str) -> None:
-    """Raise AssertionError if the reserved worker has received work from outside its queue, including a plain run."""
+    """Raise AssertionError if the reserved worker has received a run that is not from its queue.
+
+    A non-durable run has no queue, so it is a violation too.
+    """
     assert worker != RESERVED_WORKER or queue == RESERVED_QUEUE, f"{run} is sent to {worker}, which is reserved"
 
 
 def check_pool(worker: str, request: Execute, runs: Runs) -> None:
-    """Raise AssertionError if a scheduler sends a step to a process pool that it has already filled with durable steps.
+    """Raise AssertionError if a scheduler sends a step to a process pool that is already full.
 
-    A worker may have more steps than that, since it finishes those which the scheduler has given up or never knew.
+    Only the durable steps that this scheduler has assigned count. The worker may also be finishing steps that the
+    scheduler has abandoned or never knew.
     """
     if request.assignment.operator not in POOLED or request.repeated:
         return

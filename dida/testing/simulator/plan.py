@@ -25,7 +25,10 @@ FULL = 8_000
 NEVER = 100.0
 """The mean interval in seconds that turns a fault off."""
 PROMPT_RESTART_SECONDS = 1.5
-"""The default limit in seconds on a node's restart delay after all went down. It is below the start deadline."""
+"""The default limit in seconds on a node's restart delay after all nodes went down.
+
+It is shorter than the time for which a starting node waits for its peers (`Config.start_deadline`).
+"""
 OBSTACLES = ("full", "paused", "reserved")
 """The ways in which a plan with a periodic task can block the default queue."""
 RELEASES = ("same", "upgrade", "rollback")
@@ -95,7 +98,10 @@ class Plan:
     armed: tuple[Armed, ...] = _option("failpoints, such as prepare.send=kill@3,load.receive=pause@1, or none")
     all_to_all: int = _option("members of a view beyond which all exchange heartbeats with the lowest only", 1, 100)
     stop: float = _fault("between graceful shutdowns")
-    """The mean seconds between graceful stops of one node, of several at once, or of all in a rolling restart."""
+    """The mean seconds between graceful shutdowns.
+
+    Each time, one node stops, or several stop at once, or all go through a rolling restart.
+    """
     max_memory: int = _option(
         "memory limit of a replica in bytes, beyond which writes are refused (0: no limit)", 0, 1e12
     )
@@ -112,8 +118,9 @@ class Plan:
     """The mean seconds between graceful shutdowns of all nodes, together or in sequence. All then restart."""
     strand: bool = _option("whether a paused node is removed, and resumes once all others have shut down: yes or no")
     away: float = _option("longest time until a node is started after all have ended, in seconds", 0, 3600)
-    """The longest restart delay after all nodes went down. Above `PROMPT_RESTART_SECONDS`, half of the nodes take at
-    least half of it.
+    """The longest delay in seconds before a node restarts after all nodes went down.
+
+    If it exceeds `PROMPT_RESTART_SECONDS`, about half of the nodes wait at least `away / 2`.
     """
     full: float = _fault("until the disk of a node is full for a while")
     slow: float = _fault("until the disk of a node becomes slow, or quick again")
@@ -121,7 +128,10 @@ class Plan:
     rewrites: int = _option("number of records that are deleted, and written again by plain writes", 0, 1000)
     checkpoints: int = _option("most checkpoints from which a node with a disk starts (0: it replays its log)", 0, 100)
     tellers: int = _option("number of clients that run multi-key transactions", 0, 100)
-    """The number of clients that run multi-key transactions. The first switches the group to one coordinator."""
+    """The number of clients that run multi-key transactions.
+
+    When they start, the storage group switches to a single coordinator.
+    """
     durable: int = _option("number of durable runs, with a leader and a standby, in place of --runs", 0, 1000)
     """The number of durable runs. Their leading and standby schedulers die, pause and are cut off."""
     tasks: int = _option("number of tasks with labels, pools, results and revocations, with --durable", 0, 1000)
@@ -177,7 +187,10 @@ class Plan:
 
     @property
     def steady(self) -> bool:
-        """True if no fault silences a running node for long, so that no such node may be removed from the view."""
+        """True if no fault makes a running node unresponsive for long.
+
+        In such a plan, no running node may be removed from the view.
+        """
         if self.resizes or self.has_outages or self.links:
             return False
         pauses = self.strand or self.pause < NEVER or any(armed.action == "pause" for armed in self.armed)
@@ -185,10 +198,10 @@ class Plan:
 
     @property
     def only_blackouts(self) -> bool:
-        """True if nodes have disks and only ever go down all together, by a crash or a graceful shutdown.
+        """True if the nodes have disks, and only ever crash or shut down all together.
 
-        No acknowledged update may then be lost: all nodes take part in the next view, or have handed over what the
-        others lack.
+        Such a plan must lose no acknowledged update. Each node either joins the next view, or has handed over the
+        updates that the others lack.
         """
         means = (self.crash, self.pause, self.clog, self.cut, self.stop, self.turn, self.full, self.slow)
         late = self.power < NEVER and self.away > PROMPT_RESTART_SECONDS
@@ -197,9 +210,9 @@ class Plan:
 
     @property
     def forks(self) -> bool:
-        """True if the group may split into sides that diverge, or syncs lazily.
+        """True if the storage may discard acknowledged updates, provided that it reports the loss.
 
-        Updates may then be discarded, provided that this is reported.
+        That can happen after a split brain, or if updates are synced to disk after their replies.
         """
         late = (
             self.away > PROMPT_RESTART_SECONDS or self.halt < NEVER
@@ -287,17 +300,17 @@ class Plan:
         return evolve(plan, runs=5, shards=2 if plan.replicas <= 5 and rng.random() < 0.4 else 1)._with_disks(rng)
 
     def with_checkpoints_and_rewrites(self, rng: Random) -> Plan:
-        """Return a copy in which nodes start from checkpoints, and perhaps some records are deleted and rewritten.
+        """Return a copy in which nodes start from checkpoints, and clients may delete and rewrite records.
 
-        A tombstone is kept for as long as a session, so all plans whose sessions expire get such records.
+        Every plan whose sessions expire gets such clients, because its tombstones expire after the same time.
         """
         has_rewrites = self.session_ttl < NEVER or rng.random() < 0.1
         return evolve(self, checkpoints=4, rewrites=30 if has_rewrites else 0)
 
     def with_stranding(self) -> Plan:
-        """Return a copy whose only fault is a node that stays paused until all others have shut down.
+        """Return a copy with a single fault: one node stays paused until all other nodes have shut down.
 
-        Crashes are off, because they would excuse an unreported loss.
+        Crashes are turned off. After a crash, the checks could not require a loss to be reported.
         """
         plan = evolve(self, crash=NEVER, pause=NEVER, stop=NEVER, halt=NEVER, armed=(), odd=0.0)
         plan = evolve(plan, partitions=False, clog=NEVER, cut=NEVER, turn=NEVER, late=0.0, reset=0.0)
@@ -346,7 +359,11 @@ class Plan:
         )
 
     def with_ledger(self) -> Plan:
-        """Return a copy with durable runs. Takeovers need a longer fault phase, so everything else is scaled down."""
+        """Return a copy with durable runs.
+
+        The fault phase is longer, so that a standby scheduler has time to take over. To make up for that, faults are
+        rarer and there are fewer clients.
+        """
         means = {
             name: min(NEVER, 2 * getattr(self, name))
             for name in ("crash", "pause", "clog", "cut", "stop", "turn", "power")
@@ -370,7 +387,7 @@ class Plan:
         return evolve(self, run_links=rng.randint(1, 4), link_fault=fault, flapping=rng.random() < 0.3)
 
     def with_packs(self, rng: Random) -> Plan:
-        """Return the plan with thresholds so small that most ended work is packed."""
+        """Return a copy in which the ledger compresses most finished runs, because its thresholds are tiny."""
         return evolve(
             self,
             packs=rng.choice([2, 3, 3, 5]),

@@ -21,7 +21,8 @@ ROUND = 2.0
 class Probes:
     """A client that tests whether the storage serves reads, writes and compare-and-swaps.
 
-    It has one key homed on each member. Its owner must pass replies to `on_reply`.
+    For each storage member, it uses one key that this member coordinates. The caller must pass all replies to
+    `on_reply`.
     """
 
     def __init__(self, cluster: Cluster) -> None:
@@ -39,7 +40,10 @@ class Probes:
         return any(times > 1 for times in self._swaps.values())
 
     def prepare(self, node: Node) -> None:
-        """Create one probe key homed on each member, by writing through `node`, which must be serving."""
+        """Create one probe key for each member, chosen so that this member coordinates the key.
+
+        The writes go through `node`, which must be serving.
+        """
         assert node.replica is not None
         keys = filter(self._cluster.holds, (f"{PROBE}{number}" for number in range(300)))
         homes = {node.replica.context.home(key).replica: key for key in keys}
@@ -58,9 +62,9 @@ class Probes:
         self._takers.pop(token)(reply)
 
     def round(self) -> bool:
-        """Send probes to all running nodes, and let `ROUND` seconds pass.
+        """Send probe requests to all running nodes, and let `ROUND` seconds pass.
 
-        Return True if a write, a read and a compare-and-swap of each key were served.
+        Return True if the storage served at least one write, one read, and one compare-and-swap for each probe key.
         """
         served: set[str] = set()
         for node in self._cluster.nodes.values():

@@ -23,7 +23,7 @@ class Process:
     paused: bool = False
     paused_at: float = 0.0
     death_noticed_at: float = float("-inf")
-    """When a scheduler last noticed that it had died."""
+    """The last time at which a scheduler noticed that this process had died."""
     backlog: deque[tuple[int, Callable[[], None]]] = Factory(deque)
 
     @property
@@ -31,7 +31,10 @@ class Process:
         return f"{self.name}.{self.life}"
 
     def do(self, life: int, work: Callable[[], None]) -> None:
-        """Run `work` now, or on resuming if the process is paused. Drop it if the incarnation `life` has died."""
+        """Call `work` in this process: now, or when the process resumes from a pause.
+
+        The work is dropped if the process is dead, or if its restart count no longer equals `life`.
+        """
         if not self.alive or life != self.life:
             return
         if self.paused:

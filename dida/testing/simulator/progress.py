@@ -13,10 +13,10 @@ from dida.scheduler.ledger.store.rows import QUEUED, RUNNING, Job, Queue
 from dida.testing.simulator.needs import THREADS, Place, place_for
 
 MAX_PASSES = 3
-"""The most worker slots that one queue may get while another waits for the same kind of slot.
+"""The most worker slots that one queue may get while another queue waits for the same kind of slot.
 
-One is its fair share. The others allow for a run that stands behind one with another need, and for a chain whose next
-step takes over the last one's slot before the leader has noticed a newly due run.
+The fair share is one slot, and the margin covers two cases. The waiting run may be queued behind a run that needs
+another kind of slot. Or a chain may reuse its slot for its next step before the leader notices the waiting run.
 """
 
 
@@ -87,7 +87,10 @@ def _is_due(job: Job) -> bool:
 
 
 def _has_slot(queue: Queue | None, running: int) -> bool:
-    """Return True if no limit of a queue can hold its runs back, even while only one worker can be reached."""
+    """Return True if no limit can delay the runs of a queue that has `running` active runs.
+
+    This assumes the worst case, in which only one worker is reachable.
+    """
     if queue is not None and (queue.paused or queue.rate or queue.per_key or queue.per_key_rate or queue.concurrency):
         return False
     return running < THREADS

@@ -51,7 +51,10 @@ class _Requests:
 
 
 class StorageRefusals:
-    """Checks that a group of storage nodes stores no write that it has refused. A change is a key and its new value."""
+    """Checks that a group of storage nodes never stores a write that it has refused.
+
+    A write is identified by its key and its new value.
+    """
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
@@ -60,9 +63,9 @@ class StorageRefusals:
         self._refused: dict[tuple[str, str], None] = {}
 
     def on_request(self, token: Any, request: Request) -> None:
-        """Record that a request's writes may now exist.
+        """Record that the writes of a request may be stored from now on.
 
-        Raises AssertionError if one is stored already, although all earlier requests for it were refused.
+        Raises AssertionError if such a write is already stored, although every earlier request for it was refused.
         """
         changes = list(_values_of(request))
         if changes:
@@ -102,8 +105,8 @@ def _values_of(request: Request) -> Iterator[tuple[str, str]]:
 class SchedulerRefusals:
     """Raises AssertionError if a scheduler makes a change but tells the client that nothing was changed.
 
-    Schedulers are named by their URLs. A change counts against the one that made it first, so a retry at another cannot
-    excuse it.
+    Each change is attributed to the scheduler that made it first. So a retry at another scheduler cannot hide a false
+    refusal. Schedulers are identified by their URLs.
     """
 
     def __init__(self) -> None:

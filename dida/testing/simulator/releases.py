@@ -58,9 +58,10 @@ class Releases:
         self._formats.setdefault(leader.life, self._world.schedulers[leader.url].format)
 
     def on_commit(self, leader: Leader, writes: Mapping[str, str | None]) -> None:
-        """Check a committed batch against `MARKER`, the row that announces the new ledger format.
+        """Check that a committed batch switches the ledger format safely.
 
-        No row may use that format before the marker, and no leader of the old release may write after it.
+        The row `MARKER` announces the new format. No row may use the new format before the marker is stored. After
+        that, no leader of the old release may write.
         """
         if writes and self._formats[leader.life] < PACKS_FORMAT:
             assert not self._has_marker, f"{leader.url} knows only format {OLD_FORMAT}, and leads after the marker row"

@@ -23,7 +23,10 @@ DEPENDENT_SHARE = 0.8
 
 
 class Rewriters:
-    """Clients that write and delete random keys. They share one timestamp, so most writes depend on another node's."""
+    """Clients that write and delete random keys.
+
+    They share one causal timestamp, so most writes depend on a write that another node has accepted.
+    """
 
     def __init__(self, cluster: Cluster, keys: list[str], rng: Random) -> None:
         self._cluster = cluster

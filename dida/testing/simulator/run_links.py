@@ -22,7 +22,7 @@ from dida.testing.simulator.plan import Plan
 SILENT_AFTER = 0.6
 """The seconds after which a node notices that its own requests get no reply."""
 CANNOT_REPORT_AFTER = ROUNDS * (ROUND_PAUSE + PING_TIMEOUT)
-"""The seconds after which a worker tells a scheduler that it cannot connect to it."""
+"""The seconds after which a worker tells a scheduler that its connections to that scheduler fail."""
 ISOLATED_SHARE = 0.25
 """The share of the plans with two schedulers in which one scheduler is cut off from all workers."""
 SETTLED_FOR = 15.0
@@ -49,7 +49,10 @@ class RunLinks:
         self._cluster.at(rng.uniform(0.0, self._plan.faults / 2), lambda: self._break(rng, faults_end))
 
     def _choose(self, schedulers: Sequence[str], workers: Sequence[str], rng: Random) -> list[Pair]:
-        """Choose the links to break. Each scheduler keeps either a worker for every label and queue, or none at all."""
+        """Choose the links to break.
+
+        A scheduler either loses all workers, or can still reach a worker for every label and queue.
+        """
         if len(schedulers) > 1 and rng.random() < ISOLATED_SHARE:
             return list(product([rng.choice(schedulers)], workers))
 
@@ -110,7 +113,10 @@ class RunLinks:
         return since if since <= self._cluster.now else None
 
     def check_leadership(self, terms: Callable[[], list[int]]) -> list[str]:
-        """Return a finding unless one scheduler stays the only leader. `terms` returns the current leaders' terms."""
+        """Run the simulation on, and return an error message if no single leader stays in office.
+
+        `terms` returns the election term of each scheduler that currently leads.
+        """
         for _ in range(MAX_LATE_TERMS):
             before = terms()
             self._cluster.run(self._cluster.now + SETTLED_FOR)

@@ -72,7 +72,10 @@ NO_ANSWER = (errors.UNAVAILABLE, errors.UNKNOWN_OUTCOME)
 
 
 def result_of(done: Done) -> str:
-    """Return a call's version and value as one string. A restarted replica may reuse the version of a lost update."""
+    """Return a call's version and value as one string, which identifies its result.
+
+    The version alone is not enough, because a restarted replica may reuse the version of a lost update.
+    """
     return f"{done.version} {done.asked if done.value is None else done.value}"
 
 
@@ -115,8 +118,8 @@ class SimulatedRuns:
     ) -> None:
         """Create the workers and schedulers.
 
-        `execute` starts a step on a worker. `slow_rng` picks the slow nodes, and `packing_rng` drives the tests of
-        packs.
+        `execute` starts a step on a worker. `slow_rng` picks the slow nodes. `packing_rng` drives the tests in which
+        the ledger compresses finished runs.
         """
         self.packing_rng = packing_rng or Random(0)
         self._execute = execute
@@ -433,7 +436,10 @@ class SimulatedRuns:
     def report(
         self, worker: Process, report: Report, log: Sequence[Done] = (), then: Callable[[], None] = lambda: None
     ) -> None:
-        """Send a worker's report until it is acknowledged. A scheduler that lacks the run adopts it first."""
+        """Send a worker's report to its scheduler, and repeat it until it is acknowledged.
+
+        A scheduler that does not know the run first takes it over from the report.
+        """
         life, since = worker.life, self.cluster.now
 
         def arrive(scheduler: Scheduler) -> Reply | Later:
@@ -460,7 +466,10 @@ class SimulatedRuns:
         send()
 
     def _withhold(self, worker: Process, run: str, operator: str) -> None:
-        """Now and then, cut a worker off just before its outcome leaves, so that another one executes the step too."""
+        """Occasionally cut a worker off from all schedulers, just before it reports a run's outcome.
+
+        The aim is to make another worker execute the same step again.
+        """
         if self.rng.random() < (0.7 if operator == "tail" else 0.02):  # that one may do more the second time
             self.cluster.say(f"{worker.name} IS CUT OFF with the outcome of {run}")
             pairs = {
@@ -593,11 +602,14 @@ class SimulatedRuns:
         secures: str = "",
         source: str = "",
     ) -> None:
-        """Repeat a request to a shard until it succeeds or fails with one of `codes`, and pass the reply to `then`.
+        """Send a request to a storage shard with retries, and pass the final reply to `then`.
 
-        While there are faults, a request with `codes` also fails after `STORAGE_CALL_TIMEOUT` seconds. It is dropped
-        once `alive()` is false. `secures` names the run whose writes the reply confirms to be on two nodes. `source` is
-        the process that asks.
+        The retries end on success, or on an error whose code is in `codes`. If `codes` is given and faults are active,
+        they also end with an error after `STORAGE_CALL_TIMEOUT` seconds. The request is dropped once `alive()` is
+        false.
+
+        `source` names the process that asks. If `secures` names a run, the reply confirms that two nodes have this
+        run's writes.
         """
         if not alive():
             return
@@ -654,8 +666,10 @@ class SimulatedRuns:
     # --- the verdict ----------------------------------------------------------------------------
 
     def judge(self) -> list[str]:
-        """Return a message for each run that failed without cause, or whose updates are not its
-        accepted execution's.
+        """Check the outcomes of all runs, and return a message for each violation.
+
+        No run may fail without cause. The stored updates of a successful run must be those of the execution whose
+        outcome was accepted.
         """
         wrong = []
         for run, told in self.told.items():
@@ -690,11 +704,13 @@ class SimulatedRuns:
         return wrong
 
     def _made_again(self, run: str, told: Told, others: set[tuple[str, str]]) -> list[tuple[str, str]]:
-        """Return the updates among `others` that only repeat a lost write of the run's accepted execution.
+        """Return the updates in `others` that only repeat a lost write of this run.
 
-        A plain write is lost if both of its holders crash. Another execution then makes it again under a new version,
-        while the outcome names the first one. It counts once all the same, so each lost write excuses one update of the
-        same key, and of the same value unless that has been pushed out.
+        A plain write is lost if both nodes that have it crash. Another execution then repeats the write under a new
+        version, but the accepted outcome still names the old version. The write has taken effect only once.
+
+        So each lost write accounts for one update of the same key. The value must match too, unless it has been
+        evicted.
         """
         found: list[tuple[str, str]] = []
         for done in told.log:

@@ -53,7 +53,10 @@ END_WITHIN = 90.0
 RARE_SHARE = 0.25
 """The share of the seeds that draw the rare options."""
 STRANDED_SHARE = 0.15
-"""Among the seeds whose storage may fork, the share that use `Plan.with_stranding` instead of their faults."""
+"""The share of the seeds whose faults are replaced by one long pause (`Plan.with_stranding`).
+
+Only seeds whose storage may discard updates (`Plan.forks`) are counted.
+"""
 STARVED_SHARE = 0.3
 """The share of the seeds with durable runs whose nodes are also slow."""
 WAITING_SHARE = 0.25
@@ -65,7 +68,10 @@ STARTING_SHARE = 0.5
 LASTING_SHARE = 0.2
 """The share of the seeds in which links between storage nodes stay broken."""
 RUN_LINKS_SHARE = 0.2
-"""The share of the seeds with runs, and without slow nodes, in which links of schedulers and workers stay broken."""
+"""The share of the seeds in which some links of schedulers and workers stay broken.
+
+Only seeds that have runs and no slow nodes are counted.
+"""
 
 
 def plan_of(seed: int, given: Mapping[str, str] | None = None) -> Plan:
@@ -342,8 +348,8 @@ def _serve(replicas: Sequence[Replica | None]) -> bool:
 def _has_heir(cluster: Cluster, node: Node) -> bool:
     """Return True if another running member has every update that this node has.
 
-    Two nodes that shut down together normally exit together. If a third asks one of them to join first, that one stays
-    until the third has its state.
+    Two nodes that shut down together normally exit together. But a third node may first ask one of them to let it join.
+    The node that was asked then stays until it has transferred its state.
     """
     assert node.replica is not None
     have = node.replica.state.log.have

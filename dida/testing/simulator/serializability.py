@@ -69,7 +69,10 @@ def _conflicts(
 
 
 def _real_time(history: Sequence[Observation]) -> Iterator[tuple[object, object]]:
-    """Yield the edges that order operations in real time. Linking them through return times keeps the count linear."""
+    """Yield the graph edges that order the operations in real time.
+
+    The return times serve as intermediate vertices, so the number of edges stays linear.
+    """
     moments = sorted({each.returned for each in history})
     yield from pairwise(moments)
     for each in history:

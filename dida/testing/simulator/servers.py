@@ -80,7 +80,10 @@ class Admins:
             self._cluster.at(ASK_EVERY, lambda: self._ask(request, attempts - 1))
 
     def on_reply(self, token: object, reply: Reply, node: Node) -> None:
-        """Check the committed server list in a node's reply, and update the copies of that node and of joining ones."""
+        """Check the committed server list in a node's reply.
+
+        Then give the newest list to that node, and to every server that is joining.
+        """
         if not isinstance(reply, Ok):
             return
         servers: ServerList = reply.object["servers"]

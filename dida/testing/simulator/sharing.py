@@ -57,9 +57,10 @@ class Sharing:
                     )
 
     def _check_turns(self, served: list[Job], waiting: list[Job]) -> None:
-        """Check that no key of a fair queue is served twice, or at a lower priority, while another key waits.
+        """Check that a fair queue serves its keys in rotation.
 
-        All runs of a fair queue without a rate need the same kind of slot, so only the rotation decides between them.
+        While one key waits, no other key may start two runs of the same priority, or any run of a lower priority. In a
+        fair queue without a rate limit, all runs need the same kind of slot, so only the rotation decides their order.
         """
         passed_over = set(map(_group, waiting)) - set(map(_group, served))
         self._passes = {group: self._passes.get(group, Counter()) for group in passed_over}
@@ -77,10 +78,16 @@ def _group(job: Job) -> tuple[str, int, str]:
 
 
 def _starts(old: Job | None, job: Job) -> bool:
-    """Return True if a change of a job starts it running, including a retry that has waited in the ledger."""
+    """Return True if a job starts running in the change from `old` to `job`.
+
+    A retry that has waited in the ledger counts as a start too.
+    """
     return job.phase == RUNNING and not job.settling and (old is None or old.phase != RUNNING)
 
 
 def _leaves_queue(old: Job | None, job: Job) -> bool:
-    """Return True if a change starts a job for the first time, even if the same batch revokes it."""
+    """Return True if a job starts for the first time in the change from `old` to `job`.
+
+    The start counts even if the same batch also revokes the job.
+    """
     return bool(job.began) and (old is None or not old.began)

@@ -29,7 +29,10 @@ STALLS = (0.3, 0.8, 1.5)
 SCHEDULER_ABSENCE_SECONDS, ABSENT_SHARE = 95.0, 0.25
 """The seconds for which all schedulers are paused after the faults, and the share of simulations in which they are."""
 STORAGE_OUTAGE_SECONDS, OUTAGE_SHARE = 7.5, 0.15
-"""The length in seconds of a storage outage, which exceeds a caller's patience, and its probability for each step."""
+"""The length of a storage outage in seconds, and the probability that it starts at a given step.
+
+The outage lasts longer than the timeout of a storage call.
+"""
 OUTAGE_ERRORS = (errors.UNAVAILABLE, errors.UNKNOWN_OUTCOME)
 MEAN_SPEED_CHANGE_INTERVAL = 0.6
 """The mean seconds until another node changes its speed."""
@@ -151,7 +154,10 @@ class Slowness:
         )
 
     def _is_intact(self, execution: _Execution) -> bool:
-        """Return True if no scheduler had cause to abandon an execution: its worker lives, and it was not cancelled."""
+        """Return True if no scheduler had a reason to abandon this execution.
+
+        Its worker must be alive, and its run must not have been cancelled.
+        """
         worker, world = execution.worker, self._world
         is_alive = worker.alive and worker.life == execution.life
         is_alive &= worker.death_noticed_at < execution.began - IN_FLIGHT_AFTER_DEATH_SECONDS

@@ -91,7 +91,10 @@ class StartOrders:
     # --- steps ----------------------------------------------------------------------------------
 
     def _draw_member_lists(self) -> None:
-        """Give the nodes minimal `--storage` lists: in a random tree, one end of each edge lists the other."""
+        """Give each node a random, minimal `--storage` list of peers.
+
+        The lists form a spanning tree. For each edge, only one of the two nodes lists the other.
+        """
         order = self._rng.sample(self._nodes, len(self._nodes))
         known: dict[Node, set[int]] = {node: set() for node in order}
         for place in range(1, len(order)):
@@ -240,9 +243,9 @@ class StartOrders:
         return [f"the last copies of {destroyed} were destroyed"] if destroyed else []
 
     def _judge_split(self) -> list[str]:
-        """Return a finding for nodes that did not merge, unless they formed separate groups that all report it.
+        """Return an error message for nodes that did not merge into one group, unless the split is allowed.
 
-        Groups may stay apart only if some node has a disk.
+        A split is allowed if some node has a disk, and every group reports that another group exists.
         """
         reports: dict[str, bool] = {}
         for node in self._nodes:

@@ -54,7 +54,7 @@ class StoredRows:
         """The rows of each pack."""
 
     def on_commit(self, writes: Mapping[str, str | None]) -> Batch:
-        """Apply a committed batch."""
+        """Apply the writes of a committed batch, and return the rows that they change or remove."""
         self.records.update(writes)
         left: list[str] = []
         packs = [key for key in writes if key.startswith(PACK)]
@@ -101,7 +101,10 @@ class StoredRows:
 
 
 def _row_fields(key: str, text: str) -> tuple[Any, ...]:
-    """Parse a row into a tuple of its fields, for comparison. Two texts of one row may omit different defaults."""
+    """Parse a row into a tuple of its fields, for comparison.
+
+    The texts cannot be compared directly, because they may omit different default values.
+    """
     tag, _, id = key.partition("/")
     row = Table({key: text})[_KINDS[tag]][id]
     if isinstance(row, Job) and row.operator in ATOMIC:  # the leader learns their versions only from the commit

@@ -99,7 +99,10 @@ class TaskClients:
         self._submit(self._revocations[task], revoked, delay)
 
     def _follow(self, task: str, run: str, known: int) -> None:
-        """Poll a task's result and check each revision, until a read sent after the task finished is answered."""
+        """Poll a task's result, and check each new revision of it.
+
+        The last poll is the first one that is sent after the task has finished.
+        """
         has_ended = self._audit.jobs[run].phase in ENDED
 
         def read(reply: Ok) -> None:

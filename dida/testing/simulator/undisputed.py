@@ -13,7 +13,10 @@ from dida.testing.simulator.network import Cluster
 
 
 def has_one_view(cluster: Cluster) -> bool:
-    """Return True if all nodes are running, and each is in one common view or knows that a broken link excludes it."""
+    """Return True if all nodes are running and share one view.
+
+    A node may be outside that view if it knows that a broken link excludes it.
+    """
     views = set()
     for node in cluster.nodes.values():
         if node.replica is None:
@@ -36,9 +39,9 @@ class UndisputedCommits:
             self._losses_before[commit] = self._state_losses()
 
     def judge(self, lost: Collection[Shown]) -> list[str]:
-        """Return a finding for each recorded commit that is in `lost`.
+        """Return an error message for each recorded commit that is in `lost`.
 
-        A commit is excused if a node has lost its state since, because that node may have started another group.
+        A commit is exempt if a node has lost its state since the commit. That node may have started a separate group.
         """
         losses = self._state_losses()
         wrong = (commit for commit, before in self._losses_before.items() if commit in lost and before == losses)

@@ -31,7 +31,10 @@ class Witness:
         cluster.on_fenced = self.check_fenced
 
     def check_fenced(self, fence: Fence, node: Node) -> None:
-        """Check that all serving members of the node's view reject a run's lower epochs once its fence is confirmed."""
+        """Check that a fence which `node` has confirmed is in force.
+
+        Every serving member of the node's view must now reject the run's updates from lower epochs.
+        """
         view = node.replica.context.view_name if node.replica is not None else ""
         for other in self.cluster.nodes.values() if not self.plan.forks else ():
             replica = other.replica
@@ -44,7 +47,10 @@ class Witness:
                     self._report(f"{fence.run} is fenced to {fence.epoch}, but {other.name} has not promised that")
 
     def check_in_force(self, event: Event, node: Node) -> None:
-        """Check that a node which answers a plain request has not been removed from a newer view that is serving."""
+        """Check that the node which answered a plain request was still allowed to answer.
+
+        No other node may be serving in a newer view that excludes this node.
+        """
         if node.url in self.cluster.links.ever_refused:
             return  # it may have been taken for dead, so the others need not have waited for its lease to end
         mine = node.replica.context.view if node.replica is not None else None
@@ -56,7 +62,7 @@ class Witness:
                 )
 
     def check_held(self, event: Event, value: str, version: Version, node: Node) -> None:
-        """Check that all serving members have the value that a reply shows as the latest."""
+        """Check that a value which a reply gives as the latest is on every serving member."""
         newest = self.cluster.newest_view()
         view = node.replica.context.view_name if node.replica is not None else ""
         if newest is None or view != newest.name:
@@ -94,10 +100,12 @@ class Witness:
             self.holders[Shown(event.key, version, value)] = holders
 
     def _check_everywhere(self, event: Event, value: str, version: Version, node: Node) -> None:
-        """Check that every living member has a write with concern `all`, even one that has yet to install the view.
+        """Check that a write with the write concern `all` is on every living member.
 
-        Any of them may be the only survivor. Members that a newer view excludes are exempt under `majority`, or if the
-        answering node is one of them and relays that view's reply.
+        This includes members that have not installed the view yet, since any member may become the only survivor.
+
+        Members that a newer view excludes are exempt in two cases. One is majority mode. The other is when the
+        answering node is itself excluded, and only relays the newer view's reply.
         """
         view = node.replica.context.view if node.replica is not None else None
         newest = self.cluster.newest_view()
@@ -112,7 +120,10 @@ class Witness:
                 self._report(f"{event}: acknowledged as held by all, but {member.id} lacks it")
 
     def _holders(self, key: str, value: str, version: Version) -> list[str]:
-        """Return the incarnations in a view that have that version of the key, or had it and have newer ones."""
+        """Return the ids of the replica processes that are in a view and have this version of the key.
+
+        A replica also counts if newer versions have replaced this one.
+        """
         replicas = [node.replica for node in self.cluster.nodes.values() if node.replica is not None]
         return [
             replica.context.incarnation
@@ -121,14 +132,20 @@ class Witness:
         ]
 
     def _has(self, state: ReplicaState, key: str, value: str, version: Version) -> bool:
-        """Return True if a replica has the value, or had it before newer ones, or a deletion, pushed it out."""
+        """Return True if a replica has the value, or has had it.
+
+        The value may since have been evicted by newer versions, or removed by a deletion.
+        """
         kept = state.store.versions(key)
         pushed_out = version < kept[-1].version if kept else self.plan.deletes  # the tombstone is collected, too
         full = pushed_out and (self.plan.deletes or len(kept) >= self.plan.max_versions)
         return full or _has_unapplied(state, value) or any(entry.value == value for entry in kept)
 
     def left(self, node: Node, kept: bool) -> None:
-        """Check that other nodes have a stopping node's acknowledged writes, if it reports that they do (`kept`)."""
+        """Check that a node which is shutting down takes no acknowledged write with it.
+
+        The check applies only if `kept` is true, which means that the node claims to have handed over its state.
+        """
         if not kept:
             return
         stopped = cache(partial(self._states_on_disk, node))
@@ -164,6 +181,9 @@ class Witness:
 
 
 def _has_unapplied(state: ReplicaState, value: str) -> bool:
-    """Return True if a replica has the value in a held-back or prepared update. These survive like applied ones."""
+    """Return True if a replica has the value in an update that it has not applied yet.
+
+    Such an update is prepared, or waits for its dependencies. It survives just as an applied update does.
+    """
     prepared = (each.record for each in state.prepared.by_key.values())
     return any(record.value == value for record in (*state.held.records.values(), *prepared))

@@ -43,9 +43,15 @@ SETTLE_SECONDS = 15.0
 FENCE_SECONDS = 10.0
 """The timeout of one try at fencing the older executions of a durable step."""
 FREE_RUNNER_LOSSES = 2
-"""How many times a step may lose its runner process without using a retry: once in a shared runner, and once alone."""
+"""How many times a step may lose the process that runs it without using up a retry.
+
+The first loss may be in a shared process. After that, the step gets a process of its own.
+"""
 LONG_PAUSE = 1.0
-"""The seconds of backoff beyond which a durable step waits in the ledger, and not on its worker."""
+"""The longest backoff in seconds that a durable step spends on its worker.
+
+For a longer backoff, the step returns to the scheduler and waits there.
+"""
 MAX_ERROR_CHARACTERS = 200
 """The most characters of an error message that the scheduler shows while a step awaits its retry."""
 MAX_PERMIT_REFUSALS = 600
@@ -54,7 +60,10 @@ MAX_PERMIT_REFUSALS = 600
 It asks once a second. A scheduler's absence does not count as a refusal.
 """
 PERMIT_HORIZON = 2.0
-"""How many seconds ahead a rate-limit permit may be reserved. Until then the worker polls, so a new rate applies."""
+"""How many seconds in advance a step may reserve a rate-limit permit.
+
+If the wait is longer, the worker polls instead. That lets a change of the rate limit take effect.
+"""
 
 
 def committed(history: History, request: Execute) -> Outcome | None:
@@ -133,7 +142,8 @@ class Attempts:
     def _pause(self, failed: StepFailed) -> Work[None]:
         """Sleep until the next attempt is due.
 
-        Raise `failed` instead if there is no next attempt, or if the step is to wait for it in the ledger.
+        Raise `failed` instead if there will be no next attempt. Also raise it if the step should wait at the scheduler,
+        and not on this worker.
         """
         budget = self._budget
         if is_conflict(failed.awaited):  # it is no failure, but the ledger must keep count of the earlier ones
@@ -182,9 +192,10 @@ class Attempts:
         return seconds
 
     def _requested(self, failed: StepFailed, seconds: float) -> float:
-        """Return the delay that `Retry` requested, and suspend the default deadline.
+        """Return the delay that the step requested with `Retry`, and suspend the run's default deadline.
 
-        Raise `failed` if the step may not wait, such as past its run's deadline or while it is being stopped.
+        Raise `failed` if the step may not wait. For example, the delay may pass a fixed deadline, or the step may be
+        stopping.
         """
         self._budget.set_exempt(True, self._worker.now())
         if not self.request.upgraded:
@@ -229,7 +240,10 @@ class Attempts:
         raise StepFailed("was not retried: no scheduler was there to enforce its rate limit")
 
     def _fence(self, least: float = 0.0) -> Work[History]:
-        """Fence the run's older executions, and return the step's earlier storage calls from the journal."""
+        """Make the storage reject the run's older executions, and return the step's earlier storage calls.
+
+        The calls come from the journal that the storage keeps for the run.
+        """
         budget, now = self._budget, self._worker.now
 
         def fence() -> Fence:

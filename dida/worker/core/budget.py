@@ -27,7 +27,10 @@ from dida.worker.core.awaited import AwaitedRuns
 SHORT = 1024
 """The size in bytes up to which an output is always sent inline, and never through the blob store."""
 BRIEF_WAIT = 0.02
-"""The seconds at the start of each wait that still count against the step, so that a loop of quick calls times out."""
+"""The seconds at the start of each wait that still count toward the step's timeout.
+
+Without this, a loop of quick calls would never time out.
+"""
 MIN_EXTENSION = 0.05
 """The shortest extension of a timeout, in seconds. It keeps a timer from spinning while its step waits."""
 
@@ -74,8 +77,9 @@ class Budget:
         self.awaited: AwaitedRuns | None = None
         """The other runs that the current attempt is waiting for, or None if it has not asked for any."""
         self.assumed: AwaitedRuns | None = None
-        """The runs that other threads in the attempt's process are waiting for. The attempt might not
-        depend on them.
+        """The runs that other threads in the attempt's process are waiting for.
+
+        The attempt itself might not depend on these runs.
         """
         self.lends_until = inf
         """The time until which other runs may borrow the step's slot. It is infinite unless the worker is stopping."""
@@ -100,7 +104,10 @@ class Budget:
         return self._left if stopped else max(0.0, self._left - (self._time(now) - self._since))
 
     def _time(self, now: float) -> float:
-        """Return the time by which the deadline is measured. For a flexible deadline, it excludes waits for DIDA."""
+        """Return the clock reading against which the run's deadline is measured.
+
+        If the deadline is the scheduler's default, this clock stops while the step waits for DIDA.
+        """
         return now - self.waited(now) if self.flexible else now
 
     def stamp(self, request: Execute, now: float) -> Execute:
@@ -114,16 +121,17 @@ class Budget:
         self.changed |= queued
 
     def set_exempt(self, exempt: bool, now: float) -> None:
-        """Suspend or resume a flexible deadline, as the operator's own limits start or stop applying.
+        """Suspend the run's default deadline if `exempt` is true, or else resume it.
 
-        A fixed deadline is never suspended.
+        It is suspended while the operator's own limits apply instead. A deadline that the client gave is never
+        suspended.
         """
         self._left, self._since = self.left(now), self._time(now)
         self.exempt, self.granted = exempt and self.flexible, self._left
         self.changed |= self.exempt
 
     def run_wait(self, now: float) -> RunWait | None:
-        """Return the step's wait for other runs, if it has one."""
+        """Return which other runs the step is waiting for, or None if it waits for none."""
         if self.awaited is not None and (wait := self.awaited.current(now)):
             return wait
         if self.assumed is not None and (wait := self.assumed.current(now)):
@@ -174,9 +182,9 @@ class Budget:
         return self._waited
 
     def may_wait(self, now: float) -> bool:
-        """Return True if the step should keep trying while the storage or the leader is away.
+        """Return True if the step should keep retrying while the storage or the leader is unavailable.
 
-        A durable step does so until it is cancelled, or until a deadline that the client gave has passed.
+        Only a durable step does. It gives up when it is cancelled, or when a deadline that the client gave has passed.
         """
         return self._is_durable and not self.stopping and (self.flexible or self.left(now) > 0)
 

@@ -28,7 +28,10 @@ MAX_PAUSE = 3600.0
 
 
 class Fence(Struct, frozen=True):
-    """Effect: fence the run's older executions. Results in each shard's reply (none without storage), or DidaError."""
+    """Effect: make the storage reject updates from the run's older executions.
+
+    The result is the reply of each shard, and is empty if there is no storage. Raises DidaError.
+    """
 
     request: Execute
 
@@ -42,13 +45,16 @@ class Attempt(Struct, frozen=True):
 
 
 class Speculate(Struct, frozen=True):
-    """Effect: call an atomic operator once, and buffer its commit. Like `Attempt`, but may raise StepTooSlow."""
+    """Effect: call an atomic operator once, and buffer its writes instead of committing them.
+
+    The result and the errors are those of `Attempt`. It may also raise StepTooSlow.
+    """
 
     request: Execute
     buffer: WriteBuffer
     seconds: float
     turn: Turn
-    """The request that resumes the calling workflow with the step's result, like `Parent.turn`."""
+    """The request that will resume the calling workflow with this step's result (see `Parent.turn`)."""
 
 
 class Secure(Struct, frozen=True):
@@ -61,7 +67,10 @@ class Secure(Struct, frozen=True):
 
 
 class Offer(Struct, frozen=True):
-    """Effect: send a request to the worker in `to`, which may be this one. Results in the reply, or DidaError."""
+    """Effect: send a step's request to the worker named in `to`, which may be this worker.
+
+    The result is that worker's reply. Raises DidaError.
+    """
 
     to: Assignment
     request: Execute
@@ -77,8 +86,8 @@ class Ask(Struct, frozen=True):
 class Report(Struct, frozen=True):
     """Effect: queue a message for the run's scheduler, and continue without waiting.
 
-    It is resent until it is acknowledged, or dropped from the worker's bounded report queue. A scheduler that does not
-    know the run adopts it from `request`.
+    The message is resent until it is acknowledged, unless the worker's bounded queue drops it. A scheduler that does
+    not know the run takes it over, using `request`.
     """
 
     message: Request
@@ -88,9 +97,10 @@ class Report(Struct, frozen=True):
 
 
 class TakeTurn(Struct, frozen=True):
-    """Effect: resume a flow that this worker holds. Results in the reply's fields, or None if they take too long.
+    """Effect: resume a flow that this worker has in memory, until the flow waits again.
 
-    The previous step's runner may have run the turn already. The fields then include the `time` that it chose.
+    The result is the fields of the flow's reply, or None if the reply takes too long. The process that ran the previous
+    step may have resumed the flow already. The fields then include the `time` which that process chose.
     """
 
     turn: Turn
@@ -139,7 +149,10 @@ class StepFailed(Exception):
     error_start: int = 0
     """The offset in this exception's message at which the underlying error begins."""
     unsure: bool = False
-    """True if a storage call got no reply, so that a retry must be a new execution that fences this one."""
+    """True if a storage call got no reply, so it may still take effect.
+
+    A retry must then be a new execution, which first fences this one.
+    """
     mark: Mark = NO_MARK
     """A fingerprint of what the run had done when the step failed."""
     retries: int = 0
@@ -156,17 +169,23 @@ class StepFailed(Exception):
     unresumable: bool = False
     """True if the step cannot be resumed from its journal."""
     awaited: Mapping[str, Version | None] = {}
-    """The records for which an atomic step waits, with the versions that it had read when it raised `Wait`.
+    """The records that an atomic step waits for after raising `Wait`.
 
-    After a conflict, the contended records have the version `OUTDATED`.
+    Each key maps to the version that the step read. After a conflict, the contended keys map to `OUTDATED`.
     """
     retry_after: float | None = None
     """The seconds that the step has asked to wait, if it has raised `Retry`."""
     wait_kind: str = WaitKind.BACKOFF
-    """Why the step waits, if it gets another attempt. It is empty if a runner of an older release did not say."""
+    """The reason why the step waits before its next attempt, as a `WaitKind`.
+
+    It is empty if the step ran in a process of an older release, which gives no reason.
+    """
     continuation: Continuation | None = None
     postponement: Postponement | None = None
-    """The delay and the retry counts for the next attempt, if the ledger is to schedule it instead of this worker."""
+    """The delay and the retry counts for the next attempt.
+
+    It is set only if the scheduler is to start that attempt, and not this worker.
+    """
 
     def __init__(self, *reason: object, kind: str = "") -> None:
         super().__init__(*reason)

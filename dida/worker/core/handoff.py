@@ -48,13 +48,13 @@ class Handoff:
         self._scheduler_answers = False
 
     def send(self, elsewhere: bool = False) -> Work[None]:
-        """Offer the request until a worker accepts it or it is superseded.
+        """Offer the request to workers until one accepts it, or a newer execution replaces it.
 
-        Raises NotHandedOn after a permanent refusal, or at the run's deadline. `elsewhere` means that this worker was
-        assigned the step, but lacks something that it needs.
+        Raises NotHandedOn after a permanent refusal, or at the run's deadline. Pass `elsewhere` if the step was
+        assigned to this worker, but needs something that this worker lacks.
 
-        A stopping worker gives up once all workers have refused, if the scheduler answers. The scheduler knows what was
-        executed, and sends the next step itself once this worker is gone.
+        If this worker is stopping and the scheduler is reachable, it gives up once all workers have refused. The
+        scheduler knows what was executed, and sends the next step itself after this worker has exited.
         """
         worker = self._worker
         if elsewhere:
@@ -98,8 +98,9 @@ class Handoff:
         return reply
 
     def _choose_another(self) -> Work[bool]:
-        """Choose the next worker to try, by asking the scheduler if possible. Return False if the step
-        is superseded.
+        """Choose the next worker to try, by asking the scheduler if possible.
+
+        Return False if a newer execution has replaced this one.
         """
         request = replace(self._request, left=max(0.0, self._ends - self._worker.now()))
         run, position, avoid = request.meta.run, request.next, tuple(self._avoid[-100:])
@@ -121,11 +122,13 @@ class Handoff:
         return True
 
     def _reassign_within_chain(self, request: Execute) -> Execute:
-        """Reassign the step without a scheduler: to another worker of its chain, or else to this one.
+        """Choose the step's worker without a scheduler: another worker of the chain, or else this worker.
 
-        If a worker may have begun the step, return the request unchanged, and that worker is only asked whether it has
-        the step. Two executions of one epoch could both count, and an epoch that the scheduler does not know would let
-        it accept the older one's outcome.
+        If the last worker that was tried may have begun the step, return the request unchanged. That worker is then
+        only asked whether it has the step.
+
+        Choosing another worker would be unsafe in that case. With the same epoch, both executions could take effect.
+        With a new epoch that the scheduler does not know, the scheduler could accept the older execution's outcome.
         """
         if not self._sure:
             return request

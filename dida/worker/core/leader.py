@@ -15,8 +15,9 @@ class KnownLeader:
     def __init__(self) -> None:
         self._leader = ReportTo("")
         self._incarnations: dict[str, str] = {}
-        """The incarnation of each scheduler that does not lead, by URL. Each remains in charge of the
-        runs it starts.
+        """The incarnation of each scheduler that is not the leader, by URL.
+
+        Such a scheduler remains in charge of the runs that it starts.
         """
 
     @property
@@ -45,7 +46,10 @@ class KnownLeader:
             self._leader = report
 
     def check(self, request: Execute) -> None:
-        """Raise Unavailable if a deposed leader has sent the request. Workers may still pass its steps on."""
+        """Raise Unavailable if the request comes from a leader that has been replaced.
+
+        A step that such a leader started earlier is still accepted if another worker passes it on.
+        """
         if request.parent and request.parent.term < self._leader.term and request.epoch.by in ("", request.life):
             raise Unavailable(f"the leader is now {self._leader.url}")
 

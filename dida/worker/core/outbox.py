@@ -51,7 +51,10 @@ class Outbox:
         return Emit(run=run, epoch=epoch, attempt=attempt, first=self.stored, values=values, once=once)
 
     def once(self, call: RecordOnce) -> Once:
-        """Return the request for a call of `once`. Send it when all items so far are stored."""
+        """Build the message that asks the leader to record a step's call of `once`.
+
+        The caller must send it only after all items emitted so far are stored.
+        """
         run, epoch, attempt = self._sender
         return Once(
             run=run,

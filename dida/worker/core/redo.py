@@ -23,7 +23,10 @@ MAX_REWINDS = 10
 
 
 def rewound(request: Execute, position: int, lost: Iterable[str] = ()) -> Execute:
-    """Return the request as it was before the step at `position`, without the entries of `lost` streams."""
+    """Return the request as it was before the step at `position`.
+
+    The `lost` entries are removed from its vector timestamp.
+    """
     after = dict(request.chain[position - 1].after if position else request.since)
     meta = replace(request.meta, versions=versions_after(request.chain[:position]), after=after)
     kept = tuple(each for each in request.kept if each[0][1] <= position * MAX_CALLS)
@@ -32,16 +35,20 @@ def rewound(request: Execute, position: int, lost: Iterable[str] = ()) -> Execut
 
 
 def without(request: Execute, lost: Iterable[str]) -> Execute:
-    """Return the request with the `lost` streams removed from its timestamp, so that its outcome does not name them."""
+    """Return the request with the `lost` entries removed from its vector timestamp.
+
+    The run's outcome then does not refer to the lost updates.
+    """
     gone = set(lost)
     after = {stream: count for stream, count in request.meta.after.items() if stream not in gone}
     return replace(request, meta=replace(request.meta, after=after))
 
 
 def step_to_redo(request: Execute, lost: Timestamp) -> int | None:
-    """Return the position of the first step that depended on a lost stream, or None if the run did from its start.
+    """Return the position of the first step that depended on the `lost` updates.
 
-    `request` is as it was before the step that met the loss, which may be that step itself.
+    That may be the step that discovered the loss, and `request` is the request from before that step. Return None if
+    the run depended on the updates from its start.
     """
     if any(request.since.get(stream, 0) >= count for stream, count in lost.items()):
         return None
@@ -52,9 +59,10 @@ def step_to_redo(request: Execute, lost: Timestamp) -> int | None:
 
 
 def lost_records(chain: Sequence[Assignment], lost: Iterable[str]) -> str:
-    """Return, for an error message, up to ten keys and versions that the chain wrote at the nodes of `lost` streams.
+    """Return up to ten records that the loss may have affected, as text for an error message.
 
-    If it wrote nothing there, return those that it read.
+    These are the keys and versions that the chain wrote at the storage nodes named in `lost`. If it wrote nothing
+    there, they are the records that it read there.
     """
     nodes = {int(number) for stream in lost if (number := stream.partition(":")[0]).isdigit()}
     touched = [touch for step in chain for touch in step.records if touch.version.replica in nodes]

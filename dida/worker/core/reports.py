@@ -97,10 +97,10 @@ class Outcomes:
         postponement: Postponement | None = None,
         error_start: int | None = None,
     ) -> Failed:
-        """Return the report of the run's failure, shortened to fit into one line.
+        """Return the report of the run's failure, shortened to fit into one protocol line.
 
-        A `bare` report leaves out the earlier steps, which the scheduler knows. If the step has failed on its worker,
-        `error_start` is the number of characters in `why` before the error.
+        With `bare`, the report omits the earlier steps, because the scheduler knows them. `error_start` is the offset
+        in `why` at which the underlying error begins. It is given only if the step failed on its worker.
         """
         at = request.assignment
         subject = f"{at.operator} at position {request.place[1]} "

@@ -32,9 +32,10 @@ class Reservation:
         return self.refusal(request.parent.queue if request.parent else "")
 
     def without_foreign_turn(self, request: Execute) -> Execute:
-        """Return the request without its attached workflow turn if the worker refuses that workflow's queue.
+        """Return the request without any workflow code that this worker may not run.
 
-        The leader then arranges the turn.
+        A request can ask the worker to resume the calling workflow after the step. That part is removed if the worker
+        refuses the workflow's queue. The leader then resumes the workflow elsewhere.
         """
         parent = request.parent
         if parent is None or parent.turn is None or not self.refusal(parent.turn.queue):

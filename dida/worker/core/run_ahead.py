@@ -23,17 +23,18 @@ from dida.worker.core.state import WorkerState
 from dida.worker.core.write_buffer import WriteBuffer
 
 MAX_STEPS = 16
-"""The most steps that run ahead in one turn of a flow."""
+"""The most steps that a worker executes speculatively each time it resumes a flow."""
 MAX_SECONDS = TURN_WAIT
-"""The most time that one turn of a flow may spend running steps ahead."""
+"""The most seconds that a worker spends on speculative steps each time it resumes a flow."""
 MAX_REPLY_BYTES = 100_000
-"""The size limit of a turn's reply that includes steps which ran ahead."""
+"""The size limit of a flow's reply that includes speculatively executed steps."""
 
 
 def run_ahead(worker: WorkerState, turn: Turn, first: Turned) -> Work[Turned]:
-    """Speculatively execute the atomic steps that a flow calls next, and return the turn's reply with their results.
+    """Speculatively execute the atomic steps that a flow calls next.
 
-    `first` is the flow's own reply, which is returned unchanged if no step could run ahead.
+    `first` is the flow's reply to `turn`. Return that reply with the steps' results added, or unchanged if there are no
+    usable results.
     """
     assert turn.ahead is not None
     ends, number = worker.now() + MAX_SECONDS, turn.ahead.commands + len(first.commands) - 1
@@ -100,9 +101,9 @@ def run_ahead(worker: WorkerState, turn: Turn, first: Turned) -> Work[Turned]:
 
 
 def _atomic_call(reply: Turned, alone: bool) -> Command | None:
-    """Return the last command in a flow's reply if it is an atomic call that may run ahead, or else None.
+    """Return the atomic call that ends a flow's reply, or None if it cannot be executed speculatively.
 
-    With `alone`, the reply must contain nothing else.
+    With `alone`, the call must be the only content of the reply.
     """
     if not reply.commands or reply.more or not reply.commands[-1].atomic:
         return None

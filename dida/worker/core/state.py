@@ -54,7 +54,10 @@ class WorkerState:
     counts: dict[str, int] = Factory(lambda: dict.fromkeys(COUNTS, 0))
     durations: dict[tuple[str, str], Durations] = Factory(dict)
     slow: dict[str, float] = Factory(dict)
-    """The operators that were too slow or too large to run ahead, each with the time at which it may try again."""
+    """The operators that proved too slow or too large for speculative execution.
+
+    Each maps to the time at which it may be tried again.
+    """
 
     def on_execute(self, request: Execute, refusal: str = "") -> tuple[Ok, Execute | Report | None]:
         """Handle an `Execute` request. Return the reply, and the step to run or the report to send, if any.
@@ -81,7 +84,10 @@ class WorkerState:
         return Ok((), {"ended": True} if self.steps.has_ended(request) else {}), superseded(request, by) if by else None
 
     def on_scheduler(self, scheduler: str) -> Iterator[Report]:
-        """Yield an `Adopt` report for each run of a newly connected scheduler that this worker holds or hands on."""
+        """Yield the `Adopt` reports that tell a newly connected scheduler about its runs.
+
+        There is one report for each of its runs that this worker is executing or passing on.
+        """
         for request, at in list(self.steps.requests()):
             if self.leader.scheduler_of(request) == scheduler:
                 yield Report(Adopt(request=request, ago=min(self.now() - at, MAX_REPORT_AGE_SECONDS)), request)
@@ -98,7 +104,10 @@ class WorkerState:
                 budget.stopping = True
 
     def anew(self, request: Execute) -> Execute:
-        """Return a copy of the request with a higher epoch, as a new execution that first fences the older ones."""
+        """Return a copy of the request that starts a new execution, with a higher epoch.
+
+        The new execution first fences the older ones.
+        """
         return replace(request, epoch=Epoch(request.epoch.number + 1, self.incarnation), ask=True)
 
     def set_aside(self, operator: str) -> None:

@@ -42,7 +42,10 @@ from dida.worker.core.reports import LineTooLong
 from dida.worker.core.state import WorkerState, superseded
 
 MAX_PASSES = 50
-"""The last attempt at which a worker that lacks a step's code or resources still passes the step to another."""
+"""The highest attempt number at which a step may still be passed to another worker.
+
+A worker passes a step on if it lacks the step's code or resources.
+"""
 SECURE_SECONDS = 15.0
 """Time-out for copying what a run has written to a second storage node, in seconds. A durable step tries again."""
 REPAIR_INTERVAL = 3.0
@@ -50,9 +53,10 @@ REPAIR_INTERVAL = 3.0
 
 
 def await_repair(problem: StepFailed, request: Execute) -> None:
-    """Turn a durable step's failure to load its code into a wait, which uses none of its retries.
+    """Make a durable step wait if its code could not be loaded. The wait uses none of its retries.
 
-    The leader then holds the step back while the import is broken, or fails it if its name is a mistake.
+    The leader then delays the step for as long as the import is broken. If the operator's name is simply wrong, the
+    leader fails the step.
     """
     if problem.wait_kind != WaitKind.IMPORT or request.parent is None:
         return
@@ -189,9 +193,10 @@ class StepMachine:
         return (yield from self._complete(following, took >= worker.timing.choose_after))
 
     def _complete(self, following: Execute, choose: bool) -> Work[Execute | None]:
-        """Report that the step is done, and return the next step's request, or None if that is too long to send.
+        """Report that the step is done, and return the request for the next step.
 
-        With `choose`, the step took so long that the scheduler should pick the next worker afresh.
+        If that request is too long to send, fail the run and return None. With `choose`, the scheduler picks the next
+        worker again, because this step took a long time.
         """
         worker, too_long = self._worker, None
         try:
@@ -259,10 +264,10 @@ class StepMachine:
         yield from outlast_outage(secure, budget, now)
 
     def _with_turn(self, ended: Ended, attached: Turn) -> Work[Ended]:
-        """Give the step's result to its flow, and return the report with the flow's next commands added.
+        """Resume the calling flow with the step's result, and add the flow's next commands to `ended`.
 
-        The report is unchanged if the result is in the blob store, the flow does not reply in time, or its commands do
-        not fit.
+        The report is returned unchanged in three cases: the result is in the blob store, the flow does not reply in
+        time, or the commands do not fit.
         """
         step = ended.chain[-1]
         if step.output.startswith(PREFIX):  # fetching a large value would hold up the report
@@ -278,7 +283,8 @@ class StepMachine:
     def _go_back(self, request: Execute, lost: StepLost) -> Work[Execute | None]:
         """Return the request rewound to the first step that depended on the lost updates.
 
-        Fail the run and return None if the updates predate it, or if it was rewound too often.
+        If the updates are older than the run, fail the run and return None. Do the same if the run was rewound too
+        often.
         """
         position = redo.step_to_redo(request, lost.lost)
         request = request.with_step(records=lost.records or request.assignment.records)
@@ -299,10 +305,12 @@ class StepMachine:
         return (yield from self._return(replace(back, chain=chain), reason))
 
     def _move(self, request: Execute, moved: Execute) -> Work[Execute | None]:
-        """Return the request for the step at which the journal resumes the run, and tell the scheduler.
+        """Move the run to the step at which its journal says to resume, and return the request for that step.
 
-        Otherwise the scheduler would wait for the skipped steps, and look for the run at their workers when some die. A
-        run that was rewound too often fails instead, and the result is None.
+        The scheduler is told about the move. Otherwise it would wait for the skipped steps, and would look for the run
+        at their workers after a crash.
+
+        If the run must go back but was rewound too often, fail it and return None.
         """
         moved = replace(moved, ask=True)
         for position in range(request.next, moved.next):
