@@ -25,13 +25,16 @@ if TYPE_CHECKING:
 STOP_TIMEOUT = 120.0
 """Seconds to wait for a stopping system that makes no progress.
 
-It is longer than its nodes and then its PCS take to stop.
+This allows enough time for the nodes to stop, followed by the process-creation service (PCS).
 """
 DISCARDED = "this system was memory-only: its records and runs are discarded"
 
 
 def interrupt(number: int, frame: object) -> None:
-    """Handle the signal that stops a supervisor. A repeated SIGTERM must not interrupt the stop itself."""
+    """Handle a stop signal in the supervisor by raising KeyboardInterrupt.
+
+    Any later SIGTERM is ignored, so that it cannot interrupt the shutdown.
+    """
     signal.signal(signal.SIGTERM, lambda number, frame: None)
     raise KeyboardInterrupt
 
@@ -82,10 +85,12 @@ def _onlooker_of(folder: Path, reporter: Reporter) -> _Onlooker | None:
 
 
 def stop_system(folder: Path, reporter: Reporter, drain_until: float = inf) -> None:
-    """Stop the `dida up` that runs in a directory, and wait for it and its PCS, which may outlive it, to exit.
+    """Stop the `dida up` that runs in a directory, and wait for it to exit.
 
-    Outside a cluster, the steps that can run again are interrupted at the monotonic time `drain_until`. Raises
-    Unavailable if the stop stalls.
+    Also wait for its process-creation service (PCS), which may exit later. Raises Unavailable if the stop stalls.
+
+    `drain_until` is a monotonic time, and only applies outside a cluster. Steps that can run again are interrupted at
+    that time.
     """
     onlooker = _onlooker_of(folder, reporter)
     signalled = False

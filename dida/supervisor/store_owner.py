@@ -51,8 +51,9 @@ class Claim(Duty):
 def check_unclaimed(place: str, lists_servers: bool, reporter: Reporter) -> None:
     """Raise DidaError if a cluster already uses the blob store, or if that cannot be determined.
 
-    With `lists_servers`, at most warn: the founding server has then found all listed servers silent, and the user may
-    be restoring by hand.
+    `lists_servers` means that the new cluster's settings list its servers. A store in use then only causes a warning,
+    and an unreadable store is ignored. None of the listed servers has answered in that case, and the user may be
+    restoring by hand.
     """
     try:
         servers = _owner(place)

@@ -16,7 +16,10 @@ from dida.supervisor.roster import CopyRoster, KeepRoster
 
 
 class Upkeep:
-    """Starts the background duties of a cluster's machine, and tells the supervisor when the machine must stop."""
+    """Starts the periodic jobs that maintain this machine's cluster membership.
+
+    It also tells the supervisor when the machine must stop.
+    """
 
     def __init__(self, folder: MachineFolder, peers: Peers, duties: Duties, restart: Callable[[], None]) -> None:
         """`restart` restarts the machine's workers."""
@@ -29,7 +32,10 @@ class Upkeep:
         self._exchange = Exchange(folder, peers)
 
     def check(self) -> None:
-        """Raise Forbidden if the cluster has revoked this machine's key, or if the machine is superseded."""
+        """Raise Forbidden if this machine must stop.
+
+        That is the case if the cluster has revoked its key, or if a disaster recovery has replaced it.
+        """
         facts.require(self._folder.path.parent, Action.KEEP_RUNNING)
         if self._removed:
             with suppress(OSError):
@@ -37,9 +43,9 @@ class Upkeep:
             raise Removed(f"{self._machine.name} {REMOVED}")
 
     def add_duties(self) -> None:
-        """Add the duties that sync the member list and news of recoveries with the servers.
+        """Add the periodic jobs that exchange the member list, and news of disaster recoveries, with the servers.
 
-        Each server gets its own duty, so that one that hangs delays no other.
+        There is a separate job for each server, so that a hanging server does not delay the others.
         """
         roster = KeepRoster(self._folder, self._start_copying, self.on_removed)
         roster.follow_servers()

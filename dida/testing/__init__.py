@@ -1,9 +1,9 @@
-"""Runs operators and flows in the process of a test, with a storage in memory and workers that die at any moment.
+"""Runs operators and flows inside a test's process, with in-memory storage and simulated worker crashes.
 
     from dida.testing import every_crash, local_client
 
-`debugging` uses the same host for `dida debug`. `simulator` is for DIDA's own tests, and runs whole clusters in virtual
-time. Read `client` first.
+`debugging` runs steps in the same way for `dida debug`. `simulator` is for DIDA's own tests, and runs whole clusters in
+virtual time. Read `client` first.
 """
 
 from importlib import import_module
@@ -34,7 +34,7 @@ else:
 
 
 def __getattr__(name: str) -> Any:
-    """Import a name on first use, since the simulator needs none of them."""
+    """Import a public name on first use, so that importing the simulator does not load these modules."""
     if name not in _MODULES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return getattr(import_module(f"{__name__}.{_MODULES[name]}"), name)

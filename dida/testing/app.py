@@ -17,7 +17,10 @@ from dida.worker.runner.code.source import file_variables
 
 
 def app_for(folder: str) -> AppCode | None:
-    """Return the project's loaded `[app]`, or None if it has none or the test uses its own folder. Raises UserError."""
+    """Load and return the application that the project's `[app]` table declares. Raises UserError.
+
+    Return None if there is no such table, or if `folder` is not the project's default operators folder.
+    """
     path = Path(folder)
     if path.name != "operators" or (config := config_around(path)) is None:
         return None

@@ -1,4 +1,4 @@
-"""Chains in the process of a test, for operators: with a storage in memory, and workers that die at any moment.
+"""Runs a chain of operators inside a test's process, with in-memory storage and simulated worker crashes.
 
     from dida.testing import every_crash, run_chain
 
@@ -57,7 +57,10 @@ class Execution:
 
     output: str
     steps: tuple[Step, ...]
-    """The steps as in the reply to `result RUN`: worker, attempt, output, records read and written, …"""
+    """The details of each step, such as its worker, attempt, output, and the records that it read and wrote.
+
+    They are the same as in the reply to the request `result RUN`.
+    """
     meta: Meta
     storage: MemoryStorage
     crash: Crash | None = None
@@ -80,8 +83,10 @@ def run_chain(
 ) -> Execution:
     """Run a chain in this process. An operator's exception propagates once its retries are exhausted.
 
-    `meanwhile(storage)` is called between the crash and the recovery, to simulate other clients. With `zombie`, the
-    worker pauses instead of dying and resumes during the recovery; its later calls have no effect.
+    `crash` says when the worker dies. `meanwhile(storage)` is called between that crash and the recovery, to simulate
+    other clients.
+
+    With `zombie`, the worker pauses instead of dying, and resumes during the recovery. Its later calls have no effect.
     """
     return driven(execute_chain(operators, input, storage, crash, folder, meanwhile, zombie))
 
@@ -95,7 +100,10 @@ async def execute_chain(
     meanwhile: Meanwhile = None,
     zombie: bool = False,
 ) -> Execution:
-    """Like `run_chain`, on a running reactor, for `async` operators that await more than the storage."""
+    """Run a chain like `run_chain`, but as a coroutine on a running reactor.
+
+    Use it for `async` operators that await something other than storage calls.
+    """
     listed = [operators] if callable(operators) or isinstance(operators, str) else operators
     targets = [target_of(each, folder) for each in listed]
     kept = storage if isinstance(storage, MemoryStorage) else MemoryStorage(storage)
@@ -138,8 +146,11 @@ def every_crash(
     meanwhile: Meanwhile = None,
     zombie: bool = False,
 ) -> Iterator[Execution]:
-    """Execute the chain once for each moment at which a worker can die: after each storage call of each step, at its
-    end, and after each SQL commit. `meanwhile` and `zombie` are those of `run_chain`."""
+    """Run the chain repeatedly, with the worker crashing at a different point each time.
+
+    The points are after each storage call, at the end of each step, and after each SQL commit. See `run_chain` for
+    `meanwhile` and `zombie`.
+    """
     calm = run_chain(operators, input, records, folder=folder)
     for position, calls in enumerate(calm.calls):
         for call in (*range(1, calls + 1), None):
@@ -185,7 +196,7 @@ class _WithoutScheduler(Surroundings):
 
 
 def _error_of(workers: LocalWorkers, report: Failed) -> BaseException:
-    """Return what `run_chain` raises for a run that has failed. If the operator has raised, that is its exception."""
+    """Return the exception that `run_chain` raises for a failed run: normally the operator's own, if it raised one."""
     assert workers.request is not None
     if isinstance(workers.failure, effects.NotDeterministic):
         return NotDeterministic(report.reason)

@@ -1,4 +1,4 @@
-"""A client whose whole system is in this process: the real conversation, scheduler and replica, without sockets."""
+"""A test client that runs the real client, scheduler and storage code in one process, without sockets."""
 
 from __future__ import annotations
 
@@ -60,11 +60,13 @@ entered: list[LocalClient] = []
 
 
 def local_client(folder: str = "operators") -> LocalClient:
-    """Return a client whose runs execute in this process, on an empty storage. Names are looked up in `folder`,
-    or by default in the project's `[app]`, whose middleware then applies too.
+    """Return a client whose runs execute in this process, on an empty storage.
 
-    It has the queues of the nearest `dida.toml` and of its Celery application. It has no schedules, since they would
-    fire whenever a test skips time, but `run_schedule` finds them.
+    Operator names are looked up in `folder`. By default they are looked up in the project's `[app]`, whose middleware
+    then applies too.
+
+    The client has the queues of the nearest `dida.toml` and of its Celery application. Their schedules are not created,
+    since they would fire whenever a test skips time. `run_schedule` can still start them.
     """
     client = LocalClient(LocalSystem(folder))
     code = app_for(folder)
@@ -77,7 +79,10 @@ def local_client(folder: str = "operators") -> LocalClient:
 
 
 class LocalClient(Client):
-    """A client with virtual time. Waiting for a run skips its sleeps, delays and timeouts; `status` skips nothing."""
+    """A test client whose system runs in virtual time.
+
+    Waiting for a run skips ahead through its sleeps, delays and timeouts. Asking for its `status` skips no time.
+    """
 
     def __init__(self, system: LocalSystem) -> None:
         super().__init__(_Conversation(system), drive=system)
@@ -101,9 +106,9 @@ class LocalClient(Client):
 
 
 class _Conversation(Conversation):
-    """A conversation that passes function objects directly to the test's system.
+    """The test client's request logic, which hands function objects directly to the in-process system.
 
-    They may therefore be defined anywhere, and patches apply.
+    Task functions may therefore be defined anywhere, and a test's patches apply to them.
     """
 
     executes_senders_code = True
@@ -113,7 +118,11 @@ class _Conversation(Conversation):
         self._system = system
 
     def new_id(self) -> str:
-        """Return a request id. Ids repeat in every test, unless a declared database may still have earlier rows."""
+        """Return a new request id.
+
+        Every test normally gets the same sequence of ids. If the application has declared an SQL database, ids get a
+        random prefix, since the database may still have rows from earlier tests.
+        """
         return (os.urandom(8).hex() if declared_databases() else "") + super().new_id()
 
     def names(self, operators: Sequence[Operator]) -> list[str]:
@@ -134,7 +143,10 @@ class _Conversation(Conversation):
 
 
 def _as_received(request: Request) -> Request:
-    """Pass a request through the wire format, if only that validates its key or run id. Raises BadRequest."""
+    """Encode and decode a request whose key or run id only the wire format validates. Raises BadRequest.
+
+    Other requests are returned unchanged.
+    """
     if isinstance(request, Result) or (isinstance(request, Run) and not isinstance(request.id, str)):
         kind = type(request)
         return grammar.decode(grammar.encode(request).rstrip(), {form_of(kind).verb: kind})[1]
@@ -164,14 +176,20 @@ class LocalSystem(Driver):
         return self._unseen.descriptions()
 
     def awaited_drive(self, talk: Conversation) -> Drive:
-        """Return the driver for an asyncio client's calls. It uses the same threads as `aenqueue`."""
+        """Return a function that executes an asyncio client's calls, in the same threads that `aenqueue` uses."""
         return awaited_drive(talk, self)
 
     async def disconnect(self) -> None:
-        """Do nothing. If closing an async client closed this system, the test's later tasks would go to a real one."""
+        """Do nothing, so that closing an async client leaves the test's system open.
+
+        Otherwise the test's later tasks would be sent to a real system.
+        """
 
     def wait(self, run: str) -> None:
-        """Advance virtual time until a run has ended, or until more time cannot help it."""
+        """Advance virtual time until a run has ended.
+
+        Give up if the run is stuck on something other than a timer, or after `MAX_TIMERS` timers.
+        """
         with self.lock.held():
             self.outbox.relay(is_waiting=True)
             self.durable.wait(self.durable.machine.run_id(run))
@@ -188,7 +206,10 @@ class LocalSystem(Driver):
             return await super().result(call)
 
     def begin(self, work: object) -> None:
-        """Decline to start a request in the background. Its thread would never get the lock while a step holds it."""
+        """Do nothing, because a test's system does not start requests in the background.
+
+        A background thread would never get the system's lock while a step holds it.
+        """
 
     async def pause(self, seconds: float) -> None:
         with self.lock.held():
@@ -288,7 +309,7 @@ class LocalSystem(Driver):
         return self.durable.machine.known(request) is None
 
     def _await_runs(self, request: AwaitRuns) -> Reply:
-        """Advance virtual time until one of the runs has ended, or until more time cannot help any of them."""
+        """Advance virtual time until one of the runs has ended, or until `LocalScheduler.wait` has given up on each."""
         has_news = partial(ended_among, self.durable.machine, request.runs)
         for run in request.runs if request.timeout else ():
             if has_news():
@@ -297,9 +318,10 @@ class LocalSystem(Driver):
         return Ok((), has_news())
 
     def _vary_ids(self) -> None:
-        """Add a random suffix to run ids once a database is declared.
+        """Add a random suffix to run ids once the application has declared an SQL database.
 
-        Its rows outlast the test, so an id derived from a key or a schedule must not repeat an earlier test's.
+        The database's rows outlast the test. Without the suffix, an id derived from a key or a schedule would repeat an
+        id from an earlier test.
         """
         ids = self.durable.runs.ids
         if not ids.suffix and declared_databases():
@@ -307,7 +329,7 @@ class LocalSystem(Driver):
             self.durable.machine.election.environment.id_suffix = ids.suffix
 
     def _await(self, request: ReadStream | AskFlow) -> Reply:
-        """Advance virtual time until a stream has an item or a flow replies. Raise TimedOut if time cannot help."""
+        """Advance virtual time until a stream has an item or a flow replies. Raise TimedOut if neither happens."""
         scheduler, once = self.durable, replace(request, wait=0.0)
         if isinstance(once, AskFlow) and not once.id:
             once = replace(once, id=f"test {scheduler.now()}")
@@ -328,9 +350,9 @@ class LocalSystem(Driver):
         raise TimedOut(f"run {run.id} is waiting for {waiting_for or 'a step'}", object={"hopeless": True})
 
     def _await_results(self, request: GetResults) -> Reply:
-        """Advance virtual time until a requested result exists, or until more time cannot help.
+        """Advance virtual time until one of the requested results exists.
 
-        It waits for each unfinished run in sequence, since any of them may store the result.
+        Any unfinished run may store the result, so this waits for each run in sequence, and then gives up.
         """
 
         def is_there() -> bool:

@@ -28,11 +28,12 @@ def every_crash(
     signals: Signals = (),
     may_fail: bool = False,
 ) -> Iterator[Execution]:
-    """Run a chain once for each moment at which a worker can die: after each storage call, and at each step's end.
+    """Run a chain or a flow repeatedly, with a crash at a different point each time.
 
-    A flow is run once for each of its events, at which scheduler and worker both lose their memory. It gets the
-    ``signals`` one by one whenever it is waiting. `meanwhile` and `zombie` are those of `run_chain`.
-    In both, a worker also dies after the commit of each SQL step.
+    In a chain, the worker dies after each storage call, and at the end of each step. In a flow, scheduler and worker
+    both lose their memory at each of the flow's events. In both, a worker also dies after the commit of each SQL step.
+
+    A flow gets the ``signals`` one by one whenever it is waiting. See `run_chain` for `meanwhile` and `zombie`.
 
     :raises NotDeterministic: if a replay differs.
     :raises RunFailed: if a flow fails. With ``may_fail`` the execution has a ``reason`` instead.

@@ -69,9 +69,9 @@ def find_in_folder(folder: str, name: str) -> Target:
 
 
 def hooks_of_folder(folder: str) -> Hooks:
-    """Return hooks that give each attempt the context variables that the folder's imports have set.
+    """Return hooks that restore the context variables which were set while importing the folder's modules.
 
-    They are added to the test's own context, from which an attempt starts.
+    Each attempt at a step gets these variables in addition to the test's own context.
     """
     variables = _imports(os.path.abspath(folder)).copy()
 

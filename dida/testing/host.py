@@ -61,7 +61,7 @@ class InTest:
         self._on_reply: Callable[[], None] = self._deliver
 
     async def execute(self, connection: Connection) -> m.Done:
-        """See `dida.worker.hosts.connection.Host`."""
+        """Run the attempt to its end, and return its final message. See `dida.worker.hosts.connection.Host`."""
         start = replace(connection.open(0, self._replies.append, "objects"), timeout=inf)
         variables = copy_context()
         variables.run(may_block.set, True)
@@ -142,7 +142,11 @@ class InTest:
         return done
 
     async def _run_with_deferreds(self) -> m.Done:
-        """Run a step that awaits Deferreds. Results arrive only while it waits, so a missing `await` is noticed."""
+        """Run a step that awaits Deferreds.
+
+        The results of its storage calls are delivered only while the step is suspended, so a missing `await` is
+        noticed.
+        """
         outcome: list[m.Done] = []
         news: Deferred[None] = Deferred()
         is_waiting = False

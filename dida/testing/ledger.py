@@ -1,4 +1,7 @@
-"""The real scheduler in the process of a test. Its ledger is a dictionary, and its time passes only on request."""
+"""Runs the real scheduler inside a test's process, in virtual time.
+
+The ledger, which holds the scheduler's durable state, is stored in a dictionary. Time passes only on request.
+"""
 
 from __future__ import annotations
 
@@ -70,13 +73,20 @@ from dida.worker.runner.printing import FlowPrinted, Printed
 WORKERS = {"w1": (ADDRESS.address.host, ADDRESS.address.port)}
 THREADS = 100
 VERSION = "1.1"
-"""The version of every ledger record. It can be constant, because no other scheduler writes them."""
+"""The storage version that is reported for every ledger record.
+
+It can be constant, because a test has only one scheduler to write these records.
+"""
 MAX_TIMERS = 100_000
 """The most timers that fire while a test waits for one run."""
 
 
 class _LocalCode(DeclaredCode):
-    """Supplies task specs in tests, from whatever a name currently refers to. Tests have no labels or process pool."""
+    """Gives the test's scheduler the settings (`TaskSpec`) of each task.
+
+    They come from the function or class that the task's name currently refers to. Worker labels and process pools do
+    not apply in tests.
+    """
 
     def __init__(self, catalog: LocalCatalog, app: AppCode | None) -> None:
         super().__init__(lambda: None)
@@ -126,7 +136,10 @@ class LocalCatalog(Catalog):
         self._specs = {}
 
     def spec_of(self, name: str) -> TaskSpec:
-        """Return the named operator's spec, or `UNLISTED`. It is cached, since each step needs it dozens of times."""
+        """Return the named operator's settings, or `UNLISTED` if it cannot be loaded.
+
+        The result is cached, since each step needs it dozens of times.
+        """
         if name not in self._specs:
             try:
                 target = self.target(name)
@@ -139,7 +152,10 @@ class LocalCatalog(Catalog):
         return self._specs[name]
 
     def target(self, name: str, file: str = "") -> Target:
-        """Return the named operator's class or definition. `file` picks among namesakes. Raises DidaError."""
+        """Return the named operator's class or definition. Raises DidaError.
+
+        If the test has passed in several operators with that name, `file` chooses between them.
+        """
         rivals = self._by_file.get(name, {})
         given = rivals[file] if len(rivals) > 1 and file in rivals else self.given.get(name, name)
         if not isinstance(given, str):  # this needs no search for the project
@@ -182,7 +198,10 @@ class _OneWorker:
 
 
 class LocalScheduler:
-    """Drives the real `SchedulerMachine` in a test. It performs commits first, then workflow turns, then steps."""
+    """Drives the real `SchedulerMachine` in a test.
+
+    Pending work is done by priority: first storage commits, then workflow code, then steps.
+    """
 
     def __init__(self, catalog: LocalCatalog, storage: MemoryStorage) -> None:
         self.lock = SystemLock()
@@ -358,7 +377,10 @@ class LocalScheduler:
         return None
 
     def take_turn(self, turn: Turn) -> dict[str, Any] | None:
-        """Run one turn of a workflow and return the reply's fields, or None if its cached replay is gone."""
+        """Run a workflow's code on its new events, and return the fields of the worker's reply.
+
+        Return None if the request continues a suspended workflow that is no longer cached.
+        """
         self.turns += 1
         replay, reply = self._sessions.take(turn), None
         if replay or not turn.number:
@@ -375,7 +397,7 @@ class LocalScheduler:
         return None if reply is None else unstructure(reply)
 
     def warn(self, texts: Iterable[str]) -> None:
-        """Pass a run's warnings on to the test, except those that it could do nothing about."""
+        """Pass a run's warnings on to the test, except for warnings that the test's author cannot act on."""
         for text in texts:
             needs_app = SET_LATEST in text and not self._catalog.is_app
             if not (needs_app or NO_RECEIPT in text):
@@ -418,9 +440,10 @@ class LocalScheduler:
         return replies[0]
 
     def wait(self, run: str, until: Callable[[], bool] = lambda: False) -> None:
-        """Advance virtual time from timer to timer until a run has ended or is parked, or `until()` is true.
+        """Advance virtual time from timer to timer, until a run has ended or `until()` is true.
 
-        Give up when no timer is left, or after `MAX_TIMERS`.
+        Give up if the run is parked (a workflow that cannot be replayed), if no timer is left, or after `MAX_TIMERS`
+        timers.
         """
         if job := self.ledger.find(run):
             self.settle()  # the storage's calls take time too

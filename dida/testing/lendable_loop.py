@@ -16,9 +16,9 @@ from threading import RLock
 from typing import Any, NamedTuple
 
 MAX_PAUSE_SECONDS = 1.0
-"""The longest pause of a sender's other asyncio tasks while the loop is lent to a nested step.
+"""The longest time that a step's other asyncio tasks are paused while a step that it submitted is running.
 
-They then resume, since they may hold a lock that the nested step needs.
+They resume after this time, since they may hold a lock that the submitted step needs.
 """
 
 
@@ -28,7 +28,10 @@ class _Pause(NamedTuple):
 
 
 class LendableLoop(asyncio.SelectorEventLoop):
-    """An event loop that a blocked callback can hand over for a nested run. Only one thread runs it at a time."""
+    """An event loop that can be run again from inside one of its own callbacks, while that callback blocks.
+
+    Only one thread runs the loop at a time.
+    """
 
     _ready: deque[asyncio.Handle]
     _thread_id: int | None
@@ -58,10 +61,10 @@ class LendableLoop(asyncio.SelectorEventLoop):
 
     @contextmanager
     def lent(self, is_senders: Callable[[Context], bool]) -> Iterator[None]:
-        """Suspend the current callback's hold on the loop, so that this or another thread can run it during the block.
+        """Release the loop from the current callback, so that any thread can run the loop during the block.
 
-        The sender's other tasks, recognized by `is_senders`, pause for up to `MAX_PAUSE_SECONDS`, so sends keep their
-        order.
+        The other asyncio tasks of the calling step pause for up to `MAX_PAUSE_SECONDS`, so that the steps they submit
+        stay in order. `is_senders` recognizes these tasks by their context.
         """
         owner = self._thread_id
         task = asyncio.current_task()

@@ -17,16 +17,16 @@ from dida.worker.runner.printing import Streams, current_printed
 
 
 class MemoryLive:
-    """Implements `emit` and `once` in memory for `run_chain`, which has no stream.
+    """Implements a step's `emit` and `once` calls in memory, for `run_chain`.
 
-    `records` holds the values of `once`, by step position and name.
+    Emitted items are discarded. `records` holds the values that `once` has stored, by step position and name.
     """
 
     def __init__(self, records: dict[tuple[int, str], RecordOnce], position: int) -> None:
         self._records, self._position = records, position
 
     def emit(self, value: str, once: tuple[str, ...]) -> None:
-        """Drop an item."""
+        """Discard an emitted item, since there is no stream to add it to."""
 
     def once(self, call: RecordOnce, seconds: float) -> str | None:
         """Return the value first stored under the call's name. If there is none, store the call's value, if any."""
@@ -62,7 +62,10 @@ class LeaderLive:
 
 
 class _Records(logging.Handler):
-    """Copies log records to the running step's captured output, since handlers like pytest's keep them off stderr."""
+    """A logging handler that copies records to the running step's captured output.
+
+    Records normally get there through stderr, but not if a handler such as pytest's is installed.
+    """
 
     def emit(self, record: logging.LogRecord) -> None:
         if (printed := current_printed()) is not None:

@@ -24,20 +24,24 @@ from dida.worker.runner.stacks import current_frames
 RECHECK_SECONDS = 0.01
 """How often a waiting thread checks that it still waits for the right lock."""
 ADMIT_AFTER_SECONDS = 2.0
-"""How long a thread that a step has started waits for the step's lock, if the step's stack shows no wait.
+"""The longest time that a thread started by a step is denied the step's lock.
 
-The thread is then admitted, because the step may be polling for its result.
+The thread normally gets access once the step is seen to block. But a step that polls for the thread's result may never
+be seen blocking.
 """
 _WAITS = frozenset({"Condition.wait", "Thread.join"})
 _NOT_WAITS = frozenset({"Thread.start", "InTest._run_on_asyncio"})
-"""These functions block the step's thread although the step's code does not wait for anything."""
+"""Functions that do not count when checking whether a step is waiting for another thread.
+
+They block the step's thread, although the step's own code is not waiting for anything.
+"""
 
 _step_locks: StepVariable[tuple[RLock, ...]] = StepVariable("step_locks", ())
 """The locks of the steps that this context is inside, outermost first."""
 
 
 class _Step:
-    """Decides when the threads that the current step starts may use its lock."""
+    """Decides when the threads started by a running step may use that step's lock."""
 
     def __init__(self) -> None:
         self._thread = get_ident()
@@ -45,9 +49,10 @@ class _Step:
         self._is_open = False
 
     def admits_threads(self) -> bool:
-        """Return True if the threads that the step has started may use its lock.
+        """Return True if the threads that the step has started may use the step's lock.
 
-        They may from the moment the step is seen waiting, or `ADMIT_AFTER_SECONDS` after the first call.
+        This becomes true once the step is seen to block, and at the latest `ADMIT_AFTER_SECONDS` after the first call
+        of this method.
         """
         if self._admit_at is None:
             self._admit_at = monotonic() + ADMIT_AFTER_SECONDS
@@ -64,7 +69,10 @@ class _Step:
 
 
 class SystemLock:
-    """A reentrant lock that its holder can lend to a step."""
+    """The reentrant lock that guards a test's in-process system.
+
+    While the holder runs a step, that step's threads can use the system under a separate lock (see `lent`).
+    """
 
     def __init__(self) -> None:
         self._own = RLock()
@@ -103,7 +111,10 @@ class SystemLock:
 
 @contextmanager
 def holding(choose: Callable[[], RLock]) -> Iterator[None]:
-    """Hold the lock that `choose` returns. It is asked again while waiting, since steps may begin and end."""
+    """Hold the lock that `choose` returns, during the block.
+
+    `choose` is called repeatedly while waiting, since the right lock changes when a step begins or ends.
+    """
     while True:
         lock = choose()
         if not lock.acquire(timeout=RECHECK_SECONDS):
@@ -117,9 +128,12 @@ def holding(choose: Callable[[], RLock]) -> Iterator[None]:
 
 
 def lock_of_loop() -> RLock | None:
-    """Return the lock of the innermost step on the running loop, if the caller is outside that step.
+    """Return the lock of the innermost step on the running event loop.
 
-    The sender of that step holds the outer locks and waits for the loop, so the loop must not wait for those.
+    Return None if there is no such step, or if the caller is part of it.
+
+    Other code on the loop must use this lock to avoid a deadlock. Whoever submitted the step holds the outer locks, and
+    is waiting for the loop.
     """
     loop = asyncio._get_running_loop()
     if not isinstance(loop, LendableLoop):
@@ -137,5 +151,8 @@ def step_lock() -> RLock:
 
 
 def step_executor() -> ThreadPoolExecutor:
-    """Return an executor whose threads belong to the current step, since `run_in_executor` copies no context."""
+    """Return an executor whose threads use the current step's lock.
+
+    Ordinary executor threads would not, because `run_in_executor` does not copy context variables.
+    """
     return ThreadPoolExecutor(initializer=_step_locks.set, initargs=(_step_locks.get(),))

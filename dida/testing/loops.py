@@ -29,10 +29,16 @@ from dida.testing.lock import step_executor, step_lock
 T = TypeVar("T")
 
 BLOCKED_AFTER_SECONDS = 5.0
-"""How long a step waits to start on its sender's event loop, before it uses another loop."""
+"""How long a nested step waits to start on the event loop of the step that submitted it.
+
+After this time, that loop counts as blocked and another loop is used.
+"""
 
 _current_step: ContextVar[_Step | None] = ContextVar("current_step", default=None)
-"""The step that this context belongs to. It is None for a resource, whose tasks outlast the step."""
+"""The step that the current code belongs to.
+
+It is None in the code of a shared resource, whose asyncio tasks must outlast the step.
+"""
 
 
 class _Step:
@@ -45,7 +51,10 @@ class _Step:
         self.has_ended = False
 
     def call_in_thread(self, function: Callable[..., T], *args: Any) -> T:
-        """Call a function as part of this step, from an executor thread, which does not inherit the step's context."""
+        """Mark the current executor thread as part of this step, and then call `function`.
+
+        Executor threads do not inherit the step's context variables.
+        """
         _current_step.set(self)
         return function(*args)
 
@@ -61,7 +70,7 @@ class _Step:
 
 
 class _Loop(LendableLoop):
-    """An event loop that runs one top-level step at a time, together with the steps that it sends."""
+    """An event loop that runs one top-level step at a time, along with any nested steps that this step submits."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -72,7 +81,7 @@ class _Loop(LendableLoop):
 
     @property
     def is_idle(self) -> bool:
-        """True if it has no step."""
+        """True if no step is running on this loop."""
         return not self._steps
 
     def create_task(self, coro: Any, **options: Any) -> asyncio.Task[Any]:
@@ -101,7 +110,7 @@ class _Loop(LendableLoop):
         return super().run_in_executor(executor, func, *args)
 
     def run_outermost(self, work: Coroutine[Any, Any, T]) -> T:
-        """Run a step while the loop is otherwise idle."""
+        """Run a top-level step in the loop's thread, and return its result once all steps on the loop have ended."""
         self._thread = self._thread or ThreadPoolExecutor(1, "dida-asyncio")
         task = self._start(work)
         with self._sharing_lock():
@@ -109,7 +118,10 @@ class _Loop(LendableLoop):
         return task.result()
 
     def run_inside(self, work: Coroutine[Any, Any, T], sender: _Step | None) -> T:
-        """Run a nested step that was sent from the loop's own thread, by lending the loop until the step finishes."""
+        """Run a nested step that was submitted from the loop's own thread, and return its result.
+
+        The submitting callback blocks, so the loop is run again from inside that callback until the step finishes.
+        """
         with self._sharing_lock(), self.lent(lambda context: context.get(_current_step) is sender):
             task = self._start(work)
             if _has_room_on_stack():  # SQLAlchemy's greenlets only resume in the thread that has started them
@@ -120,7 +132,10 @@ class _Loop(LendableLoop):
         return task.result()
 
     def run_beside(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T] | None:
-        """Run a step that was sent in another thread. Return its finished task, or None if the loop is blocked."""
+        """Run a nested step that was submitted from another thread, and return its finished asyncio task.
+
+        Return None if the loop does not start the step within `BLOCKED_AFTER_SECONDS`.
+        """
         finished: Future[asyncio.Task[T]] = Future()
 
         def start() -> None:
@@ -172,7 +187,10 @@ class _Loop(LendableLoop):
 
 
 _loops: PerProcess[list[_Loop]] = PerProcess(list, list[list[_Loop]]().append)
-"""This process's event loops. A forked child never closes its parent's, since both share their selectors."""
+"""This process's event loops.
+
+A forked child never closes the loops that it inherits, since it shares their selectors with its parent.
+"""
 
 
 def run_on_shared_loop(work: Coroutine[Any, Any, T]) -> T:
@@ -195,9 +213,10 @@ def run_on_shared_loop(work: Coroutine[Any, Any, T]) -> T:
 
 
 async def run_for_framework(work: Coroutine[Any, Any, T]) -> T:
-    """Run a step that a framework awaits on its own event loop.
+    """Run a step that a framework, such as Django, awaits on an event loop of its choice.
 
-    The step stays on that loop if it is an async test's, or under `dida debug`. Otherwise it runs on the shared loop.
+    The step stays on that loop in an async test, and under `dida debug`. Otherwise it moves to the loop that all tests
+    share.
     """
     if is_debugging():
         return await run_on_this_loop(work)

@@ -1,7 +1,7 @@
-"""The storage in memory: one real replica and the client's real operations, without a network, in virtual time.
+"""An in-memory storage for tests, which runs the real replica and client code in virtual time.
 
-It replies as a storage node does: versions, errors, update ids, kept and discarded versions. It can't show what several
-replicas do: lag, crashes, lost updates.
+It has one replica and no network. It replies as a storage node does: versions, errors, update ids, kept and discarded
+versions. It can't show what several replicas do: lag, crashes, lost updates.
 """
 
 from __future__ import annotations
@@ -77,7 +77,7 @@ class MemoryStorage(Storage):
 
     @property
     def records(self) -> dict[str, list[tuple[Version, str]]]:
-        """All records: key to (version, value), newest first."""
+        """A dict that maps each key to its (version, value) pairs, newest first."""
         node = self.node
         found: dict[str, list[tuple[Version, str]]] = {}
         start: str | None = ""
@@ -96,7 +96,7 @@ class MemoryStorage(Storage):
 
     @property
     def values(self) -> dict[str, str]:
-        """All records: key to newest value."""
+        """A dict that maps each key to its newest value."""
         return {key: versions[0][1] for key, versions in self.records.items()}
 
     def versions(self, key: str) -> list[tuple[Version, str]]:
@@ -105,7 +105,10 @@ class MemoryStorage(Storage):
         return versions
 
     def preload(self, key: str, versions: Iterable[tuple[Version, str]]) -> None:
-        """Add another storage's versions of a record that has not been used here."""
+        """Insert the versions of a record that were copied from another storage.
+
+        The key must not have been used in this storage yet.
+        """
         for version, value in versions:
             self.node.state.store.put(stored_key(key), Entry(version.number, version.replica, value, None, None))
 
@@ -231,7 +234,10 @@ class _Node:
 
 
 def driven(work: Coroutine[Any, Any, _T]) -> _T:
-    """Return the result of a coroutine that awaits nothing but the storage in memory."""
+    """Run a coroutine without an event loop, and return its result.
+
+    Raises RuntimeError if the coroutine suspends. Calls to the in-memory storage never suspend it.
+    """
     try:
         work.send(None)
     except StopIteration as end:

@@ -11,7 +11,10 @@ from dida.testing.lock import SystemLock
 
 
 class LocalOutbox:
-    """A queue of the outbox rows that have not been relayed yet, in insertion order. `lock` is the test system's."""
+    """A queue of the SQL outbox rows whose runs have not been started yet, in insertion order.
+
+    `lock` is the lock of the test's in-process system.
+    """
 
     def __init__(self, lock: SystemLock) -> None:
         self._lock = lock
@@ -19,14 +22,18 @@ class LocalOutbox:
         self._is_relaying = False
 
     def add(self, exists: Callable[[], bool | None], start: Callable[[], object]) -> None:
-        """Add a row. `exists` returns False after a rollback, and None while the calling thread cannot tell."""
+        """Queue an outbox row, given as two callbacks.
+
+        `start` starts the row's run. `exists` says whether the row is in the database. It returns False after a
+        rollback, and None while the calling thread cannot tell.
+        """
         self._rows.append((exists, start))
 
     def relay(self, is_waiting: bool = False) -> None:
         """Start the run of each queued row that exists in the database.
 
-        It does nothing inside the body of an SQL step. Inside another step, it only acts if that `is_waiting` for a
-        result.
+        `is_waiting` means that the caller is waiting for a result. A call from inside a step does nothing unless
+        `is_waiting` is set. A call from the body of an SQL step never does anything.
         """
         is_in_step = collector.get() is not None
         if not self._rows or sql_body.get() is not None or (is_in_step and not is_waiting):

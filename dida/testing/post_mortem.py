@@ -17,7 +17,10 @@ MAX_REMEMBERED_ERRORS = 100
 
 
 class StepErrors:
-    """Remembers the latest exceptions of steps. They keep their frames alive, so this only begins with `collect`."""
+    """Remembers the most recent exceptions raised by steps.
+
+    Nothing is stored until `collect` is called, because an exception keeps its stack frames alive.
+    """
 
     def __init__(self) -> None:
         self._errors: deque[BaseException] = deque(maxlen=0)
@@ -31,7 +34,10 @@ class StepErrors:
         self._errors.append(error)
 
     def behind(self, reported: BaseException) -> BaseException | None:
-        """Return the step's original exception for a `RunFailed`, or for a copy raised by a result backend."""
+        """Return the step's original exception that caused `reported`, or None if it is not known.
+
+        `reported` is either a `RunFailed`, or a copy of the exception that a result backend has raised.
+        """
         for error in reversed(self._errors):
             described = raised(error)
             if isinstance(reported, RunFailed):
@@ -57,7 +63,10 @@ def _is_library(file: str) -> bool:
 
 
 def user_traceback(error: BaseException, skip_last: int = 0) -> TracebackType | None:
-    """Return a traceback without DIDA's own frames. For a group, it is that of the first exception."""
+    """Return an exception's traceback without DIDA's own frames.
+
+    For an exception group, the traceback of its first exception is used.
+    """
     entries = []
     entry = leaves(error)[0].__traceback__
     while entry is not None:

@@ -22,7 +22,10 @@ class Deletions:
         self._driver = driver
         self._history = history
         self._locks: defaultdict[str, DeferredLock] = defaultdict(DeferredLock)
-        """A lock for each call in progress, by receipt id. A retry that overtook the original could reply too early."""
+        """A lock for each request in progress, keyed by the id that its retries share.
+
+        Without the lock, a retry could overtake the original request and reply too early.
+        """
 
     async def delete(self, request: DeleteRuns) -> Ok:
         """Delete a page of runs, or repeat the first reply if this is a retry. Raises DidaError and NotLeading."""

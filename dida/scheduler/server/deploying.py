@@ -84,7 +84,10 @@ class Deploying:
     """The versions whose installation has neither succeeded nor failed yet."""
     _collected: float = float("-inf")
     _warned: float = 0.0
-    """The time of the latest file edit that a client was warned about (see `notes`)."""
+    """The time of the last edit to a worker's files that a client was warned about.
+
+    Such an edit has no effect, because deployed code overrides the files (see `notes`).
+    """
 
     async def answer(self, request: Request) -> Reply:
         """Answer a deployment request. Raises DidaError."""
@@ -167,7 +170,10 @@ class Deploying:
         return reply
 
     def _check_no_images(self) -> None:
-        """Raise BadRequest if a `dida worker` is reachable, because a deployment would override its image's code."""
+        """Raise BadRequest if any reachable worker was started by `dida worker`.
+
+        Such a worker runs the code in its container image, which a deployment would override.
+        """
         ids = sorted(each.id for each in self._workers if each.ephemeral and each.reachable)
         if ids:
             more = f" and {len(ids) - 1} more" if ids[1:] else ""
@@ -277,7 +283,7 @@ class Deploying:
     async def _let_standbys_notice(self) -> None:
         """Wait long enough for any other scheduler to learn that a ledger now exists.
 
-        A standby learns this at its next announcement, and starts runs by itself until then.
+        A standby scheduler finds out the next time it announces itself. Until then it starts runs on its own.
         """
         storage = self._storage
         for member in storage.replicas.living[:1]:
@@ -294,7 +300,7 @@ class Deploying:
 
     @property
     def notes(self) -> list[str]:
-        """A warning, if any, that an edit in a worker's folder has no effect because deployed code overrides it."""
+        """A list with at most one warning: that deployed code overrides a file edited in a worker's folder."""
         return [text] if (text := self._newest_edit()[1]) else []
 
     def with_warning(self, started: Any) -> Any:
@@ -306,7 +312,10 @@ class Deploying:
         return Ok(started.words, {**started.object, "warning": text})
 
     def tick(self, now: float) -> None:
-        """Drop unused bundles, once the workers have reported the plain runs of earlier leaders."""
+        """Do the periodic work, which includes deleting unused code bundles.
+
+        Nothing is deleted until the workers have reported the non-durable runs that earlier leaders started.
+        """
         ledger = self._election.state.ledger
         if ledger is not None:
             self._inspections.tick(ledger, now)

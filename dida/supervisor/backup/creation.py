@@ -55,9 +55,10 @@ _NEW_BYTES = "SELECT total(size) FROM (SELECT * FROM wanted EXCEPT SELECT * FROM
 
 
 def is_made(repository: Repository, system: str, scheduled: float, has_passphrase: bool) -> bool:
-    """Return True if the system's newest scheduled backup is already the one due at the time `scheduled`.
+    """Return True if the backup that was due at the time `scheduled` has already been made.
 
-    With `has_passphrase`, return False if the backup lacks the keys that an earlier one had, so that it is repeated.
+    Only the system's newest scheduled backup is considered. With `has_passphrase`, that backup does not count if it
+    lacks the cluster's keys although an earlier backup had them. It is then made again.
     """
     times = (it.scheduled for it in backups_of(repository, system) if it.scheduled is not None)
     if next(times, None) != scheduled:
@@ -81,7 +82,10 @@ def first_backup(newest_first: Iterable[Manifest]) -> str:
 
 
 def _may_have_expired(previous: Manifest, groups: Iterable[Group], grace: float) -> bool:
-    """Return True if a blob that was marked as kept at the previous backup could have been deleted and swept since."""
+    """Return True if a blob stored with `keep=True` may have been removed normally since the previous backup.
+
+    That takes a deletion by the user, and then garbage collection after the `grace` period.
+    """
     if [group.lineage for group in previous.groups] != [group.lineage for group in groups]:
         return True  # The system was recovered, or has begun afresh.
     return not 0 <= time_of_day() - previous.time < (1 + LEASE_RENEWAL_FRACTION) * grace

@@ -53,8 +53,10 @@ def _ask_all(nodes: Iterable[Address], access: Access, request: Request) -> dict
 def check_stopped(setup: Setup, secrets: Secrets | None, groups: list[Group], known: list[Setup]) -> list[Generation]:
     """Raise UserError if a server of the original system is still serving.
 
-    Otherwise return the generations recorded in its backups or reported by its remaining machines. `known` has the
-    system's settings from all its backups, since later ones may name other servers.
+    Otherwise return the system's known generations, which identify its earlier recoveries. They come from its backups
+    and from its remaining machines.
+
+    `known` has the settings from all of the system's backups, since later backups may name other servers.
     """
     generations = [each.generation for each in known]
     storage = {Address.parse(url) for group in groups for url in group.members}

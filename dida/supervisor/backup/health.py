@@ -43,7 +43,10 @@ def lost_blobs(backup: Manifest, where: str) -> str:
 
 
 def have_vanished(seen: Sequence[str], seen_time: float, names: Sequence[str], newest: Manifest | None) -> bool:
-    """Return True if all backups `seen` earlier are gone, and no newer backup exists that could have pruned them."""
+    """Return True if all the backups that were `seen` earlier have disappeared unexpectedly.
+
+    Their absence is expected if a newer backup exists, because old backups are pruned after a new one is made.
+    """
     if not seen or not set(seen).isdisjoint(names):
         return False
     return newest is None or newest.time <= seen_time or sequence_of(newest.name) <= sequence_of(seen[-1])

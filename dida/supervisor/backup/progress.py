@@ -36,7 +36,10 @@ def _repeating(action: Callable[[], object], seconds: float) -> Iterator[None]:
 
 @contextmanager
 def leased(renew: Callable[[], object], release: Callable[[], object]) -> Iterator[Callable[[], None]]:
-    """Hold and renew a lease during the block. Yield a check that raises Unavailable if it may ever have expired."""
+    """Hold a lease during the block, and renew it in the background.
+
+    Yields a function that raises Unavailable if the lease may have expired at any point so far.
+    """
     renewed = monotonic()
 
     def check() -> None:

@@ -24,10 +24,16 @@ def _has_begun_afresh(earlier: Manifest, later: Manifest) -> bool:
 
 
 def prune(repository: Repository, system: str, keep: int) -> None:
-    """Delete a system's scheduled backups except for the newest `keep`, and then the files that no backup uses.
+    """Delete a system's old scheduled backups, and then the files that no backup uses.
 
-    Manual backups and those of other systems stay. So do the newest backup with keys, and the last one before the
-    storage restarted empty, as after losing its disk. Unused files stay while a backup is being written.
+    These backups stay:
+
+    - the newest `keep` scheduled backups;
+    - the newest scheduled backup that has the cluster's keys;
+    - the last scheduled backup before the storage restarted empty, for example after losing its disk;
+    - manual backups, and the backups of other systems.
+
+    Unused files are not deleted while a backup is being written.
     """
     files = repository.files
     own = [it for it in repository.newest_first() if it.scheduled is not None and it.setup.system == system]

@@ -225,9 +225,10 @@ class Repository:
             raise Damaged(blob.reason)
 
     def missing_blobs(self, manifest: Manifest, progress: Progress, intact: set[str] | None = None) -> list[LostBlob]:
-        """Read every byte of a backup, and return the blobs that it cannot restore. Raises Damaged for other files.
+        """Read every byte of a backup, and return the blobs that it cannot restore.
 
-        `intact` collects the hashes of verified contents, so that those which backups share are read only once.
+        Raises Damaged if any other file of the backup is damaged. `intact` collects the hashes of verified blobs, so
+        that a blob shared by several backups is read only once.
         """
 
         def check(files: Files, name: str, digest: str) -> None:

@@ -54,7 +54,10 @@ from dida.supervisor.backup.progress import Progress
 from dida.supervisor.backup.repository import Manifest, MissingFile, Repository, chunks_in, copy_checked, hash_of
 
 PLAUSIBLE_MICROSECONDS = range(2**50, 2**52)
-"""The believable clock readings, in microseconds: the years 2005 to 2112. Version numbers may be twice as high."""
+"""The range of believable Unix times, in microseconds: the years 2005 to 2112.
+
+After a recovery, version numbers continue from such a time. They may grow to twice the upper limit.
+"""
 HISTORY_PAGES_PER_TRANSACTION = 32
 """How many pages of a backup's history, of about 256 KiB each, are restored in one transaction."""
 HISTORY_CACHE_KIB = 64 * 1024
@@ -112,7 +115,10 @@ def replace_leader(state: ReplicaState, url: str) -> None:
 
 
 def rename_system(state: ReplicaState, token: str, is_separate: bool) -> None:
-    """Give the system another name, so that it relays no SQL outbox until it is told to."""
+    """Give the recovered system a new name.
+
+    Under that name, it starts no runs from an SQL outbox table until it is told to.
+    """
     table = _table(state, Identity)
     rename_after_recovery(table, token, is_separate)
     write_rows(state, table.flush()[0])
@@ -124,7 +130,7 @@ def has_outbox(state: ReplicaState) -> bool:
 
 
 def pause(state: ReplicaState) -> int:
-    """Pause all queues and schedules. Return the number of runs that have already left their queue."""
+    """Pause all queues and schedules. Return the number of durable runs that are already running."""
     if not state.store.ledger_rows:
         return 0
     table = Table(_rows(state))
@@ -139,11 +145,13 @@ def pause(state: ReplicaState) -> int:
 
 
 def skip_lost_versions(state: ReplicaState, now: float, rng: Random) -> None:
-    """Advance the version counter past any version that the original system assigned after this state was saved.
+    """Raise the version counter, so that the recovered system reuses no version number.
 
-    Existing versions stay. Numbers continue from the time in microseconds. No record is updated that often, so this
-    also exceeds the numbers of an earlier recovery from the same backup. If the clock is evidently wrong, a random leap
-    is used instead.
+    The original system may have assigned more numbers after this state was saved. So new numbers continue from the
+    current time in microseconds, and existing versions are unchanged. No record is updated once per microsecond, so
+    this also skips the numbers used after an earlier recovery from the same backup.
+
+    If the clock is evidently wrong, the counter grows by a large random amount instead.
     """
     numbers = (state.store.versions(key)[0].number for key in state.store)
     highest = max(state.tombstones.version_floor, state.tombstones.highest_deleted, max(numbers, default=0))
@@ -188,7 +196,10 @@ def _described(key: str) -> str:
 
 
 def write_storage(recovered: Recovered, folder: Path, owner: dict[str, Any]) -> None:
-    """Write the data directory of a storage node that starts alone from the recovered state, as a new lineage."""
+    """Write a storage node's data directory from the recovered state.
+
+    The node will start as the only member of a new storage group.
+    """
     with archive.explained(folder), staging_directory(folder) as staging:
         file = Path(staging, "records")
         archive.save(recovered, owner, file)
@@ -203,10 +214,10 @@ def has_format_row(state: ReplicaState) -> bool:
 def write_history(repository: Repository, manifest: Manifest, folder: Path, compress: bool = False) -> None:
     """Restore a backup's history into a new scheduler directory, whose name is the scheduler's id.
 
-    The scheduler also gets the ids of the newest plain runs, which are not in the ledger. Otherwise a repeated
-    idempotency key would start such a run again, instead of finding it in the history.
+    The ids of the newest non-durable runs also go into the scheduler's run table, since the ledger does not have them.
+    Otherwise a repeated idempotency key would start such a run again, instead of finding it in the history.
 
-    A history that was compressed must be compressed again, or it may exceed the archive's size limit.
+    Set `compress` if the history was compressed, or it may exceed the archive's size limit.
     """
     plain: list[tuple[int, str]] = []
     table = RunTable(DataFolder(str(folder), "scheduler", folder.name), 0, 0)
@@ -226,14 +237,18 @@ def write_history(repository: Repository, manifest: Manifest, folder: Path, comp
 
 
 def _is_plain(entry: history.Entry) -> bool:
-    """Return True for a run that was not durable. A tombstone does not say which kind its run was."""
+    """Return True if a history entry is for a non-durable run.
+
+    Return False for a deleted run, whose entry no longer says whether it was durable.
+    """
     return entry.ending != history.DELETED and '"durable":true' not in entry.summary
 
 
 def _merged_pages(pages: Iterable[Any]) -> Iterator[list[history.Entry]]:
-    """Merge pages of history entries into larger batches, since each transaction rewrites much of the indexes.
+    """Merge pages of history entries into larger batches, one for each database transaction.
 
-    No batch has a run twice, because the archive compares an entry only with those of earlier transactions.
+    Fewer transactions are faster, since each rewrites much of the indexes. A run never appears twice in a batch,
+    because the archive only detects duplicates from earlier transactions.
     """
     entries: dict[str, history.Entry] = {}
     for count, page in enumerate(pages):

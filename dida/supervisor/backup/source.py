@@ -135,7 +135,10 @@ class Source:
         return setup, Secrets(secrets.authority_key, roster)
 
     def begin_snapshots(self, id: str) -> dict[Address, Group]:
-        """Have one node of each group take a snapshot, beginning with the group of the ledger."""
+        """Have one node of each storage group take a snapshot.
+
+        The group that stores the scheduler's ledger goes first.
+        """
         return _despite_failover(lambda: self._begin_snapshots(id))
 
     def _begin_snapshots(self, id: str) -> dict[Address, Group]:

@@ -51,7 +51,10 @@ class VanishedBlobs:
         return None
 
     def expect(self, needed: Iterable[str]) -> None:
-        """Record the blobs that the store must still have later: those that runs need, and those now marked as kept."""
+        """Record which blobs must still exist when the backup copies the blob store.
+
+        These are the `needed` blobs, which runs use, and the blobs that are currently marked with `keep=True`.
+        """
         self._db.executemany("REPLACE INTO needed VALUES (?)", zip(needed))
         self._db.execute("REPLACE INTO kept SELECT substr(name, 1, 64) FROM wanted WHERE instr(name, ?)", (KEPT,))
 
@@ -64,10 +67,13 @@ class VanishedBlobs:
         self._db.execute("REPLACE INTO saved VALUES (?, ?)", (name, digest))
 
     def find(self, lease_time: Callable[[str], float], since: float, may_have_expired: bool) -> None:
-        """Decide which files have vanished since the previous backup, which was made at `since`.
+        """Decide which files the blob store has lost since the previous backup, made at the time `since`.
 
-        `lease_time` returns 0 for a blob without a lease. Deleting a kept blob renews its lease, and the sweep deletes
-        a lease with its blob. `may_have_expired` is False if the grace period is too long for both to have happened.
+        A blob that was removed normally is not lost, and its lease file helps to tell the difference. Deleting a blob
+        stored with `keep=True` renews the lease. Garbage collection later removes the blob together with its lease.
+
+        `lease_time` returns when a blob's lease was last renewed, or 0 if it has none. `may_have_expired` is False if
+        too little time has passed for both the deletion and the garbage collection.
         """
         self._expect_parts()
         self._db.execute("REPLACE INTO vanished SELECT name, name FROM kept WHERE name NOT IN (SELECT name FROM saved)")
@@ -94,9 +100,7 @@ class VanishedBlobs:
         return self._db.execute("SELECT vanished.name, digest, size FROM vanished JOIN stored ON stored.name = digest")
 
     def summary(self) -> Mapping[str, Any]:
-        """Return the manifest's fields about vanished blobs: their number, and one blob's missing files
-        as an example.
-        """
+        """Return the manifest's fields about lost blobs: their number, and one blob's missing files as an example."""
         count, first = self._db.execute(
             "SELECT count(DISTINCT substr(name, 1, 64)), min(name) FROM vanished"
         ).fetchone()

@@ -23,7 +23,10 @@ BATCH_INTERVAL = 0.05
 LIST_INTERVAL = 5.0
 RETRY_INTERVAL = 0.2
 WARN_AFTER_SECONDS = 10.0
-"""Seconds after which a worker that does not answer is reported, and asked only every LIST_INTERVAL."""
+"""Seconds for which a worker may fail to answer before the user is warned.
+
+From then on, the worker is polled only every `LIST_INTERVAL` seconds.
+"""
 MAX_BATCHES = 200
 
 

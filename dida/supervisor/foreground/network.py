@@ -60,7 +60,10 @@ def _resolve(name: str) -> set[str]:
 
 
 def disconnect_from(reactor: Any, addresses: Collection[str]) -> None:
-    """Cut this process's outgoing connections to these IP addresses. Their links then connect again, by name."""
+    """Abort this process's outgoing connections to these IP addresses.
+
+    The clients that used them then reconnect by host name.
+    """
     for connection in reactor.getReaders():
         if isinstance(connection, tcp.Client) and connection.getPeer().host in addresses:
             connection.abortConnection()

@@ -35,7 +35,7 @@ class Output:
         """The worker's id, once a server has chosen it."""
         self._lock = Condition()
         self._pending = bytearray()
-        """The bytes not yet written. The background thread runs exactly while there are some."""
+        """The bytes not yet written. A background thread writes them, and exits when none are left."""
         self._dropped = 0
 
     def show(self, event: WorkEvent) -> None:
@@ -96,9 +96,10 @@ class Output:
 
 
 def _write_some(descriptor: int, data: bytearray, timeout: float | None) -> int:
-    """Write part of `data`, and return the number of bytes written, or discarded after an error.
+    """Write as much of `data` as one system call takes, and return the number of bytes consumed.
 
-    Return 0 if the descriptor is not writable within `timeout`. A writable pipe takes PIPE_BUF bytes without blocking.
+    Return 0 if the descriptor is not writable within `timeout`. After an error, all of `data` is discarded and counts
+    as consumed. A writable pipe takes PIPE_BUF bytes without blocking.
     """
     try:
         _, writable, _ = select.select([], [descriptor], [], timeout)

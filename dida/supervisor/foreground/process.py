@@ -206,7 +206,10 @@ class WorkerProcess:
         self._stop()
 
     def _on_recovery(self) -> None:
-        """Restart the worker after a recovery of the cluster, whose term and view numbers may now be lower."""
+        """Restart the worker, because the cluster was recovered from a backup.
+
+        The cluster's leader terms and view numbers may now be lower than those that the worker has seen.
+        """
         if not self._is_stopping:
             _log.warn("the cluster was recovered from a backup: this worker starts again")
             self._publish_servers()

@@ -72,7 +72,10 @@ def _temporary_directory() -> Iterator[str]:
 
 
 def _restart(environment: dict[str, str]) -> NoReturn:
-    """Run the same command again in this process. Signals stay pending until the command unblocks them."""
+    """Replace this process with a new run of the same command.
+
+    The stop signals are blocked first, so they stay pending until the new command unblocks them.
+    """
     signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
     with suppress(ChildProcessError):
         while os.waitpid(-1, os.WNOHANG)[0]:

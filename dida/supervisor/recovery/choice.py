@@ -14,11 +14,14 @@ from dida.supervisor.reporter import Reporter
 def choose(
     repository: Repository, at: str | None, own_system: str, reporter: Reporter
 ) -> tuple[Manifest, list[Manifest]]:
-    """Return the backup to recover, and all backups of its system, newest first. Raises DidaError.
+    """Return the backup to recover, and all backups of the same system, newest first. Raises DidaError.
 
-    If the destination has backups of several systems, `at` is usually required. The newest backup is the default only
-    if it is of `own_system`, and every other system has made a backup since this one's first. Otherwise this system may
-    be an empty server that has replaced another.
+    `at` selects a backup, and the default is the newest. If the destination has backups of several systems, `at` is
+    required in two cases:
+
+    - The newest backup does not belong to `own_system`.
+    - Another system's backups all predate the first backup of `own_system`. Then `own_system` may be just an empty
+      server that has replaced the other system.
     """
     chosen = repository.manifest(repository.select(at)[-1])
     systems: dict[str, list[Manifest]] = {}

@@ -19,9 +19,10 @@ from dida.supervisor.reporter import Reporter
 
 
 def create(folder: Path, data: Path, target: Target, setup: Setup, secrets: Secrets | None, new: Generation) -> int:
-    """Write the recovered machine's keys and membership into `folder`, and return its server number.
+    """Write the recovered machine's keys and cluster membership into `folder`. Return its server number.
 
-    The entries of `folder` later move up into `.dida`. In a cluster, `data` is marked as belonging to it.
+    `folder` is a staging directory, whose contents are later moved into `.dida`. In a cluster, the directory `data` is
+    also marked as belonging to that cluster.
     """
     if target.cluster is None:
         Generations(folder).adopt(new)

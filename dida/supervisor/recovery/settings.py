@@ -139,7 +139,7 @@ def _sharding(project: Project) -> tuple[int, object] | None:
 def _data_directory(folder: Path, configured: str, is_new: bool) -> str:
     """Return the data directory to recover into.
 
-    A new cluster avoids a non-empty directory outside its project, which may hold production data.
+    With `is_new`, a non-empty directory outside the project is never chosen, because it may hold production data.
     """
     last = os.fsdecode(StateFolder(folder).last_data.read_bytes()) if StateFolder(folder).last_data.exists() else ""
     data = configured or last or CLUSTER_DATA

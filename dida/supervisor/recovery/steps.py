@@ -197,9 +197,10 @@ def _compare_with_backups(folder: Path, system: str, last_served: float, reporte
 
 
 def _next_generation(target: Target, system: str, heard: Sequence[Generation], known: Sequence[Setup]) -> Generation:
-    """Return the recovered system's new generation, numbered above all those in `heard`.
+    """Return a new `Generation`, which identifies this recovery.
 
-    The number is at least the Unix time, which orders two recoveries that know nothing of each other.
+    Its number is higher than every number in `heard`. It is also at least the Unix time, so that two recoveries are
+    ordered even if neither knows of the other.
     """
     number = max([int(utc().timestamp()), *(each.number + 1 for each in heard)])
     servers = {name for each in known if each.cluster for name in each.cluster.servers}

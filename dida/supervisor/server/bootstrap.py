@@ -1,4 +1,7 @@
-"""Makes a server found or join its cluster, as `dida.machine.cluster.standing.next_step` decides."""
+"""Makes a server create a new cluster or join an existing one.
+
+`dida.machine.cluster.standing.next_step` decides which.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +45,7 @@ SURVEY_INTERVAL_SECONDS = 0.5
 
 @define
 class Bootstrap:
-    """Founds or joins a cluster. Its methods raise DidaError where waiting would not help."""
+    """Creates or joins a cluster. Its methods raise DidaError for problems that waiting would not solve."""
 
     _volume: Volume
     _project: Project
@@ -52,7 +55,10 @@ class Bootstrap:
     _inquire: Callable[[str], Report | str]
     _reporter: Reporter
     _invitation: str = ""
-    """An admin's invitation, with which a removed or superseded server returns."""
+    """An invitation from an admin, with which this server can rejoin the cluster.
+
+    A server needs one after it was removed, or after a disaster recovery replaced it.
+    """
     _previous: Survey = Factory(dict)
 
     def run(self) -> None:
@@ -92,7 +98,8 @@ class Bootstrap:
     def _survey(self, facts: Facts) -> Survey:
         """Ask the other servers for their state, in parallel.
 
-        An existing member stops once it has enough answers, because the cluster may be waiting for it.
+        If this server is already a member, it returns as soon as it has enough answers to start. The cluster may be
+        waiting for this server.
         """
         others = [name for name in self._volume.servers if name != self._volume.name]
         threads = ThreadPoolExecutor(MAX_SERVERS)
@@ -126,7 +133,7 @@ class Bootstrap:
     def _found(self) -> None:
         """Create a new cluster with this server as its first member.
 
-        The membership exists only once `machine.json` does, so an interruption is harmless.
+        An interruption is harmless, because the server only counts as a member once `machine.json` is written.
         """
         volume = self._volume
         check_no_earlier_cluster(self._project)

@@ -23,7 +23,10 @@ STORAGE_START_SECONDS = 15.0
 
 
 def is_forming(folder: MachineFolder) -> bool:
-    """Return True if `dida server` has founded this server's cluster, and the server has yet to see a majority."""
+    """Return True if this server is in a new cluster, and has not yet seen a majority of the servers.
+
+    Only clusters that `dida server` created count.
+    """
     if folder.machine.role != "server" or StateFolder(folder.path.parent).formed.exists():
         return False
     return bool(Generations(folder.path).own().founding)

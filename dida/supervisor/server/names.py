@@ -63,9 +63,10 @@ def _is_local(address: str | None) -> bool:
 def address_to_bind(name: str | None, servers: tuple[str, ...]) -> str:
     """Return the address on which `dida server` and its nodes listen.
 
-    It is normally the wildcard, since platforms may probe or forward to any address. If `name` resolves to loopback, or
-    other servers share this machine, `listening_address` decides. It is empty while `name` does not resolve, which
-    leaves the address family open.
+    This is normally the wildcard address, since a hosting platform may probe or forward to any address.
+    `listening_address` chooses instead if `name` resolves to loopback, or if other servers share this machine.
+
+    While `name` does not resolve, the result is an empty string, which allows both IPv4 and IPv6.
     """
     address = address_of(name) if name else None
     if name is None or address is None:

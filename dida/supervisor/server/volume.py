@@ -24,7 +24,10 @@ INVITATION_LIFETIME = timedelta(minutes=5)
 
 
 class Volume:
-    """The `.dida` and the data directory of a server. Any thread may use it, since it reads the files each time."""
+    """A server's persistent files: its `.dida` folder and its data directory.
+
+    It is thread-safe, since it reads the files on each call.
+    """
 
     def __init__(self, folder: Path, data: Path, servers: tuple[str, ...], name: str = "") -> None:
         self.folder = folder

@@ -22,7 +22,7 @@ _CUT = re.compile(r"… \[cut from [\d,]+ characters\]\Z")
 
 @frozen
 class FailedStep:
-    """A step, with the `status` of its run."""
+    """The step that made a run fail. `status` is the system's status report for that run."""
 
     status: Members
     operator: str

@@ -1,4 +1,7 @@
-"""Keeps a step that prints its input from sending escape sequences to the developer's terminal."""
+"""Escapes control characters in a debugged step's output.
+
+A step that prints its input could otherwise send escape sequences to the developer's terminal.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,10 @@ from typing import Any, TextIO, cast
 from dida.base.text import escape_controls
 
 DEBUGGER_MODULES = ("bdb", "pdb")
-"""Output is not escaped while one of these modules is on the stack, since debuggers use colours and move the cursor."""
+"""The modules of Python's debugger.
+
+Output is not escaped while one of them is on the stack, since debuggers use colours and move the cursor.
+"""
 
 
 class _EscapingStream:

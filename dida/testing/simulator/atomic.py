@@ -31,7 +31,10 @@ Body = Generator[tuple[str, ...], Any, str]
 
 
 class AtomicSteps:
-    """Performs the effects of `dida.worker.core.run_ahead` in virtual time, and checks what becomes of the steps."""
+    """Simulates a worker that runs atomic steps speculatively, and checks the results.
+
+    It drives the real code of `dida.worker.core.run_ahead` in virtual time.
+    """
 
     def __init__(self, world: SimulatedRuns, bank: Bank) -> None:
         self._world, self._bank = world, bank
@@ -108,7 +111,10 @@ class AtomicSteps:
     # --- the verdict ----------------------------------------------------------------------------
 
     def on_commit(self, request: LedgerCommit, segments: Mapping[str, Segment], proposed: float) -> None:
-        """Note a committed batch. Its transfers join the bank's history, which must be serializable."""
+        """Record the deposits and transfers in a batch that the scheduler has committed.
+
+        The transfers are added to the bank workload's history, which is later checked for serializability.
+        """
         calls = (each for row in segments.values() for each in row.entries if isinstance(each, RecordedCommand))
         self._deposits.update(each.run for each in calls if (each.kind, each.name) == ("call", "deposit"))
         accounts, cluster = self._bank.accounts, self._world.cluster

@@ -49,14 +49,17 @@ from dida.testing.simulator.sharing import Sharing
 from dida.testing.simulator.stored import StoredRows
 
 FRESH_RETRY_ID = "fresh"
-"""The id of a retry that may repeat updates."""
+"""The request id of a retry with `fresh=True`. Unlike other retries, it may repeat a step's storage updates."""
 CONCURRENCY, RATE = 2, 4.0
 QUEUES = NARROW, SLOW = (
     ChangeQueue("set", "narrow", concurrency=CONCURRENCY, per_key=1),
     ChangeQueue("set", "slow", rate=RATE),
 )
 LOW_RATE_QUEUE = ChangeQueue("set", "rare", rate=0.1)
-"""A queue with so low a rate that its start times must be stored: its interval exceeds a new leader's wait."""
+"""A queue whose rate limit is so low that the scheduler must store when its runs start.
+
+The interval between two starts is longer than the time that a new leader waits.
+"""
 SCHEDULE = ChangeSchedule("set", "ticks", operators=("looks",), every=1.0, overlap="allow", catch_up="all")
 
 
@@ -112,7 +115,10 @@ class Audit:
                 self._proposed[row] = request, began  # that was a refused attempt at the previous batch
 
     def _still_stranded(self, leader: Leader) -> set[str]:
-        """Return the steps in `stranded` that have no worker. Any other step counts against its queue's concurrency."""
+        """Return the steps in `stranded` that still have no worker.
+
+        Only these steps are exempt from their queue's concurrency limit.
+        """
         children = self.world.schedulers[leader.url].machine.runs.children
         return self.stranded - {run.id for run in children.values() if not run.unassigned}
 
@@ -178,7 +184,7 @@ class Audit:
     def _check_wait(self, old: Job, job: Job, new: Postponed | None) -> None:
         """Assert that a postponed step is not launched early.
 
-        Also record its number of updates, which must not grow while it waits.
+        Also record how many storage updates the step has made, since it must make no more while it waits.
         """
         if new is not None:
             self.failed[old.child] = job.updates
@@ -211,7 +217,11 @@ class Audit:
                 del self.failed[job.child]
 
     def _on_success(self, child: str, output: str) -> None:
-        """Record a child run's success, so that the checker of plain runs compares its updates with that execution."""
+        """Record the successful execution of one step of a durable run.
+
+        `child` is the one-step run that executed the step. The checker for non-durable runs later compares that run's
+        storage updates with the recorded execution.
+        """
         world = self.world
         world.told[child] = Told(DONE, output, self.logs[self.leader.term, child], world.updates_of(child))
 
@@ -336,7 +346,10 @@ class Audit:
                         yield f"{key} {version} is lost, though a finished step of {job.id} wrote it"
 
     def _judge_counters(self) -> Iterator[str]:
-        """Yield a violation if counter x or y disagrees with the ledger. A transfer decrements x, then increments y."""
+        """Yield a violation if the stored counter `x` or `y` does not match the transfers in the ledger.
+
+        Each `transfer` step decrements `x`, and then increments `y`.
+        """
         world = self.world
         made = Counter(self.failed.get(child, 2) for child, names in world.started.items() if names == ("transfer",))
         for key, change in (("x", -made[1] - made[2]), ("y", made[2])):
@@ -346,9 +359,9 @@ class Audit:
 
 
 def _has_waited(old: Job, new: Job) -> bool:
-    """Return True if a step waited in the ledger between these two versions of its job.
+    """Return True if the scheduler made a step wait between these two states of its durable run.
 
-    A retry by the worker itself does not count, and is recognized by its unchanged epoch.
+    An immediate retry by the worker does not count. Such a retry leaves the run's `epoch` unchanged.
     """
     if old.phase == WAITING:
         return True

@@ -76,7 +76,11 @@ class Bank:
         return [next(mine) for _ in range(number)]
 
     def begin(self) -> None:
-        """Start the tellers after a random delay, so that the coordinator switch happens amid traffic and faults."""
+        """Start the tellers after a random delay.
+
+        The first transaction makes the storage group switch to a single coordinator. The delay lets that switch happen
+        amid traffic and faults.
+        """
         delay = self.rng.uniform(0, self.plan.faults / 5)
         self.working = self.plan.tellers
         for number in range(self.plan.tellers):
@@ -274,7 +278,10 @@ class Teller:
 
 
 def _known(versions: Checks, ledger: bool = False) -> dict[str, Version]:
-    """Return the versions by stored key, omitting absent accounts, since it is unknown which deletion was seen."""
+    """Return `versions` keyed by storage key, without the accounts that were found absent.
+
+    An account can be deleted many times, so it is unknown which deletion the reader saw.
+    """
     return {
         stored_key(key, True) if ledger else key: version or UNWRITTEN
         for key, version in versions.items()

@@ -33,18 +33,20 @@ MAX_OPERATIONS = 200
 MAX_STEPS = 200_000
 
 Stored = Mapping[str, list[tuple[Version, str]]]
-"""Key to its versions with their values, newest first."""
+"""The storage's contents: a map from each key to its (version, value) pairs, newest first."""
 
 
 # --- linearizability ------------------------------------------------------------------------------
 
 
 def linearizable(history: History, initial: str | None) -> str | None:
-    """Check that one key's updateIfs and latest reads are linearizable. Return None if so, or else the reason.
+    """Check that the operations on one key are linearizable. Return None if so, or else the reason.
 
-    An operation of unknown outcome may take effect at any later time, or never. Plain reads are ignored. If two search
-    paths reach the same state, one that has used only a subset of the other's unknown operations is at least as good,
-    so paths that use the fewest are tried first.
+    Updates and reads with the `latest` option are checked, and other reads are ignored. An operation with an unknown
+    outcome may take effect at any later time, or never.
+
+    The search first tries the orders that apply the fewest operations with an unknown outcome. Reaching a state with
+    only a subset of those operations is at least as good as reaching it with more.
     """
     heard = (OK, NO)
     events = [
@@ -91,7 +93,7 @@ def beginning(history: History, most: int = MAX_OPERATIONS) -> History:
 
 
 def _possible(event: Event, state: str | None) -> bool:
-    """Return True if the operation can have its reply in `state`."""
+    """Return True if the operation's recorded reply is possible when the key has the value `state`."""
     if event.verb == "write":
         return True
     if event.verb == "read":
@@ -111,9 +113,10 @@ def _possible(event: Event, state: str | None) -> bool:
 
 
 def chain(history: History, initial: str | None) -> list[str]:
-    """Check that the updateifs on one key form a single chain, and return the violations.
+    """Check that the compare-and-swap updates (`updateif`) of one key form a single chain. Return the violations.
 
-    These are forks, values that nobody wrote, and real-time inversions. Only updateifs may write the key.
+    Violations include two updates that replaced the same value, a value that nobody wrote, and a stale reply. No other
+    kind of update may write the key.
     """
     wrong: list[str] = []
     parent: dict[str, str | None] = {}
@@ -164,7 +167,10 @@ def chain(history: History, initial: str | None) -> list[str]:
 
 
 def _stale_replies(history: History, place: dict[str | None, int]) -> list[str]:
-    """Report stale replies, which show an older value than one that was returned before their request was sent."""
+    """Report each reply that shows an outdated value.
+
+    A value is outdated if some reply had already shown a newer value before the request was sent.
+    """
     wrong = []
     answers = []
     for event in history:
@@ -184,7 +190,10 @@ def _stale_replies(history: History, place: dict[str | None, int]) -> list[str]:
 
 
 def real_time(history: Iterable[Event], lost: Collection[Shown] = ()) -> list[str]:
-    """Report updateifs and latest reads that missed a version which was acknowledged before they were sent."""
+    """Report compare-and-swap updates and `latest` reads that saw an outdated version.
+
+    A version is outdated if a newer one was acknowledged before the request was sent.
+    """
     wrong: list[str] = []
     floors: dict[str, tuple[list[float], list[Version]]] = {}
     events = list(history)
@@ -218,8 +227,8 @@ Context = dict[str, Version]
 def written_again(history: Sequence[Event]) -> set[Shown]:
     """Return the versions that may have been lost and then recreated by a retry.
 
-    A plain write can be read before it is acknowledged, and then be lost. Its retry may make the same version again.
-    This is only possible if some session was told of a loss while the write was still unanswered.
+    An unconditional write can be read before it is acknowledged, and then be lost. Its retry may create the same
+    version again. This can only happen if some client got a lost-update error while the write was still unanswered.
     """
     losses = [event.returned for event in history if event.outcome == LOST]
     writes = [event for event in history if event.verb == "write"]
@@ -230,15 +239,17 @@ def written_again(history: Sequence[Event]) -> set[Shown]:
 def sessions(
     history: Iterable[Event], lost: Collection[Shown] = (), views: Mapping[str, str] | None = None
 ) -> list[str]:
-    """Return violations of the session guarantees and of causality.
+    """Return violations of the session guarantees, such as read-your-writes, and of causality.
 
-    A lost version that a session saw itself counts until the session is told of the loss. One that it only learned of
-    through other sessions does not count.
+    `lost` has the versions that were lost in a crash. A session that saw such a version itself must not see an older
+    one until it gets a lost-update error. This does not apply if it only learned of the version through other sessions.
 
-    `views` is given if both sides of a partition continue, and maps each view's name to its predecessor's. A session
-    then switches sides and starts afresh when it is told of a loss, or is answered in a view that is neither an
-    ancestor nor a descendant of its last one. Lost versions are then ignored, since the timestamp of a session that
-    switches may no longer reveal them.
+    `views` is given if both sides of a network partition keep serving. It maps each membership view to its predecessor.
+    Two more rules then apply:
+
+    - A session starts afresh when it switches sides. The sign is a lost-update error, or a reply from a view that is
+      neither an ancestor nor a descendant of the session's last view.
+    - Lost versions are ignored, since a session's timestamp may no longer reveal them after a switch.
     """
     forks = views is not None
     place: dict[str, str] = {}
@@ -309,8 +320,8 @@ def _merge_newer_versions(context: Context, other: Mapping[str, Version]) -> Non
 def runs(touched: Mapping[str, Iterable[Access]]) -> list[str]:
     """Return violations of consistency across the steps of each run.
 
-    `touched` has each run's reported reads and writes, in order. A run must see its own writes, read each record in one
-    version, and see everything that the writers of the values it reads had seen.
+    `touched` has each run's reported reads and writes, in order. A run must see its own writes, and read each record in
+    only one version. When it reads a value, it must also see everything that the value's writer had seen.
     """
     wrong: list[str] = []
     causes: dict[Access, Context] = {}
@@ -349,9 +360,10 @@ def runs(touched: Mapping[str, Iterable[Access]]) -> list[str]:
 
 
 def nobody(history: Iterable[Event], stored: Stored | None = None, forks: bool = False) -> list[str]:
-    """Report values that were read or stored although nobody had written them yet, or their write was refused.
+    """Report values that were read or stored without a valid write.
 
-    With `forks`, refusals do not count, because the other side of a partition may have applied the write.
+    Either nobody had written the value yet, or its write was refused. `forks` means that both sides of a partition keep
+    serving. A refused write is then valid, because the other side may have applied it.
     """
     events = list(history)
     writers = {(e.key, e.value): e for e in events if e.changes}
@@ -401,7 +413,10 @@ def one_update(history: Iterable[Event]) -> list[str]:
 
 
 def forward(history: Iterable[Event]) -> list[str]:
-    """Return replies that show a session an older version than it has seen; a tombstone is a version, too."""
+    """Report each reply that shows a session an older version of a key than the session has already seen.
+
+    A deletion counts as a version too.
+    """
     wrong = []
     seen: dict[tuple[str, str], Version] = {}
     for event in sorted(history, key=lambda e: e.returned):
@@ -424,7 +439,7 @@ def once(stored: Stored) -> list[str]:
 
 
 def predecessors(history: Iterable[Event], stored: Stored) -> list[str]:
-    """Report stored updateifs whose preceding version does not have the value that they expected."""
+    """Report stored compare-and-swap updates that replaced a different value than the one they expected."""
     wrong = []
     olds = {(e.key, e.value): e.old for e in history if e.verb == "updateif"}
     for key, versions in stored.items():

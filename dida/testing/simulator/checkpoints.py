@@ -1,7 +1,6 @@
-"""Starts simulated nodes from checkpoints, as every real node starts once it has filled a segment of its log.
+"""Makes simulated storage nodes start from checkpoints, as real nodes do once a log segment has filled up.
 
 Invariant: a start from a checkpoint equals the replay of the whole log in every field, except for `CHECKPOINT_EXCUSES`.
-
 The real code writes the node's log into temporary files, folds it into a checkpoint in a few steps, and recovers.
 """
 
@@ -29,7 +28,10 @@ MEMORY_DISK = Path("/dev/shm")  # noqa: S108 - syncs take no time there
 
 
 class CheckpointStarts:
-    """Recovers each starting node through up to `most` checkpoints, each on top of the one before."""
+    """Restores the state of a starting node from a checkpoint of its log.
+
+    The checkpoint is built incrementally, in up to `most` stages.
+    """
 
     def __init__(self, rng: Random, most: int, wrong: list[str]) -> None:
         self.count = 0
@@ -59,9 +61,10 @@ class CheckpointStarts:
         return recovered
 
     def _choose_ends(self, possible: Sequence[int], preferred: Sequence[int]) -> list[int]:
-        """Randomly choose where log segments end.
+        """Randomly choose the positions at which log segments end.
 
-        About half are taken from `preferred`, the rare positions at which records are held back.
+        About half are taken from `preferred`. These are the rare positions at which the replica's hold-back queue is
+        not empty.
         """
         ends = set()
         for _ in range(self._rng.randint(1, self._most)):

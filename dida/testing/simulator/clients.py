@@ -65,13 +65,17 @@ class Session:
     versions: dict[str, Version] = Factory(dict)
     count: int = 0
     lives: int = 0
-    """The session number in its update ids. It grows when an update is abandoned, so that the storage does not forget
-    that update's id.
+    """The session number that is part of this client's update ids.
+
+    It is incremented when the client abandons an update. The storage then does not forget the abandoned update's id.
     """
     event: Event | None = None
     with_id: bool = True
     plain: bool = False
-    """True if the current operation is sent with only a key and a value. It then counts as a session of its own."""
+    """True if the current operation is sent without options: only a key and a value.
+
+    The checkers treat such an operation as a separate session.
+    """
     tries: int = 0
     uncertain: bool = False
     """True if an earlier try may have taken effect."""
@@ -88,7 +92,11 @@ class Clients:
     """All sessions, and the history of what they did."""
 
     def __init__(self, cluster: Cluster, plan: Plan, rng: Random, fast_rng: Random, wrong: list[str]) -> None:
-        """`fast_rng` only chooses the plain requests, so that a plan without them draws the same numbers from `rng`."""
+        """Set up the clients.
+
+        `fast_rng` only chooses which requests are sent without options. Keeping it separate leaves the numbers drawn
+        from `rng` unchanged in simulations without such requests.
+        """
         self.cluster = cluster
         self.plan = plan
         self.rng = rng
@@ -102,9 +110,10 @@ class Clients:
         self.writers: dict[str, list[Event]] = {}
         """The acknowledged updates of each session, by the session name in their update ids."""
         self._expected: dict[Any, tuple[int, int]] = {}
-        """For each request that must be answered in time, its node's epoch and pause count when it arrived.
+        """The requests that must be answered by their deadline.
 
-        A node that has crashed or paused since then is excused.
+        Each maps to its node's epoch and pause count when the request arrived. A node that has crashed or paused since
+        then need not answer.
         """
         self._taken_in_view: set[Any] = set()
         """The requests that reached their node while it was still a member of its view."""
@@ -133,7 +142,8 @@ class Clients:
     def _on_prepared(self, number: int, session: str, reads: bool, reply: Reply) -> None:
         """Handle the reply to a key's initial write, and retry if it failed.
 
-        After `session-expired`, a read tells whether the write was made. If not, a new session makes it.
+        After a `session-expired` error, the key is read to find out whether the write took effect. If it did not, the
+        write is repeated in a new session.
         """
         if isinstance(reply, Ok):
             event = self.history[number]

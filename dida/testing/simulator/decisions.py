@@ -16,9 +16,10 @@ from dida.testing.simulator.runs import SimulatedRuns
 
 
 class DecidingClients:
-    """Starts Celery-style runs, cancels some, and checks that each acts on exactly one outcome.
+    """Starts Celery-style runs, cancels some, and checks that each run acts on exactly one outcome.
 
-    Starting the run's epilogue, its handler for cancellations and unreported failures, counts as an outcome.
+    A run's epilogue is its handler for cancellations and unreported failures. Starting the epilogue counts as acting on
+    an outcome.
     """
 
     def __init__(self, world: SimulatedRuns, submit: Submit) -> None:

@@ -46,11 +46,14 @@ from dida.testing.simulator.waits import WaitingClients
 
 LEADER_FAULTS = ("dies", "stops", "seems dead", "pauses", "pauses", "is cut off", "is cut off")
 LEADER_FAULT_SECONDS = (0.1, 4.0, 4.5, 5.0, 6.0, 7.0)
-"""Seconds for which a leader is dead, paused or cut off: shorter and longer than a takeover takes."""
+"""The possible durations of a leader's crash, pause or network outage, in seconds.
+
+Some are shorter than a failover takes, and some are longer.
+"""
 
 
 class DurableRuns(SimulatedRuns):
-    """The simulator's workload of durable runs, which replaces that of plain runs."""
+    """A simulator workload that submits durable runs. It is used instead of the workload of non-durable runs."""
 
     initial = INITIAL | dict.fromkeys((*TILLS, GATE), "0")
     _thinking_until = _faults_end = _stall = 0.0
@@ -192,10 +195,10 @@ class DurableRuns(SimulatedRuns):
         return self.rng.choice(leaders if leaders and self.rng.random() < 0.07 else list(self.workers.values()))
 
     def on_update(self, worker: Process, run: str, call: int, asked: float) -> None:
-        """Handle a step's update, and sometimes start a network partition while the step is half done.
+        """Handle a step's storage update, and sometimes start a network partition in the middle of the step.
 
-        The leader is cut off from the storage, and the step's worker from the standby. A client then cancels the run
-        through the leader's successor.
+        The partition separates the leading scheduler from the storage, and the step's worker from the standby
+        scheduler. A client then cancels the run through the new leader.
         """
         super().on_update(worker, run, call, asked)
         standby, leader = self._by_role()
