@@ -14,9 +14,9 @@ TWISTED_CORE = ("twisted.internet.endpoints", "twisted.internet.posixbase", "twi
 
 
 def import_without_tls(*modules: str) -> None:
-    """Import modules while pyOpenSSL is hidden. It can be imported afterwards.
+    """Import modules as if pyOpenSSL were not installed. pyOpenSSL can still be imported afterwards.
 
-    A process that runs users' code must not use this to save memory, since that code may need `connectSSL`.
+    Do not use this to save memory in a process that runs users' code, since that code may need `connectSSL`.
     """
     hidden = {name: sys.modules.pop(name, None) for name in ("OpenSSL", "OpenSSL.SSL")}
     sys.modules.update(dict.fromkeys(hidden))  # type: ignore[arg-type]  # None makes an import fail

@@ -32,8 +32,9 @@ def parts_of(bundle: bytes) -> list[bytes]:
 
 
 def check_sizes(sizes: Mapping[str, int], packed: int = 0) -> None:
-    """Raise BadRequest if a bundle would be too large. `sizes` are by file name, and `packed` is the
-    compressed total.
+    """Raise BadRequest if a bundle would be too large.
+
+    `sizes` maps file names to their sizes, and `packed` is the compressed total.
     """
     if len(sizes) > MAX_FILES:
         crowded = Counter("/".join(name.split("/")[:-1][:2]) for name in sizes).most_common(1)[0][0]

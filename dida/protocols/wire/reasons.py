@@ -8,11 +8,12 @@ from msgspec import Struct
 
 
 class ReasonParts(Struct, frozen=True, gc=False):
-    """Says where the error begins in a failure's reason, and where it happened.
+    """Describes a failure message: where the error's own text begins, and where the failure happened.
 
     For `pay at position 0 on w1 raised KeyError: 'id'`, the error is `KeyError: 'id'` and the origin is `pay, on w1`.
-    It has an offset and no copy of the error, so it stays valid when the reason is extended, and it reveals nothing
-    when the message of a sensitive error is hidden.
+
+    The error is given by an offset, and is not copied. So this object stays valid when the message is extended, and
+    does not reveal a sensitive error that has been hidden.
     """
 
     error_start: int
@@ -37,4 +38,4 @@ class WaitKind(StrEnum):
     IMPORT = "import"
     """The attempt has not begun, because its worker cannot import the code, or the code lacks the operator."""
     CANCELLATION = "cancellation"
-    """An SQL step was cancelled between two attempts, and one more must find out whether it has committed."""
+    """An SQL step was cancelled between attempts. An extra attempt must find out whether the step has committed."""

@@ -34,10 +34,12 @@ def has_timed_out(reply: Reply | DidaError) -> bool:
 
 
 class Patience:
-    """Asks workers about durable steps before they are repeated, and pauses default deadlines while DIDA is slow.
+    """Keeps durable steps from being repeated or timed out just because DIDA itself is slow.
 
-    `request` returns the request of a run's current execution. `is_verifying` returns whether its outcome has arrived
-    and is being verified.
+    It asks a worker about a step before the step is sent again, and pauses default deadlines during such delays.
+
+    `request` returns the request for a run's current execution. `is_verifying` returns True while a run's reported
+    outcome is being checked against the storage.
     """
 
     def __init__(
@@ -64,7 +66,7 @@ class Patience:
         return is_connecting or self._is_verifying(run)
 
     def resolve_doubts(self, now: float) -> None:
-        """Check up on each durable step that may not have reached its worker, by asking that worker whether it has it.
+        """Ask workers whether they have received the durable steps whose delivery is uncertain.
 
         A worker that is not available is not asked.
         """
@@ -120,9 +122,10 @@ class Patience:
         self._ticked += seconds
 
     def hold_deadlines(self, now: float, is_leading: bool) -> None:
-        """Extend the default deadline of each durable step that is waiting for DIDA, by the time since the last call.
+        """Pause the default deadlines of the durable steps that are waiting for DIDA itself.
 
-        A step on a live worker that reaches its default deadline also gets `OUTCOME_GRACE_SECONDS` more seconds, once.
+        Each such deadline is extended by the time since the last call. Separately, a step on a live worker gets a
+        single extension of `OUTCOME_GRACE_SECONDS` when it reaches its default deadline.
         """
         seconds, self._ticked = max(0.0, now - self._ticked), now
         is_absent = not (is_leading and self._workers.all_reported)

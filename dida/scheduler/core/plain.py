@@ -100,7 +100,10 @@ class PlainRuns:
             self._progressed.add(run)
 
     def save_progress(self) -> None:
-        """Save the open runs that have progressed since the last call. Short runs end before then, and cost nothing."""
+        """Save the open runs that have progressed since the last call.
+
+        A run that has ended meanwhile is skipped, so short runs cost no extra write.
+        """
         progressed, self._progressed = self._progressed, set()
         for run in progressed:
             if run.state == GOING_ON:
@@ -150,9 +153,10 @@ class PlainRuns:
         return Ok() if was_open and run.state != DONE else Ok(("ended",))
 
     def settle(self, run: RunRecord, seconds: float = FENCE_TIMEOUT) -> None:
-        """Fence a run that this scheduler has failed, correct its outcome from its stored updates, and announce it.
+        """Determine and announce the final outcome of a run that this scheduler has marked as failed.
 
-        If the storage does not answer in time, the failure's reason says so.
+        The run is fenced first. Its outcome is then corrected if the storage shows that its step has committed. If the
+        storage does not answer in time, the failure message says so.
         """
         run.unsaved = True
         self._settling.add(run)
@@ -184,9 +188,9 @@ class PlainRuns:
             self._context.tasks.notify(run)
 
     def hand_over(self, leader: Leader, now: float) -> None:
-        """As a standby, offer the leader the open runs that earlier incarnations of this scheduler started.
+        """Ask the leader to adopt the open runs that this standby started before it was restarted.
 
-        Workers now send their reports on those runs to the leader.
+        The leader needs these runs, because workers now send it their reports on them.
         """
         if self._context.url in leader.urls and now >= self._handed_over + HAND_OVER_INTERVAL:
             self._handed_over = now

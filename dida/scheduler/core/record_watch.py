@@ -22,7 +22,7 @@ MAX_CONCURRENT_READS = 16
 WATCH_SECONDS = 1.0
 """The timeout of one request for changes, after which the watched key prefix is chosen again."""
 WATCH_INTERVAL, GAP_INTERVAL = 0.005, 0.25
-"""Seconds between two requests for changes, normally and after a gap."""
+"""The pauses between two reads of the change feed, in seconds: normally, and after the feed has missed changes."""
 
 
 class RecordWatch:

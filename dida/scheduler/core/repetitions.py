@@ -64,11 +64,12 @@ class FirstReplies:
         return reply if isinstance(reply, Error) else Ok(reply.words, {**expect_ok(reply).object, REPLAYED: True})
 
     def keep(self, request: Request, reply: Ok | Error) -> bool:
-        """Store a request's first reply, in the ledger's next batch or else in memory. Return False if it is not
-        stored.
+        """Store the first reply to a request, and return False if it is not stored.
 
-        A refusal is stored only if the client generated the id, since users repeat a request with their own key until
-        it is accepted.
+        The reply goes into the ledger's next batch, or into memory if this scheduler has no ledger.
+
+        A refusal is stored only if the client generated the request's id. Users who choose their own id repeat the
+        request until it is accepted.
         """
         is_own_id = is_generated(call_id_of(request))
         is_refusal = isinstance(reply, Error) or reply.words == (UNMET,)

@@ -53,8 +53,9 @@ class ResultRequests:
         return key in self._readers
 
     def get(self, request: GetResults) -> Work[Ok]:
-        """Return the requested results that the client lacks. With `request.wait`, wait a limited time
-        for the first.
+        """Return the requested results that the client does not have yet.
+
+        If there are none and `request.wait` is set, wait a limited time for one to arrive.
         """
         page = self._election.ledger().results.page(request)
         if request.wait and not page["results"]:

@@ -25,7 +25,7 @@ _Place = Literal["thread", "process"]
 
 
 class _Task(NamedTuple):
-    """A task that a worker is executing. `began` is a time of day, and `queue` is None for a plain run."""
+    """A task that a worker is executing. `began` is a wall-clock time, and `queue` is None for a non-durable run."""
 
     began: float
     id: str
@@ -96,7 +96,10 @@ def _stalled_queues(ledger: Ledger, now: float, limit: float) -> Iterator[Backlo
 
 
 def _lacking_places(runs: Runs, jobs: Jobs, backlog: Backlog) -> set[_Place]:
-    """Return which of "thread" and "process" a queue's runs are waiting for. Runs outside it may be using them."""
+    """Return the kinds of worker capacity ("thread" or "process") that a queue's runs are waiting for.
+
+    Runs outside the queue may be using that capacity.
+    """
     places = _awaited_places(runs, filter(None, map(jobs.tasks.execution_of, backlog.running)))
     for need in filter(None, map(jobs.labels.need_of, backlog.set_aside())):
         if not jobs.labels.has_place(need):
@@ -105,9 +108,10 @@ def _lacking_places(runs: Runs, jobs: Jobs, backlog: Backlog) -> set[_Place]:
 
 
 def _lacking_for_plain_runs(runs: Runs, since: float) -> set[_Place]:
-    """Return which of "thread" and "process" plain runs have been waiting for since the time `since`.
+    """Return the kinds of worker capacity ("thread" or "process") that non-durable runs are waiting for.
 
-    The set is empty if a plain run has ended in that time.
+    Only waits that had begun by the time `since` count. The set is empty if any non-durable run has ended after that
+    time.
     """
     if runs.last_plain_end > since:
         return set()

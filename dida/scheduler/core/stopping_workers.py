@@ -27,11 +27,11 @@ class StoppingWorkers:
 
     @property
     def last_resorts(self) -> dict[Job, Places]:
-        """The awaited runs that only a stopping worker can take, each with that worker."""
+        """Maps each awaited run that only a stopping worker can execute to that worker."""
         return {job: host for offer in self._offers.values() for job, host in offer.items()}
 
     def on_report(self, report: Holding, waiters: list[RunRecord]) -> None:
-        """Note which awaited runs a stopping worker offers to take, among those that no other worker can."""
+        """Record the awaited runs that a stopping worker should still execute, because no other worker can."""
         for waiter in waiters:
             self._offers.pop(waiter, None)
             step = waiter.current
@@ -43,11 +43,14 @@ class StoppingWorkers:
             self._offers[waiter] = {job: host for job in unserved if self._is_served(job, host)}
 
     def expire(self) -> None:
-        """Forget the offers that were made for steps that are no longer waiting."""
+        """Remove the runs from `last_resorts` whose waiting step has stopped waiting."""
         self._offers = {waiter: offer for waiter, offer in self._offers.items() if waiter in self._waits.waiters}
 
     def is_hopeless(self, waiter: RunRecord) -> bool:
-        """Return True if nothing that a step awaits is executing, or can start on a worker that is not stopping."""
+        """Return True if none of the runs that a step is waiting for can make progress.
+
+        A run can make progress if it is executing, or can start on a worker that is not stopping.
+        """
         if waiter.wait is not None and waiter.wait.is_assumed:
             return False
         if waiter.wait is None or not self._waits.awaited_by(waiter):  # the run may not have been sent yet
@@ -67,9 +70,10 @@ class StoppingWorkers:
         return True
 
     def may_be_working(self, step: RunRecord) -> bool:
-        """Return True if a step is polling a run that in turn waits for the step, such as its own workflow.
+        """Return True if a step seems to be waiting for a run, but is probably still doing its own work.
 
-        That run cannot end first, so the step is presumably still working. A wait with a timeout counts as polling.
+        This is assumed if the step polls a run that is itself waiting for the step, such as the step's workflow. That
+        run cannot end first. A wait with a timeout counts as polling.
         """
         if step.wait is None or not step.wait.is_bounded:
             return False

@@ -28,9 +28,9 @@ class TurnSender:
         self._election = election
 
     def send(self) -> bool:
-        """Send all due workflow turns to workers, and return True if there were any.
+        """Ask workers to advance all workflows that are ready, and return True if any request was sent.
 
-        Each reply wakes the ledger, so a turn's events and commands can share a batch.
+        Each reply wakes the ledger. So a workflow's new events and its resulting commands can be committed together.
         """
         ledger = self._election.state.ledger
         if ledger is None or not ledger.jobs.flows.runnable or self._election.state.earlier_lease:

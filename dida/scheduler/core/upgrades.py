@@ -23,7 +23,10 @@ from dida.scheduler.ledger.workflows.history import difference
 from dida.scheduler.runs.reservations import users_labels, worker_with
 
 MAX_REPLAYS = 8
-"""The most replays of a flow whose history keeps changing meanwhile. The flow is paused after the first one."""
+"""The most attempts to replay a flow for an upgrade.
+
+A replay is repeated if the flow's history has changed meanwhile. The flow is paused before the second attempt.
+"""
 PAGE = 1000
 
 

@@ -30,16 +30,18 @@ SUPERSEDED = Ok(("superseded",))
 STALE_FENCE_SECONDS = 1.0
 """The seconds after which the reply to a fence request may be out of date, so that the request is repeated."""
 MAX_FENCES = 3
-"""The most times that a fence request is sent while its replies are late.
+"""The most attempts at a fence request whose reply keeps arriving late.
 
-After that, the storage is assumed to be merely slow.
+After the last attempt, the late reply is used: the storage is assumed to be merely slow.
 """
 
 
 class Verifier:
-    """Accepts the outcomes that workers report, after checking against the storage any that may be superseded.
+    """Accepts the outcomes that workers report.
 
-    `on_ended` is called with each run whose outcome is accepted. `drop` forgets a plain run.
+    If a later execution may have superseded an outcome, it is first checked against the storage.
+
+    `on_ended` is called with each run whose outcome is accepted. `drop` forgets a non-durable run.
     """
 
     def __init__(
@@ -68,16 +70,18 @@ class Verifier:
         return Ok() if run is not None else SUPERSEDED
 
     def _is_outlived(self, run: RunRecord, report: Ended | Failed, last: int) -> bool:
-        """Return True if another scheduler has accepted the outcome of a later execution of a plain run.
+        """Return True if another scheduler has already finished a non-durable run, with a later execution.
 
-        That scheduler has released the journal. `last` is the run's last epoch, according to the storage.
+        That scheduler has also released the run's journal of updates. `last` is the run's last epoch (execution
+        number), according to the storage.
         """
         return run.parent is None and report.epoch.number % epochs.SEAL_EPOCH_OFFSET < last % epochs.SEAL_EPOCH_OFFSET
 
     def _fence(self, run: RunRecord, sealed: Epoch) -> Work[list[Fenced] | DidaError]:
         """Fence a run to the epoch `sealed`, and return the shards' replies or the error.
 
-        A late reply is requested again: if this process was paused, another scheduler may have taken the run since.
+        If the reply is late, the request is repeated, up to `MAX_FENCES` attempts in all. This process may have been
+        paused, and another scheduler may have taken over the run meanwhile.
         """
         now = self._context.now
         seconds = min(run.ends - now(), MAX_DEADLINE)

@@ -62,7 +62,10 @@ class Waits:
         return run.state == GOING_ON and self.runs.get(run.id) is run
 
     def awaited_by(self, waiter: RunRecord) -> list[OpenRun]:
-        """Return the open runs for which a step is waiting, except for its own run if it only polls that."""
+        """Return the open runs for which a step is waiting.
+
+        The step's own run is left out if the step only polls it, or waits for it with a timeout.
+        """
         if waiter.wait is None:
             return []
         found = [run for run in map(self.find, waiter.wait.runs) if run is not None]

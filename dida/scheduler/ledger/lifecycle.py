@@ -21,7 +21,7 @@ from dida.scheduler.ledger.store.table import Table
 
 
 class Lifecycle(Protocol):
-    """The state that the components of `Jobs` share, and the changes of a run's phase that they may cause."""
+    """The interface that `Jobs` offers to its components: shared state, and methods that change a run's phase."""
 
     table: Table
     environment: LedgerEnvironment

@@ -16,7 +16,10 @@ MAX_TOTAL_BYTES = 2**28
 ROW_BYTES = 200
 """The overhead that each published value counts towards `MAX_TOTAL_BYTES`, besides its text."""
 MAX_REPLIES, MAX_REPLY_BYTES = 1000, 8 * 2**20
-"""The most replies, and bytes of replies, that are stored for one flow, in case senders repeat their requests."""
+"""The limits on the number and the total size of one flow's stored replies.
+
+Replies are stored in case a client repeats its request.
+"""
 TOO_MANY_NAMES = f"has published more than {MAX_NAMES} names, and the oldest are dropped"
 NO_ROOM = f"has lost a published value, because those of all runs exceed {MAX_TOTAL_BYTES >> 20} MiB: publish less"
 

@@ -31,8 +31,9 @@ class Families:
         return list(self.children.get(job.id, ()))
 
     def pass_to_parent(self, job: Job) -> Iterable[Job]:
-        """Reassign a run's open children to its parent, and return them. The parent's compensations
-        must wait for them.
+        """Reassign a run's open children to its parent, and return them.
+
+        The parent's compensations must wait until these children have ended.
         """
         children = self.children.pop(job.id, {}) if job.parent else {}
         for child in children:

@@ -29,7 +29,7 @@ class Sensitivity:
         self._declared = declared
 
     def covers(self, job: Job) -> bool:
-        """Return True if a run must be hidden now: it is sensitive, or its task may yet turn out to be."""
+        """Return True if a run's values must be hidden, because its task is sensitive or may still prove to be."""
         return self._is_sensitive(job) or (
             (job.may_be_sensitive or self._declared.has_incomplete) and self._may_be_sensitive(job)
         )
@@ -68,9 +68,9 @@ class Sensitivity:
         return hide_reason(reason) if self.hides_error(job) else reason
 
     def is_hidden_error(self, event: Event) -> bool:
-        """Return True if an event gives a flow an error whose message must be hidden.
+        """Return True if a flow's event is the error of a failed call, and its message must be hidden.
 
-        If the failed call's run is gone, that is assumed whenever any task is sensitive.
+        If the call's run has been deleted, the message is hidden whenever the code has any sensitive task.
         """
         if event.kind != "error":
             return False
@@ -88,10 +88,10 @@ class Sensitivity:
             derived.call = as_sensitive(derived.call)
 
     def mark(self, job: Job) -> bool:
-        """Set a run's sensitive flag if the run is sensitive, and return True if the flag is new.
+        """Flag a run as sensitive if it is, and return True if the flag is new.
 
-        Otherwise note whether it may yet turn out to be. It must then stay hidden even while no worker lists its task,
-        as after a failover.
+        If it is too early to tell, set `job.may_be_sensitive` instead. The run then stays hidden even while no worker
+        lists its task, as after a failover.
         """
         if job.call is not None and job.call.sensitive:
             return False

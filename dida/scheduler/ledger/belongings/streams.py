@@ -23,9 +23,10 @@ PAGE_BYTES = 100_000
 MAX_RANGES = 1000
 """The most ranges of offsets that one `superseded` notice may list."""
 MAX_NOTICES = 100
-"""The most dropped notices (entries without items) whose offsets a stream remembers, to count its missing items.
+"""The most dropped notices that a stream remembers. A notice is an entry that has an offset but no items.
 
-Beyond that, the counts of neighbouring notices are merged.
+Their offsets are needed to tell a reader how many items it has missed. Beyond this limit, the counts of neighbouring
+notices are merged.
 """
 
 
@@ -38,9 +39,10 @@ def _last(items: Items) -> int:
 
 
 def _with_notice(notices: tuple[tuple[int, int], ...], dropped: Items) -> tuple[tuple[int, int], ...]:
-    """Return a stream's list of dropped notices, extended by `dropped` if that is a notice.
+    """Return `notices`, with `dropped` appended if that is a notice (a stream entry without items).
 
-    The list corrects the count of missing items, so a notice that stood for exactly one item is left out.
+    The list is used to correct the number of items that a reader has missed. A notice that stood for exactly one item
+    needs no correction, and is left out.
     """
     if dropped.values or dropped.missing == 1:
         return notices

@@ -14,8 +14,9 @@ from dida.scheduler.ledger.store.rows import Queue, Schedule
 
 
 def etag(row: Queue | Schedule) -> str:
-    """Return a queue's or schedule's ETag, quoted as in HTTP. It covers the settings and paused state,
-    but no counter.
+    """Return the ETag of a queue or schedule, quoted as in HTTP.
+
+    The tag depends on the settings and the paused state, but not on any counter.
     """
     settings: object
     if isinstance(row, Queue):

@@ -58,7 +58,10 @@ class Declarations:
         self._notes: list[str] = []
 
     def may_create(self, queue: str) -> bool:
-        """Return True if a queue is missing, and a run may create it because a worker may still declare it."""
+        """Return True if a queue does not exist, but a new run is allowed to create it.
+
+        This is allowed if a `dida worker` may still join and declare the queue.
+        """
         if not queue or queue in self._jobs.backlogs:
             return False
         return self._environment.expects_images()
@@ -84,8 +87,9 @@ class Declarations:
         return _bounded([*lines, *self._problems, *self._periodic.problems])
 
     def notes(self) -> list[str]:
-        """Return status notes on the queues and schedules that differ from their declarations without
-        blocking any run.
+        """Return status notes on the queues and schedules that differ from what workers declare.
+
+        Only differences that block no run are included.
         """
         lines = [
             f"no worker has declared the queue {name}: if it is a mistake, run dida queue delete {name}"
@@ -182,9 +186,10 @@ class Declarations:
             )
 
     def _review_abandoned(self, row: DeclaredSchedule) -> None:
-        """Report a schedule that no worker declares any more, or drop its declaration's row if it has been deleted.
+        """Report a schedule that no worker declares any more.
 
-        Nothing happens while there are no workers.
+        If the schedule has been deleted, remove its stored declaration instead. Nothing happens while there are no
+        workers.
         """
         if row.id not in self._table[Schedule]:
             if self._living:

@@ -128,9 +128,10 @@ class Deployments:
         self._environment.catalog.declared.on_bundle(version, manifest)
 
     def collect(self, in_use: Iterable[str]) -> None:
-        """Delete abandoned uploads, and the bundles that were unused at both this call and the previous one.
+        """Delete abandoned uploads and unused bundles.
 
-        `in_use` lists the versions that are needed for anything other than open durable runs and rollbacks.
+        A bundle is deleted only if it was unused at the previous call too. It counts as used if an open durable run or
+        a rollback needs it, or if `in_use` lists its version.
         """
         unused = self.bundles.keys() - {*self.rollout.history, self.rollout.undone}
         if unused:

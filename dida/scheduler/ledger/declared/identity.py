@@ -40,23 +40,28 @@ def establish(table: Table, scheduler: str, home: str, new_name: str) -> None:
 
 
 def rename_after_recovery(table: Table, token: str, is_separate: bool) -> None:
-    """Rename a system that was recovered from a backup: to the random `token` if `is_separate`, else to
-    ORIGIN.`token`.
+    """Give a new name to a system that was recovered from a backup.
+
+    With `is_separate`, the name is just the random `token`. Otherwise it is the original system's name, a dot and
+    `token`.
     """
     if name := name_of(table):
         table.put(Identity(ROW, token if is_separate else f"{_origin(name)}.{token}"))
 
 
 def succeeds(system: str, owner: str) -> bool:
-    """Return True if `system` was recovered from a backup, and has the same origin as the different system `owner`."""
+    """Return True if `system` is a recovered successor of `owner`.
+
+    This means that `system` was recovered from a backup, and that the two are different systems with the same origin.
+    """
     return system not in (owner, _origin(system)) and _origin(system) == _origin(owner)
 
 
 def may_adopt(system: str, owner: str) -> bool:
     """Return True if `system` may take over an outbox from `owner`.
 
-    A system of `dida up --local` may not take one from a non-local system, since it cannot tell a copy of the database
-    from the original.
+    A local system (`dida up --local`) may not take over from a non-local owner. It cannot tell whether its database is
+    a copy or the owner's original.
     """
     return not (owner and system.startswith(LOCAL_PREFIX)) or owner.startswith(LOCAL_PREFIX)
 

@@ -20,7 +20,10 @@ RELAY_TIMEOUT_SECONDS = 30.0
 REPORT_LIFETIME = 10.0
 """The age in seconds at which a relay's report is discarded when another relay reports on the same outbox."""
 OUTBOX_EXPIRY_SECONDS = 3600.0
-"""The seconds for which workers must run without relaying an outbox before it counts as removed from the code."""
+"""The seconds without a report after which an outbox is assumed to have been removed from the code.
+
+Workers must have been running for all of that time.
+"""
 MAX_OUTBOXES = 20
 MAX_REPORTS = 100
 """The maximum number of reports that are kept for one outbox."""
@@ -63,9 +66,10 @@ class Outboxes:
         return name
 
     def _name_for(self, report: ReportOutbox) -> str:
-        """Return the name for a report's outbox, with a number appended if another database has the same name.
+        """Return the name of the outbox that a report is about.
 
-        A moved database is recognized by its token, and a recreated one by its location.
+        This is its database's name, with a number appended if another database already has that name. A database that
+        has moved is recognized by a random token stored in it. A recreated database is recognized by its address.
         """
         known = self._table[KnownOutbox]
         names = [report.database, *(f"{report.database}-{number + 2}" for number in range(MAX_OUTBOXES))]

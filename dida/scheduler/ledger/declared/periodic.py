@@ -25,9 +25,10 @@ from dida.scheduler.ledger.store.rows import DONE, Schedule
 
 _SAME_SCHEDULE_ADVICE = "give all workers the same beat_schedule"
 _NAMING_ADVICE = ", and give a name to each entry whose times are random"
-"""The advice to name `beat_schedule` entries that have random times.
+"""Extra advice for the status message about an unnamed `beat_schedule` entry that some workers lack.
 
-Two unnamed entries of one task that draw the same time on different workers look like one entry that has moved.
+Random times can confuse such entries. If two entries of one task get the same time on different workers, they look like
+a single entry that has changed its position.
 """
 
 
@@ -119,7 +120,11 @@ class PeriodicTasks:
         self._agreement.update(((name, (it.is_stored, it.is_everywhere)) for name, it in self._wanted.items()), now)
 
     def _names_by_position(self) -> dict[str, str]:
-        """Map the position of each unnamed periodic entry to a schedule name, preferring an existing schedule."""
+        """Return a schedule name for each unnamed `beat_schedule` entry, keyed by the entry's position.
+
+        An unnamed entry is recognized by its position among the entries of its task. The names of existing schedules
+        are preferred.
+        """
         declared = [spec for source in self._sources for spec in source.periodic.schedules]
         declared.sort(key=lambda spec: (spec.name not in self._schedules, spec.name))
         names: dict[str, str] = {}
@@ -172,9 +177,10 @@ class PeriodicTasks:
             )
 
     def _review_undeclared(self, schedule: Schedule, now: float) -> None:
-        """Delete the schedule of a periodic task that its application no longer declares.
+        """Delete a periodic task's schedule if its application no longer declares the task.
 
-        Scaling to zero workers or a failed import does not count as that, and at most leads to a report.
+        The schedule stays if the declaration is only missing because the workers have stopped or an import has failed.
+        Such a case is at most reported in the status.
         """
         application = application_of(schedule.declared_by)
         own = [source for source in self._sources if source.periodic.application == application]
@@ -195,8 +201,9 @@ class PeriodicTasks:
                 self.notes.append(f"the periodic task {schedule.id} goes on, although {reason}: {advice}")
 
     def _has_unsent_task(self, schedule: Schedule) -> bool:
-        """Return True if an active schedule's latest periodic task is unsent, because its sending run
-        waits or failed.
+        """Return True if an active schedule has not managed to send its latest periodic task.
+
+        The run that should send the task is then still waiting, or has failed.
         """
         last = self._runs.get(schedule.last_run)
         return schedule.next is not None and last is not None and bool(last.schedule) and last.phase != DONE

@@ -37,7 +37,7 @@ from dida.scheduler.ledger.store.rows import (
 
 MAX_SCHEDULES = 1000
 MAX_CATCH_UPS_PER_BATCH = 100
-"""The most missed times of one schedule that one batch catches up on."""
+"""The most overdue occurrences of one schedule that are handled in one batch."""
 MAX_LATENESS_SECONDS = 10.0
 """The seconds of lateness after which a scheduled time counts as missed. A failover takes less."""
 MAX_CLOCK_SETBACK_SECONDS = 2 * 3600.0
@@ -66,9 +66,9 @@ class Schedules:
                 self._record_outcome(last)
 
     def _follow_task(self, job: Job) -> None:
-        """If a new run is a periodic task, link it to its schedule.
+        """Link a new run to a schedule, if it is a periodic task that one of the schedule's runs has submitted.
 
-        It becomes the schedule's last run if that was the run which submitted it.
+        If the submitting run was the schedule's `last_run`, the new run replaces it there.
         """
         sender = self._jobs.get(_sender_of(job)) if job.client_id.startswith(TASK_KEY) else None
         schedule = self._all.get(sender.schedule) if sender else None
@@ -231,8 +231,9 @@ class Schedules:
         return id
 
     def listing(self, name: str = "") -> list[dict[str, Any]]:
-        """Return descriptions of all schedules for clients. With `name`, describe only that one, with
-        its whole input.
+        """Return descriptions of all schedules for clients.
+
+        With `name`, describe only that schedule, and include its whole input.
         """
         if name:
             return [self._shown(one) | {"input": one.spec.input}] if (one := self._all.get(name)) else []
@@ -289,8 +290,9 @@ class Schedules:
 
 
 def _first_after_pause(schedule: Schedule, now: float) -> float:
-    """Return the next time of a schedule that is being resumed. An interval continues its rhythm from
-    before the pause.
+    """Return the next time at which a resumed schedule is due.
+
+    An interval schedule stays aligned with its times from before the pause.
     """
     spec, cursor = schedule.spec, schedule.paused_next
     anew = calendar.following(spec, now)
@@ -306,8 +308,9 @@ def _run_id(schedule: str, time: float) -> str:
 
 
 def _sender_of(job: Job) -> str:
-    """Return the id of the run that submitted a job, if any. For a run that sends a periodic task,
-    return its own id.
+    """Return the id of the run that submitted a job, or an empty string.
+
+    If the job's own purpose is to send a periodic task, return the job's id.
     """
     if sends_periodic_task(job):
         return job.id

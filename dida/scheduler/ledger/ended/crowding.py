@@ -16,9 +16,12 @@ DELETION_INTERVAL_SECONDS = 1.0
 """The seconds between two rounds of deletions, so that the storage can report whether the last one was enough."""
 FAILURES_AT_ONCE = 100
 FAILURE_SHARE = 0.05
-"""The share of the storage's limit below which failed runs are not deleted, since that would free too little."""
+"""The share of the storage's limit that failed runs must exceed before any of them is deleted early.
+
+Below that share, deleting them would free too little.
+"""
 DROP_REPORT_SECONDS = 600.0
-"""The seconds for which the status reports a dropped run, and between two warnings in the log."""
+"""How long the status reports that runs were deleted early. It is also the interval between log warnings."""
 
 
 class Crowding:
@@ -32,10 +35,12 @@ class Crowding:
         self._tried_at = self._dropped_at = self._warned_at = -inf
 
     def make_room(self, wall: float, backlog: int, limit: int) -> list[Job]:
-        """Delete some ended runs, and return those that had rows of their own.
+        """Delete some ended runs to free space. Return the deleted runs, except for those in compressed packs.
 
-        `limit` is the storage's size limit in bytes, or 0 if it is unknown. Failures are spared unless they outnumber
-        the open runs (`backlog`), which would refill the space at once.
+        `limit` is the storage's size limit in bytes, or 0 if it is unknown. `backlog` is the number of open runs.
+
+        Failed runs are deleted only if they outnumber the open runs. Otherwise the open runs would refill the space at
+        once.
         """
         now = self._environment.now()
         if now < self._tried_at + DELETION_INTERVAL_SECONDS:

@@ -26,7 +26,10 @@ MAX_CACHED_RUNS = 8
 MAX_PACKS_PER_PAGE = 30
 """The most packs that are read for one page of a list."""
 MAX_LOOKUP_CANDIDATES = 100
-"""The most packed runs with the same number or task id that a lookup examines. Many runs have the number `r0`."""
+"""The most packed runs that are examined in a lookup by task id or by an id prefix such as `r7`.
+
+A limit is needed because many runs have the prefix `r0`.
+"""
 
 Cursor = Callable[[int, float], bool]
 """A predicate on a run's number and start time, which is true if the run is at or after a listing's cursor."""
@@ -72,7 +75,8 @@ def _names_of_call(run: PackedRun) -> list[str]:
 class PackedRuns:
     """Finds, lists and deletes the runs that are compressed into packs.
 
-    `runs` has the outermost runs. Their calls and compensations are in `calls`, so that they displace no outermost run.
+    `runs` holds the top-level runs, and `calls` holds their calls and compensations. They are separate so that many
+    calls cannot push out a top-level run.
     """
 
     def __init__(self, table: Table, environment: LedgerEnvironment) -> None:
@@ -122,8 +126,9 @@ class PackedRuns:
         return self._find(self.runs, f"task {task}")
 
     def named(self, name: str) -> Iterator[Job]:
-        """Yield the runs with a short id, or the outermost runs with a number such as `r7`, most
-        recently packed first.
+        """Yield the runs that match an abbreviated id, most recently packed first.
+
+        `name` is a short id, or a prefix such as `r7`. A prefix matches only top-level runs.
         """
         if " " not in name:
             yield from self._find(self.runs, name)
@@ -145,9 +150,10 @@ class PackedRuns:
         return [run.job for run in self._holder_of(pack).items(pack) if self._is_visible(run.job)]
 
     def seek(self, may_be_newer: Callable[[Pack], bool], calls: bool) -> bool:
-        """Index the packs that may have runs before a listing's cursor, so that the listing can skip them unread.
+        """Prepare for a listing that continues at a cursor. Return False if more preparation is needed.
 
-        It reads at most `MAX_PACKS_PER_PAGE` packs, and returns False if more remain.
+        This indexes the packs that may hold runs before the cursor, so that the listing can skip them without reading
+        them. One call reads at most `MAX_PACKS_PER_PAGE` packs.
         """
         unknown = (pack for pack in self._listed(calls) if pack not in self._order and may_be_newer(pack))
         for pack in list(islice(unknown, MAX_PACKS_PER_PAGE)):
@@ -163,9 +169,9 @@ class PackedRuns:
         return jobs
 
     def newest_first(self, is_due: Cursor, calls: bool) -> Iterator[tuple[Job, bool]]:
-        """Yield the packed runs from a cursor on, highest number first.
+        """Yield `(run, ends_page)` for the packed runs, newest first, beginning at a listing's cursor.
 
-        Each comes with a flag that is True if the page should end before it, because too many packs have been read.
+        `ends_page` is True if too many packs have been read, so that the page should end before that run.
         """
         heap: list[tuple[int, int, Pack | Job]] = []
         for pack in self._listed(calls):

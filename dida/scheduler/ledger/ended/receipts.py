@@ -162,9 +162,9 @@ class Receipts:
                 self.add(id, text)
 
     def tick(self, now: float, crowded_limit: int) -> None:
-        """Drop the receipts that have expired or exceed the budget, and pack the others.
+        """Delete expired receipts, and compress the others. Also delete the oldest while they exceed their size limit.
 
-        `crowded_limit` is the storage's memory in bytes while that is nearly full, and otherwise 0.
+        `crowded_limit` is the storage's memory limit in bytes if the storage is nearly full, and otherwise 0.
         """
         for series in self._series.values():
             dropped = 0

@@ -32,13 +32,17 @@ BUDGET_BYTES = 128 * 2**20
 ROW_BYTES = 400
 """The overhead that each unpacked result counts towards `BUDGET_BYTES`, besides its value."""
 GROUP_RESERVE_SHARE = 0.25
-"""The share by which open groups may exceed the budget with small values, such as references to blobs."""
+"""How far the results of unfinished groups may exceed `BUDGET_BYTES`, as a fraction of it.
+
+Only small values, such as references to blobs, may use this reserve.
+"""
 NEWEST_RESULTS_SHARE = 1 / 64
-"""The share of the budget that is reserved for the newest results, even beside large open groups or in
-a full storage.
+"""The fraction of `BUDGET_BYTES` that is reserved for the newest results.
+
+The reserve applies even if unfinished groups are large, or the storage is full.
 """
 DROP_REPORT_SECONDS = 600.0
-"""The seconds for which the status reports a dropped result, and between two warnings in the log."""
+"""How long the status reports that results were dropped. It is also the interval between log warnings."""
 PAGE_BYTES = 400_000
 MAX_EXPIRED = 1000
 """The most results that expire in one batch."""
@@ -47,7 +51,10 @@ MAX_PACKED_VALUE_CHARS = 8192
 MAX_PACK_CHANGES_PER_BATCH = 4
 """The most packs of one kind that one batch creates, deletes, or rewrites to remove expired results."""
 EXPIRED_IN_PACK_SECONDS = 3600.0
-"""The seconds after its expiry for which a result may stay, hidden, in a pack with results that expire later."""
+"""The seconds for which an expired result may stay in a compressed pack whose other results are still valid.
+
+The expired result is hidden meanwhile.
+"""
 NEVER = 1e18
 """The expiry time that a pack records for a result that does not expire."""
 
@@ -76,7 +83,11 @@ def _can_be_packed(row: StoredResult) -> bool:
 
 
 class _Shelf:
-    """Holds either the sealed or the finished results outside open groups, as single rows and in compressed packs."""
+    """A collection of results of one kind, stored as single rows and in compressed packs.
+
+    One shelf has the results that cannot be overwritten (sealed), and another has the other finished results. Results
+    in unfinished groups are on neither.
+    """
 
     def __init__(self, table: Table, environment: LedgerEnvironment, kind: str) -> None:
         self.loose: OrderedDict[str, StoredResult] = OrderedDict()
@@ -97,8 +108,9 @@ class _Shelf:
         self.packable.pop(row.id, None)
 
     def oldest(self) -> tuple[float, float]:
-        """Return the revisions of the oldest unpacked result and of the oldest pack, or infinity where
-        there is none.
+        """Return the revisions of the oldest unpacked result and of the oldest pack.
+
+        Each is infinity if there is no such result or pack.
         """
         row, pack = next(iter(self.loose.values()), None), self.packs.oldest()
         return row.revision if row else inf, pack.last if pack else inf
@@ -118,8 +130,9 @@ class Results:
         self._rows = table[StoredResult]
         self._groups: dict[str, _Group] = {}
         self._sealed = _Shelf(table, environment, "SealedResult")
-        """The final (sealed) results. Celery seals its successes, so these can be dropped first when the storage is
-        full.
+        """The results that cannot be overwritten.
+
+        Celery stores its successes this way, so these results can be dropped first when the storage is full.
         """
         self._finished = _Shelf(table, environment, "Result")
         self._shelves = self._sealed, self._finished
@@ -173,10 +186,12 @@ class Results:
         return (sealed.is_busy and sealed.may_have(key)) or (finished.is_busy and finished.may_have(key))
 
     def put(self, request: PutResult, now: float, is_crowded: bool) -> int:
-        """Store or delete a result, and return the total weight of its group. Callers must check `must_wait` first.
+        """Store or delete a result, and return the sum of the weights of all results in its group.
 
-        An unexpired sealed result is not overwritten. If the storage is nearly full (`is_crowded`), older results make
-        room. Raises StorageFull, but only for a result in an open group.
+        Callers must check `must_wait` first. A result that is marked as final (sealed) is not overwritten until it
+        expires. If the storage is nearly full (`is_crowded`), older results are evicted to make room.
+
+        Raises StorageFull, but only for a result in an unfinished group.
         """
         key, value = request.key, request.value
         old = self._stored(key)
@@ -209,10 +224,10 @@ class Results:
             )
 
     def _set_ceiling(self, is_crowded: bool) -> None:
-        """Set the size limit for all results: `BUDGET_BYTES`, or about their current size while the storage is nearly
-        full.
+        """Update the size limit for all results.
 
-        The limit leaves some slack, so that the space of a dropped pack serves several new results.
+        The limit is normally `BUDGET_BYTES`. While the storage is nearly full, it is about the results' current size.
+        Some slack is left, so that dropping one pack makes room for several new results.
         """
         if not is_crowded:
             self._ceiling = BUDGET_BYTES
@@ -236,9 +251,10 @@ class Results:
                 self._report_drop(count)
 
     def _shelf_to_evict(self) -> _Shelf:
-        """Return the shelf from which to evict next, which is normally the one with the oldest result.
+        """Return the collection of results to evict from next: normally the one that has the oldest result.
 
-        In a nearly full storage, successes go before failures, except for the newest, which may be unread.
+        If the storage is nearly full, successes are evicted before failures. The newest successes are an exception,
+        since they may be unread.
         """
         if (
             self._ceiling < BUDGET_BYTES
@@ -265,7 +281,10 @@ class Results:
         return [self._drop_warning] if self._environment.now() < self._dropped_at + DROP_REPORT_SECONDS else []
 
     def page(self, request: GetResults) -> dict[str, Any]:
-        """Return the revision and the value of the wanted results. `next` is the first key that did not fit."""
+        """Return one page of the requested results, each with its revision and value.
+
+        If the page is full, its field `next` is the key of the first result that did not fit.
+        """
         if request.group:
             members = self._groups.get(request.group, _Group()).keys
             keys = sorted(key for key in members if key.startswith(f"{request.group}/") and key >= request.from_)

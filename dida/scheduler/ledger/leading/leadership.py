@@ -42,7 +42,10 @@ from dida.scheduler.ledger.store.table import LEADER, STAGED, Table, Writes, par
 SLOW_DEADLINE = 60.0
 """The deadline of a storage request, in seconds, once the storage has been too slow for the usual one."""
 MAX_LEASE_EXTENSION_SECONDS = 60.0
-"""The most seconds that slow commits add to the time for which standbys wait before they take over."""
+"""The most seconds by which the leader extends its lease while commits are slow.
+
+Standbys wait that much longer before they take over.
+"""
 COMMIT_DELAY = 0.005
 """The most seconds for which a commit that nobody awaits is delayed to collect more changes."""
 POLL_SECONDS = 0.2
@@ -50,9 +53,15 @@ POLL_SECONDS = 0.2
 MIN_SLEEP_SECONDS = 0.001
 """The shortest sleep, in seconds."""
 TURN_WAIT_SECONDS = 0.003
-"""Seconds that a batch waits for a flow's turn, whose commands would otherwise need a commit of their own."""
+"""The seconds for which a commit waits for a worker to run a workflow's code.
+
+The workflow's new commands can then be included, and need no commit of their own.
+"""
 SLOW_COMMIT = 0.05
-"""The seconds beyond which a commit's delay also postpones rate-limited starts, so that they do not bunch up."""
+"""The seconds after which a commit counts as slow.
+
+Any further delay is added to the start times that rate limits count from, so that starts do not bunch up.
+"""
 MAX_BYTES, MAX_KEYS = 450_000, 4000
 """The most bytes and keys in one commit."""
 MAX_INDEXING_SLICE_SECONDS = 0.05
@@ -86,9 +95,10 @@ class RoleChanged(Struct, frozen=True):
 
 T = TypeVar("T")
 Work = Generator[Request | Sleep | RoleChanged | list[LedgerEffect], Any, T]
-"""A coroutine of `Leadership`. For a storage request that it yields, it is sent the reply or thrown the error.
+"""The type of the generator-based coroutines of `Leadership`.
 
-It may also yield a `Sleep`, a `RoleChanged`, or a list of committed effects to perform.
+When a coroutine yields a storage request, its driver sends back the reply or throws in the error. It may also yield a
+`Sleep`, a `RoleChanged`, or a list of committed effects to perform.
 """
 
 
@@ -114,7 +124,7 @@ class Leadership:
         """The time at which this scheduler last saw a commit by any leader."""
         self.succession = Succession()
         self.earlier_lease: Acknowledge | None = None
-        """The effect that will announce the end of an earlier leader's lease, or None if no such lease may remain."""
+        """The effect to emit when an earlier leader's lease expires, or None if no such lease can still be valid."""
         self._leases_end = float("-inf")
         self._is_releasing = False
         self._is_committing_changes = False
@@ -161,8 +171,9 @@ class Leadership:
             self._certain_until = self._confirmed = float("-inf")
 
     def run(self) -> Work[None]:
-        """Alternate between standing by and leading, until `release`. Raises DidaError if the storage cannot hold a
-        ledger.
+        """Alternate between standing by and leading, until `release` is called.
+
+        Raises DidaError if the storage cannot hold a ledger.
         """
         while not self._is_releasing:
             try:
@@ -253,8 +264,9 @@ class Leadership:
             yield from self._beat_if_due()
 
     def _in_slices(self, work: Iterator[None], loading: Loading) -> Work[None]:
-        """Exhaust the iterator `work`, pausing regularly to send heartbeats and let the scheduler serve its
-        connections.
+        """Exhaust the iterator `work`, with regular pauses.
+
+        The pauses let the scheduler send heartbeats and serve its connections.
         """
         pause_at = self._environment.now() + MAX_INDEXING_SLICE_SECONDS
         for _ in work:
@@ -300,7 +312,10 @@ class Leadership:
         yield from self._commit({}, released=True)
 
     def _outlast_lease(self, ledger: Ledger, ended: Acknowledge) -> Work[None]:
-        """Commit new runs, but start nothing, while an earlier leader may still dispatch and fence steps."""
+        """Wait until the earlier leader's lease has expired. Meanwhile, commit new runs but do not start any.
+
+        Until then, the earlier leader may still dispatch and fence steps. The wait ends early if `release` is called.
+        """
         while (now := self._environment.now()) < self._leases_end:
             if self._is_releasing:
                 return
@@ -334,9 +349,10 @@ class Leadership:
         yield effects
 
     def _allow_for_stall(self, ledger: Ledger, since: float, usual: float) -> float:
-        """Postpone rate-limited starts if their batch has taken longer than `usual`, and return the current time.
+        """Adjust the rate limits if a batch has taken more than `usual` seconds. Return the current time.
 
-        This keeps the delayed starts apart from the next ones.
+        The runs in a slow batch start late. Their recorded start times are moved by the delay, so that the next runs do
+        not follow too closely.
         """
         now = self._environment.now()
         if now > since + usual:
@@ -379,7 +395,7 @@ class Leadership:
             yield from self._commit(piece, staged=0)
 
     def _commit(self, writes: Writes, steps: Sequence[Proposal] = (), **changes: Any) -> Work[Sequence[Proposal]]:
-        """Commit the writes, and return the steps that were committed with them."""
+        """Commit `writes` together with the atomic `steps`, and return the steps that the commit included."""
         assert self.leader is not None
         if self.ledger and "released" not in changes:  # a higher format needs a batch, which has its marker row
             changes["upgraded"] = self._environment.upgraded

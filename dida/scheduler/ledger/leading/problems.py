@@ -1,6 +1,4 @@
-"""Collects the problems for the leader's status, so that the system does not look healthy while work is
-stuck or lost.
-"""
+"""Collects the problems for the leader's status, so that it does not look healthy while work is stuck or lost."""
 
 from __future__ import annotations
 
@@ -20,7 +18,7 @@ LATE_PERIODIC_TASK_SECONDS = 30.0
 MIN_REPORTED_CONFLICTS = 20
 """The number of conflicts after which an atomic step is reported as a problem.
 
-Only conflicts that it meets while it is first in the queue for the record count.
+A conflict counts only if the step was first in the queue for the contended record.
 """
 
 
@@ -33,7 +31,8 @@ class _WorkerWait(str):
 def status_members(ledger: Ledger, steps: Iterable[RunRecord]) -> dict[str, list[str]]:
     """Return the fields `problems` and `worker_waits` of the leader's status, or an empty dict if all is well.
 
-    `worker_waits` repeats the problems that a client leaves out while it knows that a worker is restarting.
+    `worker_waits` lists the problems that only say that runs are waiting for a worker. A client hides these while it
+    knows that a worker is restarting.
     """
     problems = problems_of(ledger, steps)
     members = {}

@@ -23,18 +23,20 @@ class Leader(Struct, frozen=True, omit_defaults=True):
     url: str
     life: str
     term: int
-    """The leader's term number. It is at least the takeover's time in milliseconds, so it grows even
-    after a restore.
+    """The leader's term number.
+
+    It is at least the time of the takeover in milliseconds, so it grows even after a backup is restored.
     """
     urls: tuple[str, ...]
     """The URLs of recent leaders. Workers redirect the reports for any of them to the current leader."""
     beat: int = 0
     staged: int = 0
-    """The number of staging records of a batch that is committed but not yet applied."""
+    """The number of temporary records that hold an oversized batch which is committed but not yet applied."""
     after: Timestamp = {}
     busy: float = 0.0
-    """Extra seconds that standbys wait before a takeover, while commits are slow or an older release
-    indexes its rows.
+    """Extra seconds that standbys wait before they take over.
+
+    A leader sets this while its commits are slow. Older releases also set it while they index the ledger.
     """
     upgraded: bool = False
     """True if all schedulers were known to be newer than release 0.2, so that a successor need not wait to find out."""
@@ -43,9 +45,9 @@ class Leader(Struct, frozen=True, omit_defaults=True):
     format: int = 0
     """The newest ledger format that all schedulers were known to understand. Releases before 0.5 leave it out."""
     rates_since: float = 0.0
-    """The wall-clock time since which all leaders have stored the last starts under slow rate limits.
+    """The wall-clock time since which every leader has stored when runs last started under low rate limits.
 
-    A leader that does not store them drops this field.
+    A leader of a release that does not store those start times drops this field.
     """
     workers: int = 0
     """The number of workers that the leader could reach, so that a successor knows how many to wait for."""
@@ -54,8 +56,9 @@ class Leader(Struct, frozen=True, omit_defaults=True):
     earlier_lease: float = 0.0
     """The seconds for which the lease of an earlier leader may still last."""
     confirms_reads: bool = False
-    """True if the leader rereads this row before it reports a run as missing, and so may be deposed
-    during its lease.
+    """True if the leader checks that it still leads before it reports a run as missing.
+
+    It checks by reading this row again. A standby may replace such a leader even before its lease has expired.
     """
 
     @property

@@ -196,8 +196,9 @@ class Views:
         )
 
     def tree(self, request: Tree) -> Ok:
-        """Answer a `tree` request, adding each running call's `worker`, and what it is `waiting_for` if it cannot
-        execute.
+        """Answer a `tree` request, and add live details to each running call.
+
+        The details are the call's `worker`, and what it is `waiting_for` if it cannot execute.
         """
         reply = self._ledger.answer(request)
         for item in reply.object["children"]:

@@ -109,6 +109,6 @@ class Cancellation:
             self.request(child)
 
     def abandon_children(self, parent: Job) -> None:
-        """Abandon all open calls of a flow that has returned or restarted."""
+        """Cancel the open calls of a flow that has returned or restarted, and compensate any that still succeed."""
         for child in self._families.children_of(parent):
             self.abandon(parent, child.id)

@@ -21,9 +21,10 @@ from dida.scheduler.ledger.workflows.flows import Flows
 
 MAX_RUN_BYTES = 2**16
 MAX_HISTORY_BYTES = 2**22
-"""The size limit on a run's history, stream and answers, beyond which the run is not packed.
+"""The most bytes of history, streamed items, published values and replies that a run may have and still be packed.
 
-With `MAX_RUN_BYTES` for its own row, it bounds how long making or reading one pack holds up the leader.
+`MAX_RUN_BYTES` limits the run's own row. Together they bound how long the leader is blocked by making or reading one
+pack.
 """
 BATCH_RUNS, BATCH_BYTES = 500, 2**20
 """The most runs and bytes to pack in one batch. Packing stops at whichever is reached first."""
@@ -42,9 +43,9 @@ class _Jobs(Lifecycle, Protocol):
 
 
 class Packing:
-    """Moves successful runs from their own rows into packs, some in each batch.
+    """Moves successful runs from their own rows into compressed packs, some in each batch.
 
-    The runs to be packed wait in `Retention.packable`, so that dropping a run also removes it from there.
+    The list of runs to pack is `Retention.packable`. It lives there so that a run that is deleted also leaves the list.
     """
 
     def __init__(self, jobs: _Jobs) -> None:
@@ -67,7 +68,7 @@ class Packing:
             self._retention.queue_for_packing(job, root.ended)
 
     def tick(self) -> None:
-        """Make the packs that are due, as far as this batch has room."""
+        """Compress the oldest waiting runs into packs, if enough are waiting. Stop at the limits for one batch."""
         packable, packs = self._retention.packable, self._jobs.packed.runs
         if not packs.is_due(len(packable)) or (self._last is not None and self._table.is_dirty(self._last)):
             return

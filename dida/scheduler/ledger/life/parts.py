@@ -94,8 +94,9 @@ class JobParts(ABC):
         for queue in {DEFAULT_QUEUE: Queue(DEFAULT_QUEUE), **table[Queue]}.values():
             self.add_queue(queue, environment.now())
         self.timers = SortedSet()
-        """The pending timers: (time, run) for a delayed or postponed run, and (time, run, command) for
-        a flow's timer.
+        """The pending timers, as sorted tuples.
+
+        A delayed or postponed run has (time, run), and a flow's timer has (time, run, command).
         """
         self.families = Families(self.get)
         self.sensitivity = Sensitivity(self.get, environment.catalog.declared)
@@ -158,7 +159,10 @@ class JobParts(ABC):
         return streams
 
     def answers_of(self, id: str) -> Answers:
-        """Return the `Answers` with a run's published values and replies: the shared one, or a copy if it is packed."""
+        """Return the `Answers` object that holds a run's published values and replies.
+
+        This is the ledger's shared object, or a temporary copy if the run is compressed (packed).
+        """
         if id in self.all or (run := self.packed.get(id)) is None:
             return self.answers
         answers = Answers(run.table())

@@ -16,16 +16,23 @@ from dida.scheduler.ledger.store.rows import Postponed
 from dida.scheduler.ledger.workflows.flows import DEADLINE_TIMER, Flows
 
 TOLERANCE = 5.0
-"""The seconds by which a clock may go back, or differ from the last leader's, without any effect."""
+"""The seconds of clock error that are ignored, when the clock goes back or differs from the last leader's."""
 SEARCH_INTERVAL = 60.0
-"""The seconds between searches for postdated timers while any exist, since a flow's timer may be set again."""
+"""The seconds between two searches for postdated timers, as long as any exist.
+
+The search is repeated because a flow's timer may be set again.
+"""
 
 Timer = tuple[Any, ...]
 """An entry of `Jobs.timers`: the due time, the run's id, and for a flow's timer the number of its command."""
 
 
 class PostdatedTimers:
-    """Finds postdated timers when a leader takes over or the clock goes back, and gives each a monotonic limit."""
+    """Finds the timers that were set while the wall clock was ahead, and makes sure that they still fire.
+
+    Each such timer gets a second deadline (its *limit*) on the monotonic clock. The search runs when a leader takes
+    over or the clock goes back.
+    """
 
     def __init__(self, jobs: Lifecycle, flows: Flows) -> None:
         self._jobs = jobs
@@ -37,11 +44,11 @@ class PostdatedTimers:
 
     @property
     def next_limit(self) -> float:
-        """The monotonic time at which the next postdated timer reaches its limit, or infinity."""
+        """The earliest deadline of any postdated timer on the monotonic clock, or infinity."""
         return self._limits[-1][0] if self._limits else inf
 
     def pop(self, now: float, wall: float) -> Timer | None:
-        """Remove and return a timer that has reached its limit, if there is one."""
+        """Remove and return a timer whose deadline on the monotonic clock has passed, or return None."""
         if wall < self._latest_wall - TOLERANCE or now >= self._next_search:
             self._search(now, wall)
         self._latest_wall = max(self._latest_wall, wall)
@@ -63,7 +70,7 @@ class PostdatedTimers:
         self._next_search = now + SEARCH_INTERVAL if limits else inf
 
     def _beginning(self, until: float, run: str, command: int | None = None) -> float:
-        """Return the time of day at which a timer was set, or an earlier one."""
+        """Return the wall-clock time at which a timer was set. If that is not known, return an earlier time."""
         job = self._jobs.all[run]
         if command == DEADLINE_TIMER:
             return job.began

@@ -158,7 +158,10 @@ class Retries:
         return raced and any(isinstance(each, Marker) and each.kind == "compensation" for each in history)
 
     def _cleanup(self, job: Job) -> list[str]:
-        """Return the operators of the calls that a failed flow may have made to clean up, and that had effects."""
+        """Return the operator names of a failed flow's possible cleanup calls.
+
+        These are calls that the flow made after its failure, and that had effects.
+        """
         if not (job.flow and job.rewind) or job.rewind == START_OVER:
             return []
         calls = self._histories[job.id].calls(job.rewind[1])

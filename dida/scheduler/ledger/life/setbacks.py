@@ -23,7 +23,10 @@ class Setbacks(Transitions):
     """The transitions for a step that does not succeed. They end the run, or lead to a relaunch of the step."""
 
     def on_failure(self, job: Job, failure: Failure, epoch: int, updates: int) -> None:
-        """Record that the job's current step has failed, after making `updates` updates and being fenced to `epoch`."""
+        """Record that the job's current step has failed.
+
+        The step has been fenced to `epoch`. `updates` is the number of storage updates that it has made.
+        """
         self._keep_journal(job, epoch, updates)
         has_decided = self.attempts.has_decided(job)
         if not settlement.is_needed(job, failure, has_decided):
@@ -36,7 +39,10 @@ class Setbacks(Transitions):
             self.table.effects.append(Launch(job, job.child))
 
     def cancel_idle(self, job: Job) -> None:
-        """Cancel a run that is not executing. If its step may have committed SQL, that is resolved first."""
+        """Cancel a run that is not executing.
+
+        If its step may have committed an SQL transaction, first find out whether it did.
+        """
         if not settlement.is_in_doubt(job):
             self.end(job, CANCELLED)
             return
@@ -49,7 +55,7 @@ class Setbacks(Transitions):
     def on_postponed(self, job: Job, wait: Postponed, epoch: int, updates: int) -> None:
         """Record that the job's current step gets another attempt later.
 
-        The step is fenced to `epoch`, and has made `updates` updates.
+        The step has been fenced to `epoch`. `updates` is the number of storage updates that it has made.
         """
         self._keep_journal(job, epoch, updates)
         self._leave_lines(job)
@@ -86,11 +92,12 @@ class Setbacks(Transitions):
     def on_conflict(
         self, job: Job, awaited: dict[str, Version | None], attempts: tuple[int, int], seconds: float = 0.0
     ) -> None:
-        """Handle an atomic step's conflict: queue the step for the contended record, or fail it after too many
-        conflicts.
+        """Queue an atomic step for a contended record after a conflict, or fail it after too many conflicts.
 
-        The step has changed nothing, and its try took `seconds`. It will continue with the counters `attempts`. If a
-        change has woken it, it still holds back the steps that wait for the same change.
+        The attempt has changed nothing, and took `seconds`. The step will continue with the attempt counters
+        `attempts`.
+
+        If a record's change had woken the step, other steps that wait for the same change still stay behind it.
         """
         if self.lines.lost_turns.get(job, 0) + 1 >= MAX_CONFLICTS:
             self.abandon_journal(job)

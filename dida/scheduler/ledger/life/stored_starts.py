@@ -18,10 +18,15 @@ from dida.scheduler.ledger.store.rows import Job, Key, RateStart
 from dida.scheduler.ledger.store.slices import slices
 
 MAX_STORED_STARTS = 100_000
-"""The limit on rows with start times. Beyond it, all keys of a queue share one row, which a new leader takes for the
-last start of each key."""
+"""The limit on the number of rows that store start times.
+
+Beyond it, all keys of a queue share one row. A new leader then uses that row's time as the last start of every key.
+"""
 CLOCK_MARGIN = 2.0
-"""The seconds by which a new leader's clock may be ahead of its predecessor's without causing an early start."""
+"""The allowance for clock skew between leaders, in seconds.
+
+A new leader's clock may be this far ahead of its predecessor's without any run starting too early.
+"""
 _OPERATORS = "operators"
 
 
@@ -40,9 +45,10 @@ class StoredStarts:
         """The scope and name of each row in `_rows`, by its id."""
 
     def load(self, since: float) -> Iterator[None]:
-        """Load the start times of earlier leaders, and yield between slices of the work.
+        """Load the start times that earlier leaders have stored, and yield between slices of the work.
 
-        Leaders have stored them since the time of day `since`. Older ones are read from the runs' own rows.
+        `since` is the wall-clock time at which leaders began to store them. Earlier start times are inferred from the
+        runs' own rows.
         """
         jobs = self._jobs
         scopes = self._attach({_OPERATORS: jobs.labels.operator_starts})
@@ -64,8 +70,10 @@ class StoredStarts:
             yield
 
     def is_read_from(self, job: Job, since: float) -> bool:
-        """Return True if the next leader needs a run's row to learn of a start that still counts
-        against a rate limit.
+        """Return True if the next leader will need a run's row to enforce a rate limit.
+
+        This applies to a run that began before `since`, when start times were not stored separately. It lasts as long
+        as that start may still count against the limit.
         """
         if not 0 < job.began < since or (backlog := self._jobs.backlogs.get(job.queue)) is None:
             return False
@@ -83,9 +91,9 @@ class StoredStarts:
         return scopes
 
     def _inherit_from(self, job: Job, now: float, wall: float) -> None:
-        """Infer start times from the row of a run that began under a release that did not store them.
+        """Infer start times for rate limits from a run's row, if an older release did not store them separately.
 
-        For a retried step, the time of its recorded failure is used, since the attempt began before that.
+        For a retried step, the time of its last failure is used, since the attempt began before that.
         """
         times = [(job.operators[0], job.began), *((step.operator, step.start) for step in job.steps)]
         if job.attempts[0]:

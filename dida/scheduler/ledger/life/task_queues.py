@@ -16,7 +16,10 @@ from dida.scheduler.ledger.lifecycle import Lifecycle
 from dida.scheduler.ledger.store.rows import Job
 
 BATCH_SIZE = 1000
-"""The most runs whose new queue and priority one tick stores. A new leader would move the unstored ones again."""
+"""The most runs whose changed queue and priority are stored in one tick.
+
+The others can wait: after a failover, the new leader would make the same changes again.
+"""
 
 
 class TaskQueues:
@@ -49,7 +52,10 @@ class TaskQueues:
         job.unset = ()
 
     def keep(self, job: Job) -> None:
-        """Make a run's current queue and priority final, as when it starts while its task is still unknown."""
+        """Make a run's current queue and priority final, so that its task's declaration no longer changes them.
+
+        This happens, for example, if the run starts before any worker has reported its task.
+        """
         job.unset = ()
         self.undecided.pop(job, None)
 
@@ -105,7 +111,10 @@ class TaskQueues:
                 self.create_queue(request)
 
     def provide(self, queue: str) -> str:
-        """Create a missing queue with the limits that came with the code. Return why that failed, if it did."""
+        """Create a queue if it is missing, with the limits that the code declares for it.
+
+        Return an error message if that fails, and otherwise an empty string.
+        """
         backlog = self._jobs.backlogs.get(queue)
         if backlog is None or backlog.settings.undeclared:
             try:

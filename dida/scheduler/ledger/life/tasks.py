@@ -79,9 +79,10 @@ class Tasks:
         return self._open[task_id][-1] if task_id in self._open else None
 
     def revoke(self, request: Revoke) -> dict[str, list[str]]:
-        """Revoke task ids, and cancel their runs; active ones only with `terminate`. Raises BadRequest.
+        """Revoke task ids, and cancel their runs. Raises BadRequest.
 
-        Return the ids whose runs were interrupted (`terminated`), and those without an open run (`unknown`).
+        A run that is already executing is cancelled only with `request.terminate`. The result lists the ids whose runs
+        were interrupted (`terminated`), and the ids that have no open run (`unknown`).
         """
         if not self._jobs.environment.may_postpone:
             raise BadRequest(f"revoke {NEEDS_FORMAT}")
@@ -104,7 +105,10 @@ class Tasks:
         return {"terminated": terminated, "unknown": unknown}
 
     def _with_joined(self, ids: Sequence[str]) -> list[str]:
-        """Return the given task ids, plus those of the open runs into which a `unique` key has merged these tasks."""
+        """Return the given task ids, plus the task ids of the open runs into which those tasks were merged.
+
+        A task is merged into an open run that has the same `unique` key.
+        """
         joined = (self._jobs.all.get(self._jobs.retention.joined_by_task(id)) for id in ids)
         return list(dict.fromkeys([*ids, *(self._ids[job] for job in joined if job in self._ids)]))
 

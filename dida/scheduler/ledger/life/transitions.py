@@ -1,5 +1,6 @@
-"""The lifecycle of a durable run (job): `add` queues it, `start` launches it, `on_step` advances it, and `end` and
-`finish` close it.
+"""The lifecycle of a durable run (job).
+
+`add` queues a run, `start` launches it, `on_step` advances it, and `end` and `finish` close it.
 
 Each transition changes rows and adds effects. Nothing leaves the leader until their batch is committed, so a step is
 recorded before the next one is launched. `dida.scheduler.ledger.life.setbacks` handles the steps that do not succeed.
@@ -173,10 +174,10 @@ class Transitions(JobParts):
             backlog.add_returning(job)
 
     def _must_queue(self, job: Job) -> bool:
-        """Return True if a started run must queue again for its next step.
+        """Return True if a started run must go back into its queue before its next step.
 
-        It must if the step has a rate limit or no worker has room for it, or if another queue is waiting for the same
-        kind of worker and may be next.
+        It must if the step has a rate limit, or if no worker has room for the step. It normally also gives way if
+        another queue is waiting for the same kind of worker and may be next.
         """
         if self.labels.rate_of(job) or self.labels.lacking(job):
             return True

@@ -20,7 +20,10 @@ from dida.scheduler.ledger.queueing.labels import LabelledSteps, Need
 from dida.scheduler.ledger.store.rows import Job
 
 MAX_QUEUES_WITHOUT_RESTS = 4
-"""The most active queues that a tick visits without skipping the blocked ones. For so few, that is cheaper."""
+"""The number of active queues up to which every tick simply visits them all.
+
+For so few queues, that is cheaper than tracking and skipping the blocked ones.
+"""
 
 
 class Rest(NamedTuple):

@@ -1,5 +1,6 @@
-"""Lets a run with several rate limits reserve (*book*) them all, so that it does not starve while other runs use up one
-after another.
+"""Lets a run that is subject to several rate limits reserve (*book*) them all at once.
+
+Otherwise the run could starve, because other runs keep using up one limit or another.
 
 A run misses a chance when it is next for its slowest rate, and a faster one is used up just then. After a few misses it
 books all its rates for the moment at which the last one opens. Booking only when the slowest one is open means that no
@@ -16,9 +17,10 @@ from dida.scheduler.ledger.queueing.rates import Rate
 from dida.scheduler.ledger.store.rows import Job
 
 MAX_MISSED_STARTS, MAX_STARVATION_SECONDS = 8, 30.0
-"""The limits on how often, and for how many seconds, a run may miss its start before it reserves its rate limits.
+"""The number of missed starts, and the seconds of waiting, after which a run reserves its rate limits.
 
-A reservation leaves rates idle for a moment, and most runs get all their rates by chance before then.
+A run does not reserve them sooner, because a reservation leaves them unused for a moment. Most runs find all their
+limits free by chance before then.
 """
 MIN_BOOKING_SECONDS = 0.1
 """The shortest time for which a booking stays valid, in seconds."""
@@ -39,7 +41,7 @@ class _Missed(NamedTuple):
     turns: int
     since: float
     last: float
-    """The time at which the slowest rate allowed the start that the run last missed."""
+    """Identifies the run's latest missed chance to start: the time at which its slowest rate limit allowed a start."""
 
 
 class Bookings:
@@ -50,9 +52,10 @@ class Bookings:
         self._missed: dict[Job, _Missed] = {}
 
     def has_waited_enough(self, job: Job, rates: Sequence[Rate], now: float) -> bool:
-        """Return True if a run is missing a start now, and has missed so many that it may reserve its rate limits.
+        """Count a run's missed chance to start, and return True if the run may now reserve its rate limits.
 
-        The current miss is counted. The result is False while any of the rates is reserved already.
+        A run misses a chance when its slowest limit allows a start, but another limit does not. It may reserve only at
+        such a moment, after enough misses, and if none of its limits is reserved already.
         """
         interval = max(rate.interval for rate in rates)
         turn = next((rate for rate in rates if rate.interval == interval and rate.opens_at <= now), None)
@@ -75,7 +78,10 @@ class Bookings:
             rate.starts.held[rate.name] = until
 
     def due(self, now: float) -> Iterator[Job]:
-        """Yield the runs that can use their booking now. The rates are checked again, as a retry may have used one."""
+        """Yield the runs that can use their reservation now.
+
+        The rate limits are checked again, since a retry may have used up one of them meanwhile.
+        """
         for job, booking in self.open.items():
             if now < booking.until and all(rate.spaced_at <= now for rate in booking.rates):
                 yield job

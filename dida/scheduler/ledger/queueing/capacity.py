@@ -30,7 +30,10 @@ class Capacity:
         self._refused: OrderedDict[str, float] = OrderedDict()
 
     def check(self, open_runs: int, is_storage_full: bool, sender: str) -> None:
-        """Raise Unavailable if no new run is accepted. `sender` is the run that sends it, if any."""
+        """Raise Unavailable if the backlog or the storage has no room for a new run.
+
+        `sender` is the id of the run that submits the new one, or an empty string.
+        """
         limit = self._environment.max_backlog
         is_from_task = bool(sender) and self._is_running(sender)
         if is_from_task:

@@ -20,13 +20,19 @@ from dida.scheduler.ledger.store.rows import CANCELLED, FAILED, Job, Postponed
 
 PRIORITY = 1_000_000
 MAX_HOOK_INPUT_BYTES = 128 * 1024
-"""The most bytes of a failed step's input that a hook gets. The hook's own input must fit on a line."""
+"""The size of the largest step input that is passed on to an `on_failure` hook.
+
+The hook's own input includes it, and must fit into one protocol message.
+"""
 
 
 def epilogue_of(
     job: Job, phase: str, wait: Postponed | None, number: int, was_interrupted: bool, has_decided: bool
 ) -> Job | None:
-    """Return the epilogue of a run that is cancelled or fails, if it needs one. `number` is that of the newest run."""
+    """Build the follow-up run (epilogue) for a run that has failed or was cancelled, or return None if it needs none.
+
+    `number` is the sequence number of the ledger's newest run.
+    """
     input = job.steps[-1].output if job.steps else job.input
     if wait is not None and wait.input is not None:
         input = wait.input
@@ -52,7 +58,10 @@ def epilogue_of(
 
 
 def _ending(job: Job, phase: str, was_interrupted: bool, has_decided: bool) -> tuple[str, str] | None:
-    """Return how a run ended and why, for a framework's epilogue, or None if the step raised the error itself."""
+    """Return the outcome and the reason with which a framework should record the end of a run.
+
+    Return None if the step raised the error itself, since the step has then reported it already.
+    """
     if phase == CANCELLED:
         ending = "interrupted" if was_interrupted else "cancelled", ""
     elif job.failure is not None and job.failure.error is None:
@@ -76,9 +85,9 @@ def records_ending(job: Job) -> bool:
 
 
 def sends_periodic_task(job: Job) -> bool:
-    """Return True if a schedule has started a run in order to send a periodic task.
+    """Return True if a schedule has started this run, and its purpose is to submit a periodic task.
 
-    A sending run that was started by hand counts as an ordinary run.
+    If a user starts the same operator directly, that counts as an ordinary run.
     """
     return bool(job.schedule) and is_sending(job.operators[0])
 
@@ -94,5 +103,8 @@ def is_epilogue(job: Job) -> bool:
 
 
 def would_loop(epilogue: Job, lineage: Iterable[Job]) -> bool:
-    """Return True if the ended run or an ancestor, listed in `lineage`, is an epilogue with the same operator."""
+    """Return True if queueing `epilogue` could cause an endless chain of epilogues.
+
+    `lineage` is the ended run and its ancestors. There is a loop if any of them is an epilogue with the same operator.
+    """
     return any(is_epilogue(each) and each.operators == epilogue.operators for each in lineage)

@@ -12,10 +12,10 @@ from dida.scheduler.ledger.store.rows import Job, Queue
 
 
 class KeyRates:
-    """The runs that wait for their key's rate limit, with a timer for each key.
+    """Holds the runs that are waiting for the rate limit of their queue key, with a timer for each key.
 
-    When a key may start again, its first run of each operator is released. So a run that lacks a worker holds up no
-    other operator, and a start costs the same however many runs are waiting.
+    When a key's timer fires, the first waiting run of each operator is released. This way, an operator that lacks a
+    worker does not hold up the others. The cost of a start also does not grow with the number of waiting runs.
     """
 
     def __init__(self, settings: Queue, now: float) -> None:

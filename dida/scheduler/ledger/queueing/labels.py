@@ -25,26 +25,34 @@ from dida.scheduler.runs.catalog import Places
 from dida.scheduler.runs.reservations import users_labels, worker_with
 
 LOOKAHEAD = 0.1
-"""How many seconds' worth of quick pool steps are started in advance, so that no process has to wait for a commit."""
+"""The seconds' worth of short steps that are launched in advance for a process pool.
+
+With steps launched in advance, a process that becomes free need not wait for a commit.
+"""
 MAX_LOOKAHEAD_STEPS = 1000
-"""The most pool steps per label that `LOOKAHEAD` lets start in advance."""
+"""The most steps that are launched in advance for the process pools with one label. See `LOOKAHEAD`."""
 
 
 class Need(NamedTuple):
     """What a step needs in order to start, beyond an ordinary worker thread."""
 
     label: str
-    """The labels that the worker must have, for both the operator and the queue, separated by spaces
-    (`dida.scheduler.runs.reservations`)."""
+    """The labels that the worker must have, separated by spaces.
+
+    They come from both the operator and the queue (`dida.scheduler.runs.reservations`).
+    """
     pool: bool
     operator: str = ""
     """An operator that no worker has yet."""
     code: str = ""
     """The version of the code in which `operator` is needed."""
     stranded_in: str = ""
-    """The name of the run's queue if the run is stranded, which means that it fails unless `operator` appears."""
+    """The name of the run's queue, if the run will fail unless a worker with `operator` appears. Otherwise empty."""
     rate: Rate | None = None
-    """The rate limit of the step's operator. It is included so that a run waits for it and a worker together."""
+    """The rate limit of the step's operator.
+
+    It is part of the need so that a run waits until the limit allows a start and a worker is free at the same time.
+    """
     is_sending: bool = False
     """True if the step sends a periodic task, which at most `MAX_SENDINGS` steps may do at once."""
 
@@ -125,9 +133,10 @@ class LabelledSteps:
         return Rate(self.operator_starts, operator, per_second) if per_second else None
 
     def code_for(self, job: Job) -> str:
-        """Return the version of the code for a run's step: its pinned version, or else the current one.
+        """Return the code version for a run's step: the run's pinned version, or else the current one.
 
-        A run that may change versions gets the current one if the workers have its operator only there.
+        Some pinned runs may fall back to the current version. They do so if the workers have their operator in the
+        current version, but not in the pinned one.
         """
         current = self._code()
         if job.code is None or job.code == current:
@@ -139,7 +148,10 @@ class LabelledSteps:
         return job.code
 
     def _may_switch_version(self, job: Job, code: str) -> bool:
-        """Return True if a run may switch away from its pinned version `code` when no worker can run its step there."""
+        """Return True if a run may fall back from its pinned version `code` to the current version.
+
+        The fallback is used only if no worker can execute the run's step in the pinned version.
+        """
         if job.flow or job.call is None or not job.call.vouches_for(job.operator):
             return False
         if job.call.awaits_operator or not code:
@@ -147,7 +159,10 @@ class LabelledSteps:
         return self._environment.catalog.declared.name_of(job.call.full_name or job.operator, code) is None
 
     def operator_for(self, job: Job) -> str:
-        """Return the operator for a run's step. A Django task's name changes with the names of other tasks."""
+        """Return the current name of the operator for a run's step.
+
+        The stored name may be out of date, because a Django task's name depends on the names of the other tasks.
+        """
         if job.call is None or not job.call.full_name or len(job.operators) > 1:
             return job.operator
         return self._environment.catalog.declared.name_of(job.call.full_name, self.code_for(job)) or job.operator
@@ -204,8 +219,9 @@ class LabelledSteps:
         return catalog.has_operator(need.operator, need.code, workers)
 
     def stranded(self, job: Job) -> Need | None:
-        """Return a `Need` for a run's operator if all the workers that the run may use are known to
-        lack it, or None.
+        """Return a `Need` for a run's operator if no suitable worker has that operator, and otherwise None.
+
+        The result is also None until some suitable worker has listed its operators.
         """
         code, operator = self.code_for(job), self.operator_for(job)
         if self._environment.catalog.is_everywhere(operator, code):
@@ -262,17 +278,23 @@ class LabelledSteps:
         return max(self._environment.processes(need.label), quick) - self._counts[need]
 
     def has_place(self, need: Need) -> bool:
-        """Return True if the process or labelled thread that `need` asks for is free, ignoring its rate limit."""
+        """Return True if a worker has a free pool process or labelled thread for `need`. Rate limits are ignored."""
         return not (need.label or need.pool) or self.free(need.place) > 0
 
     def is_served_by(self, job: Job, workers: Places) -> bool:
-        """Return True if one of those workers serves a run's queue, and has the label and the operator of its step."""
+        """Return True if one of `workers` can execute a run's current step.
+
+        The worker must serve the run's queue, and have the step's label and operator.
+        """
         catalog = self._environment.catalog
         serving = catalog.with_label(self.of_queue(job), workers)
         return catalog.has_operator(self.operator_for(job), self.code_for(job), serving)
 
     def admits_borrower(self, need: Need) -> bool:
-        """Return True if a step with that need may start in a waiting task's slot, which lends only a thread."""
+        """Return True if a step with `need` may start in a slot that it borrows from a waiting task.
+
+        The borrowed slot provides only a thread. Anything else that the step needs of a worker must be available too.
+        """
         if need.operator or need.is_sending:
             return self.free(need) > 0
         return (
@@ -283,9 +305,9 @@ class LabelledSteps:
         return need.rate is not None and need.rate.opens_at > self._environment.now()
 
     def _free_to_strand(self, queue: Queue) -> int:
-        """Return how many more runs a queue may launch now although no worker has their operator.
+        """Return how many more runs a queue may launch whose operator no worker has.
 
-        Such runs do not count against the queue's concurrency or rate limit, but against separate limits of the same
+        Such runs do not count against the queue's concurrency and rate limits. They have separate limits of the same
         size.
         """
         free = (queue.concurrency or self._environment.room()) - len(self.stranded_in(queue.id))
@@ -295,16 +317,20 @@ class LabelledSteps:
         return min(free, int(is_due))
 
     def first_need(self, job: Job) -> Need | None:
-        """Return a step's first requirement: its operator if the workers lack it, or else its label, pool and rate."""
+        """Return the `Need` that must be met first before a run's step can start, or None.
+
+        If the workers lack the step's operator, that comes first. Otherwise it is the step's label, process pool and
+        rate limit.
+        """
         return self.awaited_operator(job) or self.stranded(job) or self.need_of(job)
 
     def lacking(self, job: Job) -> Need | None:
-        """Return what a run's step needs first if that is not available now, or else None."""
+        """Return the `Need` that keeps a run's step from starting now, or None."""
         need = self.first_need(job)
         return need if need and self.free(need) <= 0 else None
 
     def missing_worker(self, job: Job) -> str:
-        """Describe the worker that a run needs if there is no such worker, not even a busy one."""
+        """Describe the kind of worker that a run is missing. Return "" if such a worker exists, even a busy one."""
         label = self.label_of(job)
         if label and not self._environment.labelled_threads(label):
             return worker_with(label)
@@ -312,7 +338,10 @@ class LabelledSteps:
         return "" if self._is_found(need) else self.obstacle(need)
 
     def on_launch(self, job: Job) -> None:
-        """Count a run's launched step against the capacity that it needs, or as stranded."""
+        """Count a run's launched step against the worker capacity that it needs.
+
+        If no worker has the step's operator, count it among its queue's stranded runs instead.
+        """
         was_stranded = False
         if job in self._running:
             was_stranded = self.was_stranded(job)
@@ -337,7 +366,7 @@ class LabelledSteps:
         return job in self._running
 
     def was_stranded(self, job: Job) -> bool:
-        """Return True if no worker had a launched step's operator when the step was last counted."""
+        """Return True if `on_launch` last found that no worker had the operator of a run's step."""
         return job in self._running and bool(self._running[job].stranded_in)
 
     def on_end(self, job: Job) -> None:
@@ -353,7 +382,7 @@ class LabelledSteps:
             self._pool_ends.setdefault(need.label, deque(maxlen=MAX_LOOKAHEAD_STEPS)).append(self._environment.now())
 
     def obstacle(self, need: Need) -> str:
-        """Return in words what a step with that need waits for."""
+        """Describe what a step with `need` is waiting for, as text for users."""
         worker = worker_with(need.label)
         if not self._environment.labelled_threads(need.label):
             return worker

@@ -11,13 +11,22 @@ from dida.scheduler.ledger.queueing.epilogues import is_for_any_worker, sends_pe
 from dida.scheduler.ledger.store.rows import Job
 
 Entry = tuple[float, int, int, Job]
-"""A waiting run's entry: its rank, its arrival number, a ticket number that exposes stale entries, and the run."""
+"""A waiting run's entry in a priority queue: (rank, arrival number, ticket, run).
+
+The lowest rank starts first. A run gets a new ticket number whenever it is queued, so stale entries can be recognized.
+"""
 Place = tuple[float, int, int]
-"""The sort key for comparing the first entries of several `Line` objects: rank, key's position, arrival number."""
+"""The sort key that decides which of several priority queues has the next run to start.
+
+It describes a queue's first entry: (rank, round-robin position of its key, arrival number).
+"""
 _Group = tuple[float, str]
 """A rank and a queue key, which identify a group of runs in a fair queue."""
 SENDING, ENDING = -inf, -1e18
-"""The ranks, ahead of every priority, of runs that send a periodic task and of runs that record how a task ended."""
+"""The ranks of two kinds of internal runs, which start before runs of any priority.
+
+`SENDING` is for runs that send a periodic task, and `ENDING` for runs that record how a task ended.
+"""
 
 
 def rank_of(job: Job) -> float:
@@ -95,8 +104,10 @@ class FairLine:
         self._turns = turns.of
         self._groups: dict[_Group, list[Entry]] = {}
         self._order: list[tuple[float, int, _Group]] = []
-        """A heap of the groups, each with its last known round-robin position. Positions only grow, so they are updated
-        lazily."""
+        """A heap of the groups, each with its last known round-robin position.
+
+        Positions only grow, so they are updated lazily.
+        """
 
     def __bool__(self) -> bool:
         return bool(self._order)
