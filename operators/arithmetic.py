@@ -8,10 +8,10 @@ from dida.protocols.wire.records import Meta
 
 @implementer(IOperator)
 class AddOperator:
-    """Adds one to the integer at key `input`, and also reads the next key.
+    """Adds one to the integer at key `input`, and also reads the key `input + 1`.
 
-    Reads `input` and `input + 1`; its output is the value of `input` plus one, or `int_conversion_failed` when that
-    value (or the input) is not an integer. Writes its output at key `input` in both cases.
+    The output is the new value. It is `int_conversion_failed` if the old value or `input` itself is not an integer.
+    Either way, the output is written at key `input`.
     """
 
     def configure_storage(self, storage: IStorage) -> None:
@@ -32,10 +32,10 @@ class AddOperator:
 
 @implementer(IOperator)
 class UpdateAndChainOperator:
-    """Claims the record at key `input` if nobody has changed it since the operator before wrote it.
+    """Sets the record at key `input` to `success`, if it still holds the previous operator's output.
 
-    Two updates that both want to replace the previous output: only the first can succeed, so that the
-    record says `success` and never `failure`. Returns `end`.
+    It then tries the same conditional update with `failure`. Only the first update can succeed, so the record never
+    says `failure`. Returns `end`.
     """
 
     def configure_storage(self, storage: IStorage) -> None:

@@ -25,7 +25,7 @@ from dida.worker.runner.thread_times import thread_times
 from dida.worker.runner.threads import Threads, TimedOut, within
 
 MAX_STUCK_IMPORTS = 50
-"""The most stuck import threads that are replaced. Beyond that, no further file is loaded."""
+"""How many hanging import threads are replaced by new threads. If more hang, no further file is loaded."""
 
 
 class Loader:

@@ -14,7 +14,7 @@ from dida.worker.runner.redraws import RedrawnLine, whole_characters
 MAX_LINE = 4000
 """The most bytes of a line. A longer one is wrapped."""
 MAX_BURST_LINES, MAX_LINES_PER_SECOND = 5000, 1000
-"""How many lines a step may print at once, and in each second in the long run. Further ones are only counted."""
+"""The burst size and the sustained rate for a step's output lines. Excess lines are dropped and counted."""
 
 _EMIT = logging.StreamHandler.emit.__code__
 _MARKER = re.compile(rb"\0\x1e([^\0\x1e]{0,40})\x1e")
@@ -23,9 +23,9 @@ _PART_OF_MARKER = re.compile(rb"\0(\x1e[^\0\x1e]{0,40})?\Z")
 
 
 def level_of_write(default: str) -> str:
-    """Return the level of the log record that a stream's `write` is writing, or `default` for other output.
+    """Return the log level of the text that is being written, or `default` if it is not a log record.
 
-    Call this directly from `write`: it checks whether that was called by a `logging.StreamHandler`.
+    Call this directly from a stream's `write` method. It checks whether a `logging.StreamHandler` has called `write`.
     """
     frame = sys._getframe(1).f_back
     return str(frame.f_locals["record"].levelname) if frame and frame.f_code is _EMIT else default
@@ -91,7 +91,10 @@ class LineCutter:
         self._rest = self._wrap(rest, level)
 
     def _redraw(self, data: bytes, level: str) -> bytes:
-        """Add output to a redrawn line, such as a progress bar. Return its text if it is just an ordinary long line."""
+        """Add output to a line that is redrawn, such as a progress bar.
+
+        If the line turns out to be ordinary long text, return that text. Otherwise return b"".
+        """
         if level not in self._redrawn:
             self._redrawn[level] = RedrawnLine(MAX_LINE)
         redrawn = self._redrawn[level]

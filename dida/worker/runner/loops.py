@@ -35,12 +35,12 @@ from dida.worker.runner.policy import Operator
 from dida.worker.runner.storage import StorageCalls
 
 BLOCKED_AFTER_SECONDS = 1.0
-"""The seconds within which a loop must process the cancellation of a step. Otherwise it counts as blocked."""
+"""A loop counts as blocked if it takes longer than this many seconds to process a step's cancellation."""
 SETTLE_ITERATIONS = 8
 """How many loop iterations a step's tasks get to react to one storage result."""
 
 _in_step: ContextVar[bool] = ContextVar("in_step", default=False)
-"""True in the context of a step. It is False in that of a resource, whose tasks are never cancelled."""
+"""True while a step's code runs. It is False for a `dida.resource`, whose asyncio tasks are never cancelled."""
 
 
 def _call_soon(loop: asyncio.AbstractEventLoop, call: Callable[..., object], *arguments: object) -> None:
@@ -96,7 +96,10 @@ class AsyncioCalls(StorageCalls, AsyncStorage):
 
 
 async def run_in_this_task(attempt: Attempt, operator: Operator) -> m.Done:
-    """Execute an attempt as the current task, which must run in the attempt's `variables`."""
+    """Execute an attempt in the current asyncio task.
+
+    The task must already be running in the attempt's `contextvars` context, `attempt.variables`.
+    """
     task = asyncio.current_task()
     assert task is not None
     storage = attempt.new_storage(AsyncioCalls)

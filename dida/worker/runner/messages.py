@@ -30,16 +30,19 @@ FORK_SOCKET = 6
 FORKED_PIPES = (1, TO_WORKER, FROM_WORKER, CRASH_DUMP)
 """The descriptor numbers of a forked runner's pipes, in the order in which the worker sends the pipes."""
 MAX_LINE = 64 * 2**20
-"""The largest message from a process that the worker trusts, in bytes."""
+"""The size limit for a message between a worker and a trusted child process, in bytes."""
 BEAT_INTERVAL = 0.25
 """The seconds between two `Beat` messages."""
 
 Transport = Literal["objects", "lines", "bounded lines"]
-"""How messages travel: as objects or as JSON lines. Isolated processes and engines get bounded lines and calls."""
+"""How messages travel: as Python objects or as JSON lines.
+
+`bounded lines` is for isolated processes and engines. It limits the line length and the storage calls in flight.
+"""
 Interruption = Literal["timeout", "cancelled", "lost"]
 """Why a worker has stopped waiting for an attempt."""
 ChildRole = Literal["pool", "shared", "relay"]
-"""What a parent process forks: a process of the pool, a runner with threads, or the relay of the SQL outboxes."""
+"""The kind of child process to fork: a pool process, a multithreaded runner, or the SQL outbox relay."""
 
 
 class Confinement(Struct, frozen=True):
@@ -73,7 +76,10 @@ class Launch(Struct, frozen=True):
     close_timeout: float = CLOSE_TIMEOUT
     """The seconds that the process gives its exit handlers. The worker may no longer be there to kill it."""
     is_spare: bool = False
-    """True for an extra runner beside the shared one. It takes only steps or flows that may have broken a runner."""
+    """True for an extra runner that exists beside the shared runner.
+
+    It gets only steps or flows that are suspected of having broken a runner.
+    """
     executor_threads: int = 0
     """The worker's --executor-threads, or 0 for asyncio's own size."""
     max_memory: int = 0
@@ -119,9 +125,12 @@ class Start(Message):
     abort: tuple[Interruption, str] | None = None
     """Why an earlier attempt was interrupted. If set, the abort hooks are called instead of the operator."""
     ending: tuple[str, str] | None = None
-    """An earlier failure or cancellation that the step's code could not observe (`StepLink.ending`)."""
+    """The kind and description of an earlier failure or cancellation, which the step's code never saw.
+
+    See `StepLink.ending`.
+    """
     identity: AttemptId | None = None
-    """The attempt's id in the scheduler's ledger, if the step may record its outcome (`StepLink.identity`)."""
+    """The attempt's id at the scheduler (`StepLink.identity`). None unless the step may record its outcome."""
     is_sensitive: bool = False
     reports_import: bool = False
     """True if the attempt's process should send `Importing`, so that the worker can pause the timeout."""
@@ -143,7 +152,7 @@ class Result(Message):
 
 
 class Settle(Message):
-    """Asks an asynchronous step to send `Settled` once it has finished reacting to the storage results so far."""
+    """Asks an async step to reply `Settled` once it has processed all storage results that it has received."""
 
 
 class StopSoon(Message):
@@ -159,11 +168,11 @@ class Terminate(Message):
 
 
 class End(Message):
-    """Says that the attempt's outcome no longer counts."""
+    """Tells an attempt that the worker has stopped waiting for it, and will ignore its outcome."""
 
     why: Interruption
     aborted: bool = False
-    """True if the worker is having the abort hooks called for this attempt."""
+    """True if the worker has arranged for the application's `on_abort` hooks to run for this attempt."""
 
 
 # --- from an attempt to the worker ----------------------------------------------------------------
@@ -187,7 +196,10 @@ class Begun(Message):
     """Says that the task's own code starts now. Only framework adapters send it (`dida.functions.decisions`)."""
 
     timeout: float | None
-    """The seconds after which the step's pool process, if it has one, is killed. A later timeout replaces it."""
+    """The seconds until the step's process is killed. This applies only to a step in a pool process.
+
+    A later timeout replaces this value.
+    """
     is_repeatable: bool
 
 
@@ -266,7 +278,7 @@ class Failed(Struct, array_like=True, gc=False):
     error: tuple[str, str] | None = None
     trace: str = ""
     timed_out: bool = False
-    """True if the step has ended after its timeout. The worker then gives its own reason."""
+    """True if the step failed after it had timed out. The worker then reports the timeout instead of `why`."""
     retry_after: Delay | None = None
     continuation: Continuation | None = None
     kind: str = ""
@@ -309,9 +321,10 @@ class TakeTurn(Message):
 
 
 class StartCall(Message):
-    """Begins an attempt, and asks the runner to then give its result to the calling flow by running `turn`.
+    """Asks a runner to execute an attempt, and then to continue the calling flow with the result.
 
-    `Answered` follows the attempt's `Done`, with None if the turn was not taken.
+    The runner first sends the attempt's `Done`, and then runs `turn`. It reports that turn in `Answered`, which has
+    None if the turn did not run.
     """
 
     start: Start
@@ -328,11 +341,17 @@ class Command(Message):
 
 
 class Loaded(Message):
-    """Says that a runner has loaded its code. The manifest is empty for a plain folder, which is imported on demand."""
+    """Says that a runner has loaded its code.
+
+    The manifest is empty for a folder of operators, because its files are imported on demand.
+    """
 
     manifest: Manifest
     policies: dict[str, ExecutionPolicy] = {}
-    """A parent process sends the policy of each operator, so that no runner has to be asked."""
+    """Each operator's execution policy, by name.
+
+    A process that forks runners sends these, so that the worker need not ask each runner.
+    """
     has_green_threads: bool = False
     """True if the import has let gevent replace the threads of a shared runner."""
 
@@ -350,7 +369,7 @@ class Answered(Message):
 
 
 class Refused(Message):
-    """The error reply, sent instead of `Loaded` or of an answer. Its fields are as in `Failed`."""
+    """Says that a runner could not load its code or answer a request. The fields mean the same as in `Failed`."""
 
     why: str
     lack: str = ""
@@ -396,7 +415,10 @@ class HasMathThreads(Message):
 
 
 class HandBack(Message):
-    """Tells a retired runner to decline the attempts that its blocked asyncio loop has not begun."""
+    """Tells a runner whose asyncio loop is blocked to reply `Declined` for the attempts that it has not begun.
+
+    The worker sends this only to a runner that it has retired.
+    """
 
 
 class Beat(Message):
@@ -405,7 +427,7 @@ class Beat(Message):
     stuck: bool
     """True if the runner should be replaced.
 
-    An import or a flow hangs, a step has blocked the asyncio loop, or SIGTERM has hit a step.
+    The possible causes are a hanging import, a hanging flow, a blocked asyncio loop, and a SIGTERM during a step.
     """
     holdups: list[str] = []
     """Descriptions of tasks that have long held something that others need (`dida.worker.runner.holdups`)."""

@@ -28,7 +28,7 @@ _INHERITANCE = "_dida_inheritance"
 def watch_threads() -> None:
     """Patch `Thread` and `ThreadPoolExecutor.submit`, so that their work inherits the calling attempt's context.
 
-    From then on, a wait for a run in any other thread is reported for all running steps.
+    Some threads still belong to no step. When such a thread waits for a run, all running steps now count as waiting.
     """
     thread: Any = Thread
     executor: Any = ThreadPoolExecutor
@@ -40,9 +40,10 @@ def watch_threads() -> None:
 
 @contextmanager
 def _awaiting_for_any_step() -> Iterator[DescribeWait | None]:
-    """Count a block as a wait for other runs by every step in this process.
+    """Report all of this process's steps as waiting for other runs during the `with` block.
 
-    It is for a thread that belongs to no step, and so may be working for any of them, such as through a queue.
+    This is for a thread that belongs to no step. Such a thread may be working for any step, for example through a
+    queue.
     """
     with ExitStack() as stack:
         describers = [stack.enter_context(link.awaiting_run(True)) for link in running_steps()]

@@ -59,7 +59,7 @@ MAIN_MODULES = {"pool": "dida.worker.runner.single", "shared": "dida.worker.runn
 STOPPING_TIMEOUT = 1.0
 """The most seconds that an exiting pool process waits for the parent to announce the shutdown."""
 COMMAND_WAIT_SECONDS = 0.25
-"""How long a fork waits for a running remote command to finish, in seconds from the command's start."""
+"""A fork waits for a running remote command to finish, until the command has run for this many seconds."""
 UNKNOWN_STATUS = 255 << 8
 """The wait status to report for a child that the application's own code has reaped."""
 
@@ -246,7 +246,10 @@ def _reset_streams() -> None:
 
 
 def _flush_sentry() -> None:
-    """Flush Sentry's events, if it is in use. A child lacks the exit handler or Celery patch that Sentry relies on."""
+    """Flush Sentry's events, if Sentry is in use.
+
+    Sentry normally does this in an exit handler or a Celery patch. A forked child has neither.
+    """
     if sentry := sys.modules.get("sentry_sdk"):
         sentry.flush()
 

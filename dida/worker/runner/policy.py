@@ -33,7 +33,7 @@ DEFAULT_TIMEOUT = 30.0
 FUNCTION_BACKOFF = 0.1
 """A function's default pause before its first retry, in seconds."""
 TASK_BACKOFF = 1.0
-"""The default pause before a task's first retry with the defaults of release 0.8, in seconds."""
+"""A task's default pause before its first retry, in seconds. It applies with the defaults of release 0.8."""
 FUNCTION_MAX_BACKOFF = 60.0
 """A function's default for the longest pause between retries, in seconds."""
 _CLASS_OPTIONS = ("timeout", "retries", "backoff", "isolation", "loop", "engine", "pass_env", "needs")
@@ -56,7 +56,10 @@ class ExecutionPolicy:
     loop: str = ""
     """`asyncio` if the operator runs on an asyncio loop, and empty otherwise."""
     isolation: str = "thread"
-    """Where an attempt runs: `thread` in a shared process, `pool` alone in a pool process, `process` in a new one."""
+    """Where an attempt runs: `thread`, `pool` or `process`.
+
+    `thread` shares a process with other attempts. `pool` has a pool process to itself. `process` starts a new one.
+    """
     engine: str = ""
     """The engine that executes the operator in place of the worker, if there is one."""
     pass_env: tuple[str, ...] = ()
@@ -74,7 +77,7 @@ class ExecutionPolicy:
     label: str = ""
     """The label that a worker must have to execute the operator, if any."""
     may_run_ahead: bool = False
-    """True for an atomic step that can run in the process of its flow."""
+    """True for an atomic step that can run speculatively, in the process of the flow that calls it."""
     has_abort_hooks: bool = False
     """True if the application has `on_abort` hooks, for attempts that hang or lose their process."""
     may_never_end: bool = False
@@ -82,9 +85,10 @@ class ExecutionPolicy:
 
     @property
     def declared(self) -> bool:
-        """True if the operator has its own timeout or retries, or --operator-timeout is above the default.
+        """True if a run's default deadline must be extended to allow for this policy's limits.
 
-        A run's default deadline must then allow for those limits.
+        That applies if the operator has its own timeout or retries. It also applies if --operator-timeout is above the
+        default.
         """
         return self.has_own_timeout or self.retries > 0 or self.timeout > DEFAULT_TIMEOUT
 
@@ -113,7 +117,10 @@ class Hooks:
     """The middleware around each attempt, outermost first."""
     on_abort: tuple[Callable[[Context, Exception], Any], ...] = ()
     around_abort: Callable[[], AbstractContextManager[None]] = nullcontext
-    """Returns a context that gives abort hooks what middleware gives a step, such as working connections."""
+    """Returns a context manager to wrap around each `on_abort` hook.
+
+    It sets up what middleware would set up for a step, such as working connections.
+    """
     run_in_test: Callable[[Coroutine[Any, Any, Any]], Any] | None = None
     """The framework's own way to run a coroutine in a test, which takes the place of `asyncio.run`."""
 

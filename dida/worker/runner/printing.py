@@ -186,8 +186,8 @@ class DescriptorPrinted(Printed):
 class Streams:
     """Replaces `sys.stdout` and `sys.stderr` to capture each step's output, and enables the application's INFO logs.
 
-    Output outside of any step goes to `fallback`, or without one to the original streams. With `echo`, captured output
-    also goes to the original streams.
+    Output from outside any step goes to `fallback`. If that is None, it goes to the original streams. With `echo`,
+    captured output is also copied to the original streams.
     """
 
     def __init__(self, fallback: Printed | None = None, echo: bool = False) -> None:

@@ -33,8 +33,8 @@ class Switch:
     def chosen(self) -> Any:
         """Return the stream that the caller should write to.
 
-        A background thread with no step or stream of its own follows a step's redirection, since it may work for that
-        step.
+        A background thread may be working for a step. So it uses a step's redirected stream, unless it has a step or a
+        stream of its own.
         """
         if not self._chosen:
             return self._shared
@@ -114,7 +114,10 @@ class _SwitchedSys(ModuleType, metaclass=_LikeModuleType):
 
 
 def install_streams(stdout: Any, stderr: Any) -> tuple[Any, Any]:
-    """Put two streams or switches into `sys` for the whole process, and return the two that were there."""
+    """Replace `sys.stdout` and `sys.stderr` for the whole process, and return their previous values.
+
+    The new values may be ordinary streams or `Switch` proxies.
+    """
     names = vars(sys)
     before = names["stdout"], names["stderr"]
     names.update(stdout=stdout, stderr=stderr)

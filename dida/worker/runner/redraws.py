@@ -12,9 +12,10 @@ CURSOR_UP = b"\x1b[A"
 
 
 class RedrawnLine:
-    """The unfinished line of one stream, from its first carriage return on.
+    """Buffers a line of output that is redrawn with carriage returns, such as a progress bar.
 
-    A line that ends soon and is short stays whole. Any other is reduced to its latest state.
+    Buffering starts at the first carriage return. A short line that finishes soon is shown in full. Otherwise only the
+    most recently drawn text is shown.
     """
 
     def __init__(self, max_bytes: int) -> None:
@@ -40,9 +41,10 @@ class RedrawnLine:
         return len(self._text) - self._text.rfind(b"\r") > self._max_bytes
 
     def takes_move(self, data: bytes) -> bool:
-        """Consume a write that only moves the cursor between stacked progress bars. Return False for any other write.
+        """Consume `data` and return True if it only moves the cursor between stacked progress bars.
 
-        Such bars count as one line. A line break is a move only if it undoes an earlier move up, and ends no text.
+        Stacked bars are treated as one line. Newlines count as a cursor move only if they undo an earlier move up, and
+        do not follow ordinary text.
         """
         if data and not data.replace(CURSOR_UP, b""):
             self._rows_up = data.count(CURSOR_UP)

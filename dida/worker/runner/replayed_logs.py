@@ -15,7 +15,10 @@ from typing import Any
 
 @cache
 def drop_records_while(is_replaying: Callable[[], bool]) -> None:
-    """Patch `logging` for good to drop records while `is_replaying()` is true. Each function is installed only once."""
+    """Patch `logging` so that it drops records whenever `is_replaying()` is true.
+
+    The patch is permanent. Calling this again with the same function does nothing.
+    """
     loggers: Any = logging.Logger
     by_filters = loggers.filter
 

@@ -23,9 +23,9 @@ DURABLE_SEND_RETRY_SECONDS = 600.0
 
 
 class Sends:
-    """Reports one attempt's waits for runs to be accepted or to finish.
+    """Tells the worker when an attempt is waiting for other runs to be accepted or to finish.
 
-    It holds no reference to the attempt, which would make a cycle through the attempt's context.
+    This object does not refer to the attempt, in order to avoid a reference cycle through the attempt's context.
     """
 
     def __init__(self, id: int, channel: m.Channel, pid: int, is_durable: bool) -> None:
@@ -41,7 +41,10 @@ class Sends:
 
     @contextmanager
     def waiting(self) -> Iterator[float]:
-        """Report the block as a wait for the leader. Yield the minimum seconds for which to retry the send."""
+        """Tell the worker that the step is waiting for the leader during the `with` block.
+
+        Yield the minimum number of seconds for which the caller should retry sending its run.
+        """
         number, began = next(self._numbers), monotonic()
         self._tell(m.Sending(self._id, number, is_over=False))
         try:
@@ -52,9 +55,10 @@ class Sends:
 
     @contextmanager
     def awaiting_run(self, is_assumed: bool = False) -> Iterator[DescribeWait]:
-        """Report the block as a wait for other runs. Yield a function with which the caller names those runs.
+        """Tell the worker that the step is waiting for other runs during the `with` block.
 
-        A wait `is_assumed` if it may or may not hold this attempt up, as in a thread that the attempt has started.
+        Yield a function with which the caller names those runs. `is_assumed` means that the wait might not block the
+        step itself. An example is a wait in a thread that the step has started.
         """
         is_assumed = is_assumed or not current_run.get_own()
         report = partial(m.AwaitingRun, self._id, number=next(self._numbers), is_assumed=is_assumed)

@@ -122,7 +122,7 @@ class SharedRunner:
                 self._loop.probe()
 
     def beat(self) -> None:
-        """Tell the worker that this process is responsive, and whether it should be replaced all the same."""
+        """Send the worker a heartbeat, which also says whether this process is stuck and should be replaced."""
         self._decline_if_blocked()
         self._turns.interrupt_late()
         self._turns.trim()
@@ -200,7 +200,10 @@ class SharedRunner:
                     self._finish(m.Declined(attempt.start.id))
 
     def _finish(self, last: m.Message, has_thread: bool = False) -> None:
-        """Send an attempt's last message. With `has_thread`, the caller's thread is free to run a flow's code."""
+        """Send an attempt's last message, and then continue the calling flow if the worker has asked for that.
+
+        With `has_thread`, the flow may run in the current thread. Otherwise it gets another thread.
+        """
         if self._attempts.pop(last.id, None) is None:
             return
         self._channel.send(last)

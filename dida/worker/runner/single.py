@@ -170,7 +170,10 @@ class SingleRunner:
         return outcome[0]
 
     def close_resources(self, outdated_only: bool = False) -> None:
-        """Close the resources. The loop runs meanwhile, because the asynchronous ones are closed on it."""
+        """Close this process's open `dida.resource` objects, or only the outdated ones.
+
+        The asyncio loop runs meanwhile, because asynchronous resources need it in order to close.
+        """
         resources = [each for each in open_resources() if each.outdated or not outdated_only]
         if self._loop is None:
             close_resources(resources)
@@ -266,7 +269,10 @@ def _serve(runner: SingleRunner, code: Code) -> None:
 
 
 def _exit_when_terminated(runner: SingleRunner) -> None:
-    """Install a SIGTERM handler that raises SystemExit in a step after `Terminate`. It calls the old handler first."""
+    """Install a SIGTERM handler that raises SystemExit in the running step.
+
+    The handler always calls the previous handler first. It raises only if the worker has sent `Terminate`.
+    """
     previous = signal.getsignal(signal.SIGTERM)
     if not callable(previous):
         return  # the application has chosen the signal's default action, or ignores it

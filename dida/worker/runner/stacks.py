@@ -22,7 +22,10 @@ _ENTRY_MODULES = ("dida.worker.runner.attempt", "dida.worker.runner.single")
 
 
 def stack_text(thread: int | None, task: Any, coroutine: Any) -> str:
-    """Format the frames of an asyncio task, or else of a coroutine, or else of the thread. Any thread may call this."""
+    """Return the stack trace of a running attempt as text. Any thread may call this.
+
+    The frames come from the asyncio `task` if there is one. Otherwise they come from `coroutine`, or finally `thread`.
+    """
     if task is not None:
         frames = frames_of_task(task, thread)
     elif coroutine is not None:
@@ -49,10 +52,10 @@ def frames_of_task(task: Any, thread: int | None) -> list[FrameType]:
 
 
 def current_frames() -> dict[int, FrameType]:
-    """Return each thread's innermost frame.
+    """Return each thread's innermost frame, as `sys._current_frames` does.
 
-    Python 3.11 holds the lock of its thread list meanwhile, and a garbage collection that begins there can deadlock
-    on it (https://github.com/python/cpython/issues/106883).
+    On Python 3.11, garbage collection is disabled during the call. A collection could deadlock on the lock of the
+    interpreter's thread list (https://github.com/python/cpython/issues/106883).
     """
     if sys.version_info >= (3, 12):
         return sys._current_frames()

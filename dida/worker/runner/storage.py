@@ -26,7 +26,10 @@ from dida.worker.runner import messages as m
 REPLY_MARGIN_SECONDS = 2.0
 """How many seconds past a storage call's deadline a thread waits before it checks if a reply can still come."""
 MAX_LATE_CALLS = 100
-"""The most storage calls that fail with an error after an async step has ended. Later ones never return."""
+"""How many storage calls an async step may still make after it has ended.
+
+Each of these fails with an error. Any further call never returns.
+"""
 ENDED = "the step has ended: its storage is closed"
 
 
@@ -65,7 +68,10 @@ class StorageCalls:
         self.is_closed = True
 
     def close(self) -> None:
-        """Refuse further calls, and fail the pending ones, which threads or tasks that outlive the step may await."""
+        """Refuse further calls, and fail the pending ones.
+
+        A thread or asyncio task that outlives the step may still be waiting for a pending call.
+        """
         self.is_closed = True
         for number in list(self._waiting):
             self.on_result(m.Result(self._id, number, error=Unavailable(ENDED)))

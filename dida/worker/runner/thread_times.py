@@ -40,7 +40,10 @@ class Starvation(NamedTuple):
 
 
 class StarvationMeter(local):
-    """Starts `Starvation` measurements. A thread's recent reading is reused, since it costs more than a short call."""
+    """Starts measurements of how long the calling thread waits for a CPU.
+
+    A thread's recent reading is reused as the baseline, because a new reading costs more than a short call.
+    """
 
     _latest: Starvation | None = None
 

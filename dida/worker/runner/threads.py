@@ -47,7 +47,10 @@ class Task:
     ends: float
     """The time by which the call must have finished, including its wait for a thread."""
     budget: Budget | None = None
-    """The time budget of the step's run. If it is flexible, a queued call times out only if no thread can free up."""
+    """The time budget of the step's run.
+
+    If the run has the default deadline (`flexible`), a queued call times out only when no thread can become free.
+    """
     remote: bool = False
     """True if the call returns a Deferred for work in a thread of another process."""
     extension: Callable[[], float] | None = None
@@ -62,7 +65,10 @@ class Task:
 
     @property
     def rank(self) -> int:
-        """The call's rank in the queue: urgent calls, then those that borrow a waiting step's slot, then the rest."""
+        """The call's priority in the queue. Lower ranks start first.
+
+        Steps that send periodic tasks come first. Next are steps that may borrow the slot of a waiting step.
+        """
         if self.budget is None:
             return _ORDINARY
         if self.budget.is_urgent:
@@ -73,15 +79,20 @@ class Task:
 class Threads:
     """A thread pool that runs `size` calls at a time and queues the others. Use it only on the reactor's thread.
 
-    A thread that has finished a call takes the next one itself, and the reactor is woken once for all calls that have
-    finished meanwhile. Short calls thus share thread switches, which cost more than they do. A thread that takes a call
-    while more are ready first wakes another thread, so that none waits for a long one.
+    A thread switch costs more than a short call, so the pool avoids switches. A thread that finishes a call takes the
+    next call itself. The reactor is woken only once for a whole batch of results.
+
+    If more calls are ready when a thread takes one, it wakes another thread. So no ready call waits behind a slow one.
     """
 
     def __init__(
         self, reactor: Any, size: int, start_thread: Callable[[Thread], None] = Thread.start, spare: int | None = None
     ) -> None:
-        """Create an empty pool. At most `spare` stuck threads are replaced, by default `size`."""
+        """Create an empty pool.
+
+        A thread that is stuck in an abandoned call is replaced. `spare` limits these replacements, and defaults to
+        `size`.
+        """
         self.size = size
         self.spare = size if spare is None else spare
         self.start_thread = start_thread
@@ -147,7 +158,10 @@ class Threads:
         return task.result
 
     def admit_borrowers(self) -> None:
-        """Reorder and dispatch the queued calls, after a step has been lent a slot or has begun to wait for a run."""
+        """Sort the queued calls by priority again, and start those that now have room.
+
+        Call this when a step has been lent a slot, or has begun to wait for another run.
+        """
         self._waiting = deque(sorted(self._waiting, key=_rank_of))
         self._dispatch()
 
@@ -233,9 +247,10 @@ class Threads:
                 self._wake.put(True)
 
     def _extra_room(self, task: Task) -> int:
-        """Return how many threads beyond the limit an urgent or borrowing call may use.
+        """Return how many threads beyond the pool's limit this call may use. An ordinary call gets none.
 
-        Steps that wait for other runs leave theirs idle.
+        A call with priority gets one for each step that is idle because it waits for other runs. A step that sends a
+        periodic task gets SENDING_THREADS more.
         """
         if task.rank == _ORDINARY:
             return 0

@@ -46,9 +46,15 @@ T = TypeVar("T")
 
 THREADS = 8
 MAX_TIMEOUT_DRIFT_SECONDS = 1.0
-"""If a turn's timeout fires more than this many seconds late or early, the worker's load is blamed, not the flow."""
+"""How many seconds late or early a turn's timeout may fire, and still count as the flow's fault.
+
+A larger error is blamed on the worker's load.
+"""
 MAX_CONVERSION_SECONDS = 25.0
-"""The most seconds of encoding and decoding that are exempt from a turn's time limit. Its deadline still applies."""
+"""The most seconds that a turn may spend encoding and decoding values without using up its time limit.
+
+That time still counts towards the deadline of the turn's request.
+"""
 MIN_STARVATION_SECONDS = 0.25
 """A turn that waits over this many seconds for a CPU gets that time back, so that load cannot fail a flow."""
 MAX_EVICTIONS_PER_TRIM = 200
@@ -98,9 +104,7 @@ class Turns:
         self._attached: dict[Replay, tuple[int, float]] = {}
         """The thread id and the start time of each turn that is running in a step's thread."""
         self._late: dict[Replay, float] = {}
-        """The overdue turns in steps' threads that were interrupted but still run, with the time of the
-        interruption.
-        """
+        """The time of interruption for each overdue turn that is still running in a step's thread."""
         self._lock = Lock()
         """Guards `_running`, `_attached`, `_late` and `_sessions`."""
         self._printed: WeakKeyDictionary[Replay, FlowPrinted] = WeakKeyDictionary()
@@ -118,9 +122,10 @@ class Turns:
         self._transfers.stop()
 
     async def take(self, turn: Turn, code: Code) -> dict[str, Any] | None:
-        """Run a turn, and return the fields of its reply, or None if the flow's session is not in this process.
+        """Run a flow until it next waits (one turn), and return the fields of the reply.
 
-        Raises Unavailable, or StepFailed if the flow must wait for its code or for another worker.
+        Return None if the turn continues a flow that is not cached in this process. Raises StepFailed if the flow must
+        wait for its code or for another worker. May also raise Unavailable.
         """
         with self._lock:
             replay = self._sessions.take(turn)
@@ -179,7 +184,7 @@ class Turns:
         return None if turned is None else {**self._members(replay, turned), "time": turn.events[0].time}
 
     def interrupt_late(self) -> None:
-        """Interrupt the turns that have run out of time in steps' threads. Call this periodically."""
+        """Interrupt each overdue turn that is running in a step's thread. Call this periodically."""
         with self._lock:
             for replay, (thread, began) in list(self._attached.items()):
                 if self._now() > began + self._limit:

@@ -1,4 +1,7 @@
-"""Calls the `@dida.on_abort` hooks for attempts that were given up or lost without their middleware seeing an error."""
+"""Calls the `@dida.on_abort` hooks for attempts that were abandoned or lost.
+
+The hooks are for attempts whose middleware never saw an error.
+"""
 
 from __future__ import annotations
 
@@ -20,10 +23,9 @@ _log = Logger()
 
 
 class Aborts:
-    """Schedules the abort hooks for a worker's interrupted attempts.
+    """Schedules the `on_abort` hooks for a worker's interrupted attempts.
 
-    `call_hooks` has a healthy runner call the hooks for an attempt. `on_idle` is called after each attempt is dealt
-    with.
+    `call_hooks` runs an attempt's hooks in a healthy runner. `on_idle` is called after each attempt is dealt with.
     """
 
     def __init__(

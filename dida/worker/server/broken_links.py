@@ -16,9 +16,9 @@ from dida.protocols.wire.whole import Schedulers
 
 
 class WorkerLinks:
-    """Feeds the failures of a worker's connections to a `LinkWatch`.
+    """Reports a worker's connection failures to a `LinkWatch`, which tracks broken links.
 
-    A broken link to a scheduler is never counted as a delay here, since the scheduler may have other workers.
+    A broken link to a scheduler never counts as delaying work, because the scheduler may have other workers.
     """
 
     def __init__(

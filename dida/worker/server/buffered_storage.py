@@ -17,8 +17,9 @@ from dida.worker.server.run_storage import RunStorage
 
 
 class BufferedStorage(RunStorage):
-    """A step's storage that commits to `buffer`. Reads see the buffered writes, and no update reaches a
-    storage node.
+    """A step's storage that commits to `buffer`.
+
+    Reads see the buffered writes. No update reaches a storage node.
     """
 
     buffer: WriteBuffer

@@ -47,7 +47,10 @@ def _hash(places: list[str]) -> str:
 
 
 def _named_packages(app: App, roots: list[str]) -> Iterator[str]:
-    """Yield the paths of the top-level packages that `[app]` names. They may be installed outside its roots."""
+    """Yield the paths of the top-level packages that the `[app]` settings refer to.
+
+    A package may be installed outside the application's source directories, `roots`.
+    """
     labelled = [module for modules in app.labels.values() for module in modules]
     named = filter(None, (*app.modules, *labelled, *app.adapters().values(), app.setup))
     for name in sorted({each.partition(":")[0].partition(".")[0] for each in named}):

@@ -46,8 +46,9 @@ from dida.worker.runner.threads import Threads, TimedOut, within
 MAX_IDLE_VERSIONS = 5
 """The most versions that are kept beside the current one while no step uses them."""
 MAX_LIVE_VERSIONS = 8
-"""The most versions besides the current one that have runners. Steps of a further one wait up to
-VERSION_ADMISSION_TIMEOUT.
+"""The most code versions that may have runners at once, not counting the current version.
+
+A step that needs yet another version waits for up to VERSION_ADMISSION_TIMEOUT.
 """
 MAX_INSTALLING = 4
 """The most versions whose requirements are installed at a time."""
@@ -77,7 +78,7 @@ class Version:
     check: Deferred[None] | None = None
     """Fires when the running inspection of the code finishes, or is None. An inspection may outlast its request."""
     checked: Manifest | Failure | None = None
-    """The outcome of the inspection, for the requests that are waiting or that will be repeated."""
+    """The cached result of inspecting the code. It answers requests that are waiting, or that are sent again."""
     is_slow: bool = False
     """True if the inspection has outlasted a request."""
     expiry: IDelayedCall | None = None
@@ -157,8 +158,9 @@ class Bundles:
     async def install(self, code: str, version: Version, url: str, budget: Budget | None = None) -> Runners:
         """Download a version, install its requirements, and return its runners. Raises CodeLacking.
 
-        It comes from the leader or the scheduler at `url`. Only a step waits for the installation, and its `budget`
-        counts that time as queueing.
+        The code comes from the leader, or from the scheduler at `url`. A step passes its `budget` and waits for the
+        installation, which counts as time in the queue. Other callers get CodeLacking while the installation is under
+        way.
         """
         if budget is not None:
             budget.set_queued(True, self._reactor.seconds())
@@ -300,9 +302,11 @@ class Bundles:
     async def _inspection(
         self, version: Version, source: CodeSource, deadline: float, left: float, is_late: bool = False
     ) -> Manifest:
-        """Inspect a version in a process of its own, within the seconds that are `left` of a request's `deadline`.
+        """Inspect a version in a separate process, and return its manifest.
 
-        Without `import-timeout`, an import that is making progress goes on after that, for the next request.
+        `deadline` is the request's total time in seconds, and `left` is how long this call may wait. An import that is
+        still making progress then continues, so that the next request can use its result. That does not apply if the
+        application sets `import-timeout`.
         """
         engines = list(self._settings.engines)
         seconds = min(import_timeout_on_worker(source.app, self._settings.timeout + 5), 0.8 * deadline)
@@ -336,10 +340,10 @@ class Bundles:
         return outcome
 
     def on_deployed(self, code: str, since: float, edit: tuple[float, str]) -> tuple[float, str] | None:
-        """Record that deployment `code` is current as of `since`, and warn if it overrides a later local edit.
+        """Record that the deployment `code` has been current since the time `since`.
 
-        `edit` is the time and the path of the worker's own file that was saved last. Return the time and the warning of
-        the last overridden edit, if any.
+        `edit` is the time and path of the latest change to the worker's own files. If that change is newer than the
+        deployment, warn that it has no effect. Return the edit time and the text of the latest such warning, or None.
         """
         if since:  # a standby does not know
             self._current = code
@@ -358,7 +362,7 @@ class Bundles:
         return (version.runners.manifest or version.runners.pool.manifest) if version and version.runners else None
 
     def tidy(self) -> None:
-        """Remove old idle versions, and forget those whose files a cleaner of temporary files has deleted."""
+        """Remove old idle versions. Also forget idle versions whose files were deleted, as by a temp file cleaner."""
         for each in self._versions.values():
             if not each.ready and each.busy:  # this also lets go of an environment that was deleted
                 each.used = self._reactor.seconds()
@@ -396,7 +400,10 @@ def _write_bundle(code: str, bundle: bytes, own: str, install_timeout: float) ->
 
 
 def _with_late_tasks(inspected: Manifest, running: Manifest) -> Manifest:
-    """Add the tasks that an application registers only when a worker starts it."""
+    """Return the `inspected` manifest, plus the tasks that appear only in the `running` one.
+
+    An application may register some tasks only when a worker starts it.
+    """
     late = running.operators.keys() - inspected.operators.keys()
     return replace(
         inspected,

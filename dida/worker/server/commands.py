@@ -42,7 +42,8 @@ class _Command:
 class Commands:
     """Starts a worker's remote commands, and caches their replies.
 
-    `run` returns a command's reply within a deadline, or raises StepFailed or DidaError.
+    The `run` callback executes one command. It must return the reply within a deadline, or raise StepFailed or
+    DidaError.
     """
 
     def __init__(self, reactor: Any, run: Callable[[StartCommand], Awaitable[str]]) -> None:

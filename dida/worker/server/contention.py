@@ -81,10 +81,10 @@ class Contender:
         return describe_conflicts(self._conflicts, self._stale) if self._conflicts else ""
 
     def use_lines(self, held: Collection[str], reserved: Collection[str], seconds: float = 0.0) -> None:
-        """Make an atomic step queue in the scheduler's ledger after a conflict.
+        """Make an atomic step wait in the scheduler's queues for contended keys, if it has a conflict.
 
-        `reserved` are the keys that have a queue there, and `held` those that the step now holds. `seconds` is how long
-        it holds them, if the leader limits that.
+        `reserved` are the keys that have a queue at the scheduler. `held` are the keys that this step now holds there.
+        `seconds` is the leader's limit on holding them, or 0.
         """
         self._held_for = seconds or self._held_for
         self._queues_in_ledger = True
@@ -93,16 +93,19 @@ class Contender:
         self._wanted = frozenset(held)
 
     def on_read(self) -> Deferred[None] | None:
-        """Note a read, which starts a new try if none is under way. Return a Deferred if it must wait for its keys."""
+        """Note that the transaction is about to read. The first read starts a new try of the transaction.
+
+        Return a Deferred if the read must first wait for the transaction's keys.
+        """
         if self._try_began is not None:
             return None
         self._try_began = self._reactor.seconds()
         return self.pause(0.0) if self._held and self._wanted and self._ticket is None else None
 
     def overtaken_keys(self, commit: Commit) -> list[str]:
-        """Return the keys that a commit would write ahead of transactions which are queued for them.
+        """Return the keys that a commit would write although other transactions are queued for them.
 
-        A commit without checks cannot conflict, so it never has to wait.
+        A commit without checks cannot conflict. It never has to wait, so the list is empty.
         """
         if not commit.checks:
             return []
@@ -137,7 +140,10 @@ class Contender:
         return paused
 
     def on_turn(self) -> None:
-        """Wake the attempt, which now holds its keys. The hold expires, so that a stuck step does not block others."""
+        """Wake the attempt, because it has reached the front of the queues and now holds its keys.
+
+        The keys are released after a time limit, so that a stuck step cannot block others.
+        """
         seconds = self._held_for if self._held else 2 * self._try_seconds  # its last try was elsewhere
         self._expiry = self._reactor.callLater(KEY_HOLD_MARGIN_SECONDS + seconds, self.leave)
         self._wake()

@@ -31,7 +31,10 @@ MAX_NAMED_STEPS = 20
 """The most steps of each kind that are listed by name in a shutdown's status."""
 POLL_INTERVAL = 0.5
 FINAL_REPORT_SECONDS = 2.0
-"""The seconds that a shutdown allows for the outcome of the last unrepeatable step to reach its scheduler."""
+"""The seconds that a shutdown allows for reporting the last outcome to a scheduler.
+
+This applies after the shutdown has waited for steps that cannot run again.
+"""
 
 _log = Logger()
 
@@ -44,8 +47,10 @@ def step_name(request: Execute) -> str:
 class Draining:
     """The graceful shutdown of the worker `me`.
 
-    `in_hand` returns the number of unfinished steps, `unrepeatable` the names of those that cannot run again, and
-    `running` all that have begun. `on_end` is called when the worker may exit.
+    - `in_hand` returns the number of unfinished steps.
+    - `unrepeatable` returns the names of the steps that cannot run again.
+    - `running` returns all steps that have begun.
+    - `on_end` is called when the worker may exit.
     """
 
     def __init__(
@@ -111,7 +116,10 @@ class Draining:
         return self._began + seconds_for(self._settings, StepKind())
 
     def lends_until(self, may_never_end: bool) -> float:
-        """Return the time in the shutdown until which a step that waits for other runs may lend them its slot."""
+        """Return the time at which steps must stop lending their slots during the shutdown.
+
+        A step that waits for other runs can lend its slot to those runs.
+        """
         return self._began + lending_seconds(self._settings, StepKind(may_never_end=may_never_end))
 
     def _interrupts_at(self, timer: IDelayedCall) -> float:
@@ -150,9 +158,9 @@ class Draining:
         patience.watch(self._on_deadlock)
 
     def on_step_accepted(self) -> None:
-        """Count a step that is accepted during the shutdown as progress, since polling may miss a short one.
+        """Tell the deadlock detector that a step was accepted during the shutdown, which counts as progress.
 
-        Such a step belongs to a run that another step awaits.
+        Such a step belongs to a run that another step is waiting for. It may be too short for polling to notice.
         """
         if self._patience is not None:
             self._patience.on_progress()
@@ -167,9 +175,10 @@ class Draining:
             self._notify_leaving(scheduler)
 
     def begin(self, request: Drain, ends: bool = False) -> Deferred[Reply]:
-        """Begin or join the shutdown. Reply `drained` when it is over, or `draining` at the request's deadline.
+        """Begin the shutdown, or wait for the one that is under way.
 
-        `ends` means that the process is exiting already, so `on_end` is not called, and the reply has no deadline.
+        Reply `drained` when it is over, or `draining` if the request's deadline comes first. `ends` means that the
+        process is already exiting. In that case, `on_end` is not called and the reply has no deadline.
         """
         if ends:
             self._on_end = None
@@ -256,7 +265,7 @@ class Draining:
         return bool(self._patience.tasks) and self._reactor.seconds() < self._tasks_end
 
     def _is_held_up(self) -> bool:
-        """Return True if an unfinished step is entitled to more time than the shutdown's basic limit."""
+        """Return True if the shutdown must wait beyond its normal time limit for an unfinished step."""
         if self._unrepeatable():
             step = StepKind(is_repeatable=False)
         elif self._in_hand():

@@ -85,7 +85,10 @@ class StepDriver:
             task.cancel()
 
     def report(self, report: Report, is_logged: bool = False) -> None:
-        """Queue a report for its scheduler. Log a failure or setback too, except a failure that `is_logged` already."""
+        """Queue a report for its scheduler, and log it if the step failed, was sent back or was superseded.
+
+        `is_logged` means that a failure has already been logged. A step that is only postponed is not logged.
+        """
         match report.message:
             case Completed() | Ended():
                 pass
@@ -102,7 +105,10 @@ class StepDriver:
 
 
 class StepTask:
-    """Drives the state machine of one step. It uses callbacks, which make a hand-off cheaper than a coroutine would."""
+    """Drives the state machine of one step.
+
+    It uses callbacks rather than a coroutine, because that makes passing a run to the next worker cheaper.
+    """
 
     def __init__(self, driver: StepDriver, request: Execute) -> None:
         self._driver = driver

@@ -67,7 +67,7 @@ class WrongWorker(StepFailed):
 class Operators:
     """Executes a worker's attempts, each on the right host: a thread, a runner, a separate process or an engine.
 
-    `timeout` is in seconds, and `lack` returns the resource that the process is short of.
+    `timeout` is in seconds. The `lack` callback names a resource that this process is running out of, if any.
     """
 
     def __init__(
@@ -88,10 +88,12 @@ class Operators:
         drain: float = DRAIN,
         executor_threads: int = 0,
     ) -> None:
-        """Create the hosts.
+        """Create the hosts on which attempts run.
 
-        `known_values` limits the record values that travel with a run, and `bounds` limits isolated processes.
-        `processes` returns the size of the pool, given `PoolDefaults.processes`. A runner gets `drain` seconds to exit.
+        - `known_values` limits the cached record values that are passed from step to step.
+        - `bounds` has the limits for isolated processes.
+        - `processes` computes the pool's size from `PoolDefaults.processes`.
+        - `drain` is the seconds that a runner gets to exit.
         """
         self.engines = engines
         self.labels = tuple(dict.fromkeys(labels))
@@ -196,8 +198,8 @@ class Operators:
     ) -> Outcome:
         """Execute one attempt of the request's next operator, within its run's time budget.
 
-        Without `runners`, the operator is in the worker's own folder. With a `buffer`, its commit goes there. Raises
-        StepFailed, StepLost and StepSuperseded.
+        If `runners` is None, the operator comes from the worker's own folder. If `buffer` is given, the step commits to
+        that buffer instead of the storage. Raises StepFailed, StepLost and StepSuperseded.
         """
         name = request.assignment.operator
         file = request.call.files.get(name, "") if request.call else ""

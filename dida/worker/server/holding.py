@@ -31,7 +31,10 @@ from dida.worker.server.live import REFUSALS
 SNAPSHOT_INTERVAL = 0.25
 """Seconds between two snapshots."""
 SHORT_DEADLINE = 5.0
-"""A run with fewer seconds left has its deadline extended at once, since the next snapshot may come too late."""
+"""If a run has fewer than this many seconds left, its deadline is extended at once.
+
+The next periodic report to the scheduler might come too late.
+"""
 STALL_WARNING_SECONDS = 3.0
 """A gap of more than this many seconds between snapshots is logged as an unresponsive worker."""
 LONG_WAIT = 10.0
@@ -45,9 +48,9 @@ _log = Logger()
 
 
 class HeldSteps:
-    """Sends schedulers periodic snapshots of the time budgets of a worker's steps.
+    """Periodically reports to schedulers how much time a worker's steps have left. Each report is a snapshot.
 
-    `cancel` is called with each run that has finished meanwhile, according to the reply.
+    A scheduler's reply may name runs that have already finished. `cancel` is called for each such run.
     """
 
     def __init__(
@@ -79,7 +82,10 @@ class HeldSteps:
             self._schedule_snapshot()
 
     def on_run_wait(self, budget: Budget) -> None:
-        """Report a step's wait for other runs ahead of the next snapshot, since its slot is idle until then."""
+        """Tell the scheduler soon that a step is waiting for other runs.
+
+        This does not wait for the next periodic report, because the step's slot is idle until the scheduler knows.
+        """
         budget.changed = True
         budget.lends_until = min(budget.lends_until, self.lends_until)
         self._new_waits[budget] = None
@@ -99,16 +105,19 @@ class HeldSteps:
         self.on_loans()
 
     async def announce(self, request: Execute, seconds: float) -> None:
-        """Tell the scheduler of a step's long timeout before it starts, since holding the GIL would block snapshots."""
+        """Tell the scheduler about a step's long timeout before the step starts.
+
+        Once it runs, the step might hold the GIL and so block the periodic reports.
+        """
         to = self._leader.address_of(request)
         with suppress(DidaError):
             await self._pool.ask(to.host, to.port, Holding(self._me, ((request.meta.run, seconds, False),)), 1.0)
 
     async def keep_defaults(self, request: Execute, budget: Budget, text: str) -> str:
-        """Record a step's generated default arguments at its scheduler, and return those that were recorded first.
+        """Record a step's generated default arguments at its scheduler. Return the first values ever recorded.
 
-        If the scheduler cannot be reached, a plain run stores them only on this worker. A durable one waits for a
-        leader as long as its budget allows, and then raises DidaError.
+        If the scheduler cannot be reached, a non-durable run stores the arguments only on this worker. A durable run
+        waits for a leader as long as its budget allows, and then raises DidaError.
         """
         while not budget.defaults:
             to, message = self._leader.address_of(request), Defaults(request.meta.run, text, request.next)

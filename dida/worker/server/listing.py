@@ -23,9 +23,15 @@ from dida.worker.runner.process.inspection import crash_of
 from dida.worker.runner.threads import TimedOut, within
 
 IMPORT_WAIT = 0.5
-"""How many seconds a listing waits for the imports that complete its specs. A scheduler waits for one second."""
+"""How many seconds a request for the operator list waits for imports that reveal the operators' options.
+
+The scheduler itself waits one second for the reply.
+"""
 TRIAL_TIMEOUT = 20.0
-"""How many seconds a trial import, of an operator that may have crashed a worker, may go without progress."""
+"""How many seconds a test import may go without progress.
+
+An operator gets a test import if it is suspected of having crashed a worker.
+"""
 
 
 @frozen
@@ -35,7 +41,7 @@ class OperatorNames:
     operators: dict[str, str] = field(factory=dict)
     """The file of each operator that this worker can execute, by name."""
     classes: list[str] = field(factory=list)
-    """The classes that are not known as operators, but may inherit from one elsewhere."""
+    """Names of classes that might be operators, because they may inherit from an operator defined elsewhere."""
     unable: dict[str, str] = field(factory=dict)
     """Operators that this worker can't execute as they are, with the reason."""
     hints: dict[str, str] = field(factory=dict)
@@ -43,7 +49,7 @@ class OperatorNames:
     details: dict[str, dict[str, Any]] = field(factory=dict)
     """The descriptions of functions, if they were asked for."""
     specs: Specs = field(factory=dict)
-    """The specs of all operators, whether or not this worker can execute them."""
+    """The declared options of each operator, whether or not this worker can execute it."""
     loading: bool = False
     """True if code is being imported, so the names or the specs may be out of date."""
     broken: bool = False
@@ -68,9 +74,10 @@ class OperatorNames:
 
 
 class FolderListing:
-    """Lists a worker's own folder, and imports the operators whose whole spec a scheduler needs.
+    """Lists the operators in a worker's own folder.
 
-    `run` calls a function in the thread for imports.
+    An operator is imported if a scheduler needs options that its source text does not show. `run` calls a function in
+    the import thread.
     """
 
     def __init__(self, reactor: Any, folder: OperatorFolder, run: Callable[[Callable[[], object]], Deferred[Any]]):
@@ -83,7 +90,8 @@ class FolderListing:
     async def names(self, engines: Collection[str], labels: Collection[str], request: ListOperators) -> OperatorNames:
         """List the folder's operators for a worker with these engines and labels. Raises DidaError.
 
-        A request without `needed` waits for the imports, because its sender does not understand incomplete specs.
+        If `request.needed` is None, the reply waits for the imports. Such a sender cannot handle operators whose
+        options are only partly known.
         """
         needed = request.needed
         listing = partial(names_in_folder, self._folder, engines, request.detail, labels)
@@ -128,7 +136,10 @@ class FolderListing:
 def names_in_folder(
     folder: OperatorFolder, engines: Collection[str], detail: bool, labels: Collection[str] = ()
 ) -> OperatorNames:
-    """List a folder for a worker with these engines and labels. It reads files, and with `detail` imports them."""
+    """List the operators in a folder, for a worker with these engines and labels.
+
+    This reads the files. With `detail`, it also imports them.
+    """
     operators = folder.operators()
     others = sorted(set(folder.defined()) - set(operators))
     specs = folder.specs(operators)
@@ -145,9 +156,10 @@ def names_in_folder(
 def names_in_manifest(
     found: Manifest, engines: Collection[str], labels: Collection[str], repaired: Collection[str] = ()
 ) -> OperatorNames:
-    """List an application for a worker with these engines and labels.
+    """List an application's operators, for a worker with these engines and labels.
 
-    An operator with an invalid declaration is listed like one in a file that does not compile, unless it is `repaired`.
+    An operator with an invalid declaration is listed as unavailable, as if its file did not compile. The exceptions are
+    those in `repaired`, which have passed a later check.
     """
     unable = _unable(found.specs, engines, labels)
     problems = {name: each["problem"] for name, each in found.details.items() if "problem" in each}

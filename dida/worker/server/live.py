@@ -28,7 +28,10 @@ T = TypeVar("T")
 LEADER_TIMEOUT = 10.0
 """How many seconds a finished step waits for its last items to be stored, before it checks whether to wait longer."""
 BATCH_SECONDS = 0.1
-"""How many seconds items are batched after each message, unless the step is waiting. Each message costs a commit."""
+"""How many seconds emitted items are collected after each message, since each message costs a commit.
+
+There is no such delay while the step is waiting for its items to be stored.
+"""
 RETRY_INTERVAL = 0.1
 REFUSALS = (errors.BAD_REQUEST, errors.LINE_TOO_LONG, errors.FORBIDDEN)
 
@@ -104,9 +107,9 @@ class LiveChannel:
                 waiting.callback(None)
 
     async def _ask(self, request: Request, ends: float) -> Reply:
-        """Send the leader a request until it replies `ok` or `no`, and return that.
+        """Send a request to the leader, and retry until the reply is `ok` or `no`. Return that reply.
 
-        Raises BadRequest for a refusal, and Unavailable at the time `ends`.
+        Raises BadRequest if the leader rejects the request. Raises Unavailable when the deadline `ends` is reached.
         """
         while True:
             to = self._leader.address_of(self._request)
@@ -135,9 +138,9 @@ class LiveChannel:
             raise BadRequest(self._problem)
 
     async def once(self, call: RecordOnce, seconds: float) -> str | None:
-        """Send a `once` call to the leader, and return the value first recorded under its name, if any.
+        """Send a step's `once` call to the leader. Return the first value recorded under the call's name, if any.
 
-        The items that were emitted before it are stored first.
+        All items that the step has emitted so far are stored before the call is sent.
         """
         return await self._outlast_outage(partial(self._once, call, seconds))
 

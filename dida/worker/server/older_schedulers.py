@@ -13,7 +13,10 @@ from dida.protocols.wire.runs import ListOperators
 from dida.protocols.wire.sensitive import OLDER_NODES
 
 PRESENCE_SECONDS = 10.0
-"""How many seconds an older scheduler counts as present after its request. A leader asks just before it deploys."""
+"""For how many seconds after its last request an older scheduler is assumed to be still running.
+
+A leader sends such a request just before it deploys code.
+"""
 NOT_HIDDEN = OLDER_NODES.format("an older scheduler")
 
 _log = Logger()
@@ -48,7 +51,10 @@ class OlderSchedulers:
         return True
 
     def warn_of_periodic_tasks(self) -> None:
-        """Warn once that an older scheduler ignores periodic tasks, which are known only after the import."""
+        """Warn once that an older scheduler ignores periodic tasks.
+
+        This warning is separate, because the tasks are known only after the application is imported.
+        """
         if not self._has_named_periodic_tasks:
             self._has_named_periodic_tasks = True
             _log.warn("no periodic task runs, since {why}", why=NEEDS_UPGRADE.format("beat = true"))

@@ -40,16 +40,22 @@ from dida.worker.server.listing import OperatorNames, names_in_manifest
 RESCAN_INTERVAL = 5.0
 """The seconds between two scans of all files, for file systems that do not report changes."""
 RECHECK_WAIT = 0.25
-"""How many seconds a listing waits for invalid operators to be rechecked. A later result goes in the next listing."""
+"""How many seconds a request for the operator list waits while invalid operators are checked again.
+
+If the check takes longer, its result appears in the next list.
+"""
 TRIAL_MARGIN = 10.0
-"""Seconds of a request's deadline that a trial import leaves for starting and ending its process."""
+"""The seconds reserved for starting and stopping the process of a test import, out of the request's deadline."""
 
 _log = Logger()
 
 
 @define(frozen=True)
 class AppOrigin:
-    """Where a worker's application is: the `[app]` of the file `config`, or else `app` in `directory`."""
+    """The location and settings of a worker's application.
+
+    If `config` is set, the settings come from the `[app]` table of that file. Otherwise they are `app`, in `directory`.
+    """
 
     directory: str
     app: App
@@ -93,7 +99,8 @@ def _import_problem(origin: AppOrigin, labels: tuple[str, ...], own_timeout: flo
 class OwnApp:
     """A worker's own application, which gets new runners when its files change.
 
-    Files are checked again when the token from `moment` changes. `worker` is the worker's id and address.
+    `moment` returns a cache token. A new step checks the files again only if that token has changed. `worker` is the
+    worker's id and address.
     """
 
     def __init__(
@@ -125,12 +132,12 @@ class OwnApp:
 
     @property
     def runners(self) -> Runners:
-        """The runners of the newest generation."""
+        """The runners of the newest version of the code."""
         return self._current.runners
 
     @property
     def all_runners(self) -> list[Runners]:
-        """The runners of every generation that may still have processes."""
+        """The runners of every version of the code that may still have processes."""
         return [each.runners for each in (*self._old, self._current)]
 
     def stop(self) -> None:
@@ -159,9 +166,9 @@ class OwnApp:
         return {}
 
     async def try_import(self, request: TryImport) -> Reply:
-        """Tell whether a new worker could import the files as they are now. Raises BadRequest if it could not.
+        """Test whether a new worker could import the files as they are now. Raises BadRequest if it could not.
 
-        The reply is `no` if a restart has nothing to lose, because this worker is not running its own code.
+        Reply `no` without testing if this worker is not running its own code. A restart then has nothing to lose.
         """
         self._refresh()
         if self._shadowed or self.problem or self._current.runners.manifest is None or not self._origin.config:
@@ -206,7 +213,7 @@ class OwnApp:
         return Generation(runners, used=self._reactor.seconds())
 
     def _refresh(self) -> None:
-        """Begin a new generation if a file has changed."""
+        """Switch to a new version of the code, with new runners, if a file has changed."""
         if not (changed := self._watch.changed()):
             return
         _log.info("{file} has changed: the application will be imported again", file=changed[0])
@@ -236,9 +243,10 @@ class OwnApp:
         self._old = [each for each in self._old if each.users or each.runners.pids]
 
     def enter(self) -> Generation | None:
-        """Return the generation for a step or a turn that begins now, or None if it must `wait` for one.
+        """Reserve the current version of the code for a new step or flow turn, and return it.
 
-        Pass it to `leave` afterwards. Raises StepFailed.
+        Release the version with `leave`. Return None if too many old versions are in use, and the caller must `wait`.
+        Raises StepFailed.
         """
         if (moment := self._moment()) != self._file_check_token:
             self._file_check_token = moment
@@ -254,8 +262,9 @@ class OwnApp:
         return sum(bool(each.users) for each in self._old) >= MAX_LIVE_VERSIONS
 
     async def wait(self) -> Generation:
-        """Wait until few enough old generations are in use, then `enter`. Raises StepFailed after
-        VERSION_ADMISSION_TIMEOUT.
+        """Wait until few enough old versions of the code are in use, then reserve the current one as `enter` does.
+
+        Raises StepFailed after VERSION_ADMISSION_TIMEOUT.
         """
         ends = self._reactor.seconds() + VERSION_ADMISSION_TIMEOUT
         while (generation := self.enter()) is None:
@@ -265,14 +274,14 @@ class OwnApp:
         return generation
 
     def leave(self, generation: Generation) -> None:
-        """Release a generation from `enter`. An old one is closed when its last user leaves."""
+        """Release a version of the code that `enter` reserved. An old version is closed once nobody uses it."""
         generation.users -= 1
         generation.used = self._reactor.seconds()
         if generation is not self._current and not generation.users:
             self._close_unused()
 
     def is_outdated(self, generation: Generation) -> bool:
-        """Return True if a file was saved since a generation began."""
+        """Return True if a file has been saved since this version of the code was created."""
         self._refresh()
         return generation is not self._current
 
@@ -282,7 +291,11 @@ class OwnApp:
         return self._current.runners.manifest or self._manifest
 
     async def names(self, detail: bool, shadowed: bool, from_scheduler: bool) -> OperatorNames:
-        """List the application's operators. While a deployment has `shadowed` it, only `detail` imports it."""
+        """List the application's operators.
+
+        `shadowed` means that a deployment overrides the application. In that case, this imports the application only if
+        `detail` is set.
+        """
         self._shadowed = shadowed if from_scheduler else self._shadowed
         self._rescan()
         self._refresh()

@@ -29,7 +29,7 @@ LONG_WAIT = 5.0
 class Patience:
     """Detects that the tasks of a stopping worker are deadlocked: all are waiting, and no other worker can help.
 
-    `attempts` returns the running attempts, and `others_work` whether another worker can advance a run.
+    `attempts` returns the running attempts. `others_work` tells whether another worker can make progress on a run.
     """
 
     def __init__(
@@ -48,10 +48,10 @@ class Patience:
 
     @property
     def is_working(self) -> bool:
-        """True if some task is doing its own work, and does not depend on the rest of the system.
+        """True if at least one task is working, rather than waiting.
 
-        A task depends on it while it awaits another run, or if it is repeatable and a call to the storage or the leader
-        has been pending for LONG_WAIT.
+        A task is waiting while it awaits another run. A task that can run again also counts as waiting once a call to
+        the storage or the leader has taken LONG_WAIT seconds.
         """
         return not all(map(self._is_waiting, self.tasks))
 

@@ -17,11 +17,15 @@ from dida.protocols.wire.durable import ChangeQueue
 
 
 class ProjectQueues:
-    """Reads queue limits from the project file of the worker's application, or else of the `dida up` that started it.
+    """Reads queue limits from the project file, for the worker to report to the leader.
 
-    Saving the file alone must change no queue, and the leader applies a report to every queue that never had limits. So
-    a queue gains limits here only when the code has other tasks or queues than before. Limits that are already reported
-    follow the file: they can only reach a queue that is created later, as after `dida queue delete`.
+    The file is that of the worker's application, or else that of the `dida up` that started the worker.
+
+    Merely saving the file must not change any queue. But the leader applies reported limits to every queue that never
+    had any. So limits for further queues are reported only when the code's task or queue names change.
+
+    Limits that are already being reported do follow edits. They can only affect a queue that is created later, for
+    example after `dida queue delete`.
     """
 
     def __init__(self, config: str) -> None:
@@ -32,9 +36,9 @@ class ProjectQueues:
         """The project file's content when `_follow_file` last read it."""
 
     def for_code(self, operators: Iterable[str], queues: Iterable[str]) -> tuple[ChangeQueue, ...]:
-        """Return the project's queue settings to report for code with these operator and queue names.
+        """Return the queue settings that the worker should report, given its code's operator and queue names.
 
-        Queues are added only when those names change. An invalid file changes nothing.
+        New queues in the project file are picked up only when these names change. An invalid file changes nothing.
         """
         names = frozenset(operators), frozenset(queues)
         with suppress(OSError, DidaError):  # the commands that apply the file say what is wrong with it

@@ -24,7 +24,10 @@ from dida.worker.server.bundles import Bundles
 from dida.worker.server.own_app import OwnApp
 
 USES_SQL = re.compile(rb"^[^#\n]*(\bdida\.sql\b|\bfrom dida import .*\bsql\b)", re.MULTILINE)
-"""Matches source code that uses `dida.sql`. An operators folder is imported on demand, so its text is searched."""
+"""Matches source code that uses `dida.sql`.
+
+It is used to search the files of an operators folder, which may not have been imported yet.
+"""
 
 _log = Logger()
 
@@ -63,7 +66,10 @@ class Relays:
         return members
 
     def follow(self, request: ListOperators) -> None:
-        """Switch the relay to the current code, according to a scheduler's periodic `ListOperators` request."""
+        """Make the SQL outbox relay run the current version of the code.
+
+        The scheduler's periodic `ListOperators` request says which version that is.
+        """
         if self._is_stopped or not request.semantics:
             return
         if request.since:  # a standby does not know
@@ -88,7 +94,10 @@ class Relays:
             self._switch_to(self._app.runners if manifest.has_databases else None)
 
     def _source_of_folder(self) -> CodeSource | None:
-        """Return the worker's operators folder if it uses `dida.sql`. Each edit results in a new object."""
+        """Return a `CodeSource` for the worker's operators folder, or None if the folder does not use `dida.sql`.
+
+        The same object is returned until a file is edited.
+        """
         texts = [file.text for file in self._folder.files.values()]
         stamps: dict[str, object] = {text.path: text.stamp for text in texts}
         if stamps != self._folder_stamps:
@@ -107,9 +116,10 @@ class Relays:
             self._installing.addErrback(lambda bug: _log.failure("starting the outbox relay ended in a bug", bug))
 
     async def _install(self, code: str) -> None:
-        """Download a deployment, and switch the relay to it.
+        """Download a deployment, and switch the SQL outbox relay to it.
 
-        This cannot be left to its first step, since all of its steps may be waiting in the outbox.
+        Normally a deployment's first step triggers the download. But all of its steps may still be waiting in the
+        outbox.
         """
         version = self._bundles.enter(code)
         try:

@@ -33,7 +33,7 @@ MAX_WAITING = 20_000
 REPORT_TIMEOUT = 5.0
 """Time-out for a report, in seconds."""
 MAX_OUTCOMES = 1000
-"""The most acknowledged outcomes that are retained for the next scheduler."""
+"""The most run outcomes that are retained after their acknowledgement, in case a new scheduler needs them."""
 MAX_OUTCOME_BYTES = 8 * 2**20
 """The approximate limit on the memory of the outcomes that are retained for the next scheduler."""
 MAX_REPORTS_IN_FLIGHT = 500
@@ -121,10 +121,10 @@ class ReportQueue:
     def tell(
         self, address: Address, message: Request, request: Execute, soon: bool = True, at: float | None = None
     ) -> None:
-        """Queue a report for the scheduler at `address`. The run's `request` is sent if it does not know the run.
+        """Queue a report for the scheduler at `address`.
 
-        Without `soon`, sending may wait for the next reactor iteration. `at` is the time of the event, if that is not
-        now.
+        If the scheduler does not know the run, it also gets the run's `request`. Without `soon`, sending may wait for
+        the next reactor iteration. `at` is the time of the event, and defaults to now.
         """
         scheduler = self._schedulers.get(address)
         if scheduler is None:
@@ -158,8 +158,9 @@ class ReportQueue:
         self._forget(report)
 
     def tell_outcomes(self, scheduler: Address, life: str) -> None:
-        """Resend to a scheduler the retained outcomes of the runs that its current incarnation, `life`,
-        did not start.
+        """Resend the outcomes of finished runs to a scheduler that may not know them.
+
+        `life` identifies the scheduler's current incarnation. Runs that this incarnation has started are skipped.
         """
         for to, report in list(self._outcomes.values()) if life else ():
             if to == scheduler and not report.request.began_in(life):

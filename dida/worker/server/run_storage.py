@@ -51,13 +51,16 @@ from dida.worker.core.budget import Awaited, Budget
 from dida.worker.server.contention import Contender
 
 MAX_DELIVERIES_PER_ITERATION = 100
-"""The most results that are delivered in one reactor iteration, since an operator may read cached records endlessly."""
+"""The most storage results that a step receives in one reactor iteration.
+
+Without a limit, a step that reads cached records in a loop would block the reactor.
+"""
 _LETTERS: dict[type[Request], str] = {Write: "w", UpdateIf: "c", Replace: "v", Create: "a", Delete: "d"}
 """The letter that stands for each kind of update in the journal."""
 _T = TypeVar("_T")
 
 NO_STORAGE = "the run's scheduler knows no storage node: start it with --storage R=ID@URL, or send it: storage R ID URL"
-"""The error for operators of a worker to which no storage node was ever named."""
+"""The error message for a storage call on a worker that has never been told of any storage node."""
 
 
 class LiveCalls(Protocol):
@@ -70,8 +73,8 @@ class LiveCalls(Protocol):
 class _InFlight(CausalContext, eq=False):
     """The causal context for one pending storage call.
 
-    It does not record the version that the call gets. That happens on delivery, so that the order in which replies
-    arrive cannot decide what the run has seen last.
+    The version that the call returns is not recorded here, but only when the step receives the result. So the arrival
+    order of replies cannot affect which version the run has seen last.
     """
 
     refused: Record | None = None
@@ -97,11 +100,13 @@ class _Slot:
 
 @implementer(IStorage)
 class RunStorage(AsyncStorage):
-    """The storage as one attempt of a step sees it; its accesses are noted in the run's meta record.
+    """The storage interface for one attempt of a step. It records the attempt's accesses in the run's metadata.
 
-    A record that the run has read or written before is read in that same version. What an earlier execution got is
-    answered from the journal. Results are delivered in the order of the calls, one at a time and never within a call:
-    else the order in which replies arrive would decide what an operator with several calls in flight does next.
+    Once a run has read or written a record, its later reads return that same version. If the step is executed again,
+    the calls that it repeats get their earlier results from the run's journal.
+
+    Results are delivered one at a time, in the order of the calls, and never from inside a call. So the arrival order
+    of replies cannot affect an operator that has several calls in flight.
     """
 
     def __init__(
@@ -117,8 +122,8 @@ class RunStorage(AsyncStorage):
     ) -> None:
         """Set up the storage for one attempt.
 
-        `apart(then)` calls `then` once the operator has finished reacting to the previous result. Without it, the next
-        result is delivered at once. `keep_defaults` answers `KeepDefaults`, at once or later.
+        `apart(then)` must call `then` once the operator has processed the previous result. Without `apart`, the next
+        result is delivered at once. `keep_defaults` handles `KeepDefaults` requests, and may return a Deferred.
         """
         self._keep_defaults = keep_defaults
         self.live: LiveCalls | None = None
@@ -159,7 +164,10 @@ class RunStorage(AsyncStorage):
 
     @property
     def known(self) -> tuple[KnownValue, ...]:
-        """The newest record values that the run has read or written, to pass to its next step, within size limits."""
+        """Cached record values to pass to the run's next step.
+
+        These are the newest values that the run has read or written, up to a size limit.
+        """
         known: list[KnownValue] = []
         room = self._seen.limits.run
         for key, record in reversed(self._seen.found.items()):
@@ -177,11 +185,17 @@ class RunStorage(AsyncStorage):
 
     @property
     def lost(self) -> Timestamp:
-        """The timestamp of updates that the run has seen and a storage node has lost. If set, the step cannot go on."""
+        """The timestamp of lost updates that the run depends on. If it is set, the step cannot go on.
+
+        The run has seen these updates, but a storage node no longer has them.
+        """
         return self._seen.lost
 
     def call(self, request: Request) -> Deferred[Any]:
-        """Execute a request, or answer it from the journal. The record that a refused update finds counts as read."""
+        """Execute a storage request. If an earlier execution made it, return the result from the journal instead.
+
+        When a conditional update fails, the record that it found counts as read.
+        """
         try:
             words = arguments_of(request, texts=_texts)
             if type(request) is Read:
@@ -224,7 +238,10 @@ class RunStorage(AsyncStorage):
         return None
 
     def _read(self, request: Read, key: str, version: Version | None) -> Deferred[Record]:
-        """Read a record in `version` if given, or else in the version that the run has seen, or else the newest."""
+        """Read a record, in the given `version` if there is one.
+
+        The default is the version that the run has already seen. If the run has seen none, the newest is read.
+        """
         turn = self.contender.on_read() if self.contender is not None else None
         first = key not in self._versions or version not in (None, self._versions[key])
         call = self._made("r", key, *(() if version is None else (str(version),)))
@@ -248,7 +265,10 @@ class RunStorage(AsyncStorage):
         self._has_read_again(call, record)
 
     def _has_read(self, call: Call, record: Record) -> None:
-        """Record a read without a journal entry, since its result follows from the versions that the run has seen."""
+        """Note that the step has read a record, without adding a journal entry.
+
+        No entry is needed, because the versions that the run has seen already determine the result.
+        """
         self._seen.on_known(record)
 
     async def _read_again(self, call: Call, entry: Any) -> Record:
@@ -330,9 +350,10 @@ class RunStorage(AsyncStorage):
         return Committed(versions_in(entry[4])) if entry[0] == "u" else Committed(stale=versions_in(entry[3]))
 
     def _has_committed(self, commit: Commit, call: Call, result: Committed) -> dict[str, Version | None]:
-        """Pin the versions that a commit wrote, and unpin its stale keys so that they are read afresh.
+        """Update the record versions that the run will read after a commit.
 
-        Return the old versions of the stale keys.
+        Written keys are read in their new versions from now on. Keys that conflicted are read afresh. Return the old
+        versions of the keys that conflicted.
         """
         for key, version in result.versions.items():
             if version is not None:
@@ -350,10 +371,10 @@ class RunStorage(AsyncStorage):
         )
 
     def _fits(self, key: str, *values: str) -> bool:
-        """Return True if an update can be sent without first sending journal entries ahead of it.
+        """Return True if an update can be sent now, with no separate message of journal entries before it.
 
-        That is so if the entries that its shard lacks fit in its message, or if it is too long even without them.
-        Return False while the shards are unknown.
+        An update carries the journal entries that its shard lacks, so they must fit in its message. An update that is
+        too long even without entries also gives True. The result is False while the shards are unknown.
         """
         if not self._storage_client.replicas.knows_groups:
             return False
@@ -369,7 +390,10 @@ class RunStorage(AsyncStorage):
         return await work()
 
     def _room(self, *texts: str) -> int:
-        """Return how many bytes of journal entries surely fit in an update's message beside `texts`, once quoted."""
+        """Return how many bytes of journal entries are sure to fit in an update's message.
+
+        `texts` are the update's own key and values. The result allows for quoting.
+        """
         most = self._storage_client.max_line
         if sum(map(len, texts)) < (most - ENVELOPE_BYTES) // 12:
             return min(MAX_CARRIED_BYTES, (most - ENVELOPE_BYTES) // 14)  # at most 6 bytes a character are half a line
@@ -429,7 +453,10 @@ class RunStorage(AsyncStorage):
         return groups.of_key(key) if len(groups) > 1 else 0
 
     async def relieve(self) -> None:
-        """At the end of a step, send the storage the journal entries that would make the run's request too long."""
+        """Move journal entries to the storage at the end of a step.
+
+        The journal travels in the run's request, which would otherwise become too long.
+        """
         try:
             found = self._storage_client.find_groups(self.deadline, self._may_wait)
             await self._as_wait(Deferred.fromCoroutine(found), "the storage")
@@ -466,7 +493,10 @@ class RunStorage(AsyncStorage):
     # --- one call -------------------------------------------------------------------------------
 
     def _made(self, verb: str, key: str, *rest: str) -> Call:
-        """Register a call in the history. Raise if the step cannot go on, or an earlier execution made another call."""
+        """Add a storage call to the run's history, and return it.
+
+        Raises DidaError if the step cannot go on, or if an earlier execution made a different call at this point.
+        """
         self._check()
         try:
             return self._history.call(verb, key, *rest)
@@ -486,7 +516,10 @@ class RunStorage(AsyncStorage):
         return self.budget is not None and self.budget.may_wait(self.now())
 
     def _as_wait(self, asked: Deferred[_T], what: Awaited) -> Deferred[_T]:
-        """Pause the step's timeout until `asked` fires. Any further delay in delivery counts against the step."""
+        """Pause the step's timeout until `asked` fires.
+
+        The timeout then resumes, even if the step receives the result only later.
+        """
         if self.budget is not None and not asked.called:
             key = object()
             self.budget.begin_wait(key, what, self.now())
@@ -501,7 +534,10 @@ class RunStorage(AsyncStorage):
         return self._in_order(self._as_wait(asked, what), lambda result: None)
 
     def _deliver_new(self, call: Call, asked: Deferred[_T], note: Callable[[Call, Any], None]) -> Deferred[_T]:
-        """Deliver the result of a new call in call order, and have `note` record it in the journal at that moment."""
+        """Return a Deferred that gives the step the result of a new storage call.
+
+        Results are delivered in the order of the calls. On delivery, `note` is called to record the result.
+        """
         self._as_wait(asked, "the storage")
         if self._slots or self.after_effects is not None or asked.called:
             return self._in_order(asked, lambda result: self._note(call, note, result))
@@ -527,7 +563,10 @@ class RunStorage(AsyncStorage):
         answered: Callable[[Call, Any], Coroutine[Any, Any, _T]],
         note: Callable[[Call, _T], object],
     ) -> Deferred[_T]:
-        """Answer a repeated call from the journal. On delivery, `note` records what the run has seen."""
+        """Answer a storage call that an earlier execution has already made, using its journal entry.
+
+        When the result is delivered, `note` is called to record what the run has seen.
+        """
         assert call.entry is not None
         entry = call.entry.entry
         error = DidaError(entry[4], *entry[5]) if entry[0] == "x" else None
@@ -608,7 +647,10 @@ class RunStorage(AsyncStorage):
             self._storage_client.reactor.callLater(0, deliver)
 
     def _deliver(self) -> None:
-        """Deliver the ready results in call order, each once the operator has finished reacting to the one before."""
+        """Deliver the ready results to the operator, in the order of the calls.
+
+        Each result is held back until the operator has processed the previous result.
+        """
         for _ in range(MAX_DELIVERIES_PER_ITERATION):
             if not self._slots or not self._slots[0].here or self._busy:
                 return

@@ -49,9 +49,9 @@ class StepOutput(Printed):
         self._recent: deque[str] | None = None
 
     async def logging_outcome(self, attempt: Awaitable[Outcome], is_speculative: bool = False) -> Outcome:
-        """Await an attempt, which may never start, and log how it ends.
+        """Await an attempt, log how it ends, and return its outcome. The attempt may end without ever starting.
 
-        If it `is_speculative`, a failure is logged as an interruption, because the step will run again.
+        A speculative attempt's failure is logged as an interruption, because the step will run again.
         """
         try:
             outcome = await attempt

@@ -34,7 +34,7 @@ Members = Mapping[str, Any] | None
 
 @define(eq=False)
 class TurnDriver:
-    """Runs one worker's flow turns, and the steps that run ahead within them."""
+    """Runs flows on one worker, a turn at a time, and executes their next atomic steps speculatively."""
 
     reactor: Any
     state: WorkerState
@@ -45,7 +45,7 @@ class TurnDriver:
     _deadlines: Deadlines = Factory(lambda self: Deadlines(self.reactor), takes_self=True)
 
     def stop(self) -> None:
-        """Cancel the steps that are running ahead."""
+        """Cancel the steps that are running speculatively."""
         for attempt in list(self._attempts):
             attempt.cancel()
 
@@ -56,9 +56,9 @@ class TurnDriver:
         return reply if first is None else Ok((), await self._run_ahead(turn, first))
 
     def take_soon(self, turn: Turn, attached: AttachedTurn | None, then: Callable[[Members], None]) -> None:
-        """Run the turn that follows a step, and call `then` with its reply's fields.
+        """Continue a flow for one turn after its step has finished, and call `then` with the reply's fields.
 
-        It gets None if the turn fails or takes longer than TURN_WAIT. Running ahead may add to that time.
+        `then` gets None if the turn fails or takes longer than TURN_WAIT. Speculative steps may add to that time.
         """
         is_waiting = True
 
@@ -81,7 +81,10 @@ class TurnDriver:
         self._take(turn, attached).addCallback(go_on)
 
     def _take(self, turn: Turn, attached: AttachedTurn | None) -> Deferred[Members]:
-        """Return the fields of a turn's reply, or None if it fails. The leader then sends the turn, and learns why."""
+        """Get the fields of the reply to a flow's turn, or None if the turn fails.
+
+        After a failure, the leader requests the turn itself, and so learns the reason.
+        """
         if attached is None or attached.answer is None:
             return Deferred.fromCoroutine(self._ask(turn))
         return attached.answer.addCallback(self._members_of, turn)
@@ -98,7 +101,10 @@ class TurnDriver:
         return self.versions.reply_to(turn, answer.members).object
 
     def _before_atomic_call(self, turn: Turn, members: Mapping[str, Any]) -> Turned | None:
-        """Return the parsed reply to a turn if its last command is an atomic call that can run ahead, or else None."""
+        """Check whether a flow's turn ended by calling an atomic step that may run speculatively.
+
+        If so, return the turn's parsed reply. Otherwise return None.
+        """
         if turn.ahead is None or not turn.ahead.time or self.state.leaving:
             return None
         try:
@@ -131,7 +137,8 @@ class TurnDriver:
     def _speculate(self, effect: Speculate, attached: AttachedTurn) -> Deferred[Outcome | Exception]:
         """Run a step speculatively, and return its outcome or an exception.
 
-        A step that is too slow is cancelled, so that it does not go on beside its ordinary run.
+        A step that is too slow is cancelled. It will be executed again normally, and the two executions should not
+        overlap.
         """
         result: Deferred[Outcome | Exception] = Deferred()
         budget = Budget(effect.request, self.reactor.seconds())

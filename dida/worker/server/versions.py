@@ -34,7 +34,7 @@ from dida.worker.server.relays import Relays
 
 T = TypeVar("T")
 MAX_RELOADS = 10
-"""How many times a step is retried on newly saved code after the import that it waited for has failed."""
+"""How many times a step is retried after a failed import, if the code has been saved again meanwhile."""
 
 
 class Versions:
@@ -86,10 +86,10 @@ class Versions:
             each.stop(ends)
 
     async def run(self, code: str, url: str, budget: Budget | None, work: Callable[[Runners], Awaitable[T]]) -> T:
-        """Call `work` with the runners of the deployment `code`, or of the worker's application if that is empty.
+        """Call `work` with the runners of the deployment `code`. An empty `code` means the worker's own application.
 
-        `url` is the scheduler that has the deployment. A step, which has a `budget`, waits for the next try of an
-        import that was too slow.
+        `url` is the scheduler that has the deployment. If an import was too slow, it is tried again later. Only a step
+        waits for that, and steps are the callers that pass a `budget`.
         """
         while True:
             try:
@@ -180,7 +180,11 @@ class Versions:
 
     @property
     def stop_waits_for_tasks(self) -> bool:
-        """True if the `defaults` of the current code, or of any that still runs, make a shutdown wait for tasks."""
+        """True if a shutdown should wait for running tasks.
+
+        This depends on the application's `defaults` setting. It is enough that the current code, or any version that is
+        still running, asks for the wait.
+        """
         manifests = [self.manifest, *(each.manifest for each in self.all_runners if each.pids)]
         return any(release(each.defaults).stop_waits_for_tasks for each in manifests if each is not None)
 

@@ -19,10 +19,12 @@ def flush_streams() -> None:
 
 
 def end_children_with_this_process() -> Callable[[], None]:
-    """Have Linux kill this process's group when this process ends, even by SIGKILL. It must lead the group.
+    """Make Linux kill this process's whole group when this process dies, even by SIGKILL.
 
-    Both ends of a pipe ask for SIGKILL in place of SIGIO (fcntl(2)), so whichever is closed first triggers the other.
-    The function that is returned undoes this.
+    Return a function that undoes this. The process must be the leader of its group.
+
+    The mechanism is a pipe whose two ends are set to send SIGKILL instead of SIGIO (fcntl(2)). Closing either end makes
+    the other end send the signal.
     """
     if sys.platform != "linux":
         return lambda: None

@@ -28,10 +28,10 @@ _FRAME = re.compile(r'^  File "(.*)", line (\d+) in', re.MULTILINE)
 
 
 def import_deadline(look: Callable[[], Activity], app: App | None, seconds: float, now: float) -> ProgressDeadline:
-    """Return the import deadline for a process that starts now. `seconds` is the usual import timeout.
+    """Return the deadline by which a process that starts now must have imported its code.
 
-    With `import-timeout` the process ends itself, and counts from the start of the import. The deadline is then only
-    for a process that does not get that far.
+    `seconds` is the usual import timeout. If the application sets `import-timeout`, the process enforces that limit
+    itself, from the start of the import. This deadline then only catches a process that never starts the import.
     """
     limit = None if import_timeout(app, 0) else import_limit(app, seconds)
     return ProgressDeadline(look, seconds + START_MARGIN, now, limit)

@@ -27,7 +27,7 @@ DESCRIPTORS = (1, m.TO_WORKER, m.FROM_WORKER)
 
 
 def serve() -> None:
-    """Fork processes for the worker. This returns in each of them, and never in the server itself."""
+    """Fork a process whenever the worker asks for one. This function returns only in the forked children."""
     os.setpgid(0, 0)  # Ctrl-C at a terminal is for the worker, which lets its steps end
     control = socket.socket(fileno=fcntl.fcntl(0, fcntl.F_DUPFD_CLOEXEC, 10))
     nothing = os.open(os.devnull, os.O_RDWR)

@@ -71,11 +71,11 @@ class _Question(msgspec.Struct, frozen=True):
     """The file descriptor to which the process dumps its stack if it crashes or hangs."""
     seconds: float
     engines: list[str] | None = None
-    """The worker's engines. Operators that need another one are not imported. With None, all are."""
+    """The worker's engines, or None for all engines. An operator that needs a missing engine is not imported."""
     check: Check | None = None
     is_late: bool = False
     only: str = ""
-    """If set, the only operator to import. It applies only with `is_late`."""
+    """If set, the only operator to import. It applies only to code that is already deployed (`is_late`)."""
 
 
 class _Refused(Exception):
@@ -92,9 +92,12 @@ def inspect_code(
 ) -> Manifest:
     """Inspect a deployment in a child process, and return its manifest for a worker with these engines.
 
-    Blocks; raises BadRequest and OSError. `project` is the directory with the `env-file`. The import usually gets
-    `seconds` (see `import_deadline`). The whole process gets `within`, which includes the time that Python takes to
-    start. `is_late` means that the bundle is already deployed (`Inspect.late`).
+    This blocks, and may raise BadRequest or OSError.
+
+    - `seconds` is the usual time limit for the import (see `import_deadline`).
+    - `within` is the time limit for the whole process, including Python's startup.
+    - `project` is the directory with the `env-file`.
+    - `is_late` means that the code is already deployed (`Inspect.late`).
     """
     found = _run_inspection(_Question(source, 0, seconds, engines, is_late=is_late), os.curdir, project, within)
     if isinstance(found, str):
@@ -103,18 +106,19 @@ def inspect_code(
 
 
 def crash_of(source: CodeSource, name: str, seconds: float) -> str:
-    """Import one operator of a folder in a child process, and describe the crash or hang; empty if there is none.
+    """Test whether importing one operator crashes or hangs, in a child process.
 
-    Blocks, and raises OSError.
+    Return a description of the problem, or an empty string. This blocks, and may raise OSError.
     """
     found = _run_inspection(_Question(source, 0, seconds, is_late=True, only=name), os.curdir, os.curdir)
     return found if isinstance(found, str) else ""
 
 
 def check_code(source: CodeSource, check: Check, seconds: float, directory: str, within: float = inf) -> Manifest | str:
-    """Check code in a child process that runs in `directory`. Return its manifest, or a text that says what is wrong.
+    """Check code in a child process that runs in `directory`. Return its manifest, or an error message.
 
-    Raises TimeoutError if an import without `import-timeout` has neither ended nor stalled `within` so many seconds.
+    Raises TimeoutError if the import is still going on after `within` seconds. If the application sets
+    `import-timeout`, an error message is returned in that case too.
     """
     found = _run_inspection(_Question(source, 0, seconds, check=check), directory, directory, within)
     return found.replace(source.directory + os.sep, "") if isinstance(found, str) else found
@@ -213,8 +217,8 @@ def _inspect(
 def _inspect_late(folder: OperatorFolder, question: _Question) -> Manifest:
     """Return the manifest of a folder that is already deployed.
 
-    Operators with incomplete specs are imported if the worker has their engine and label. An error is recorded in the
-    operator's spec.
+    An operator is imported if its options are not fully known yet, and this worker has its engine and label. Any error
+    is recorded in the operator's spec.
     """
     operators = folder.operators()
     incomplete = {name: spec for name, spec in folder.specs(operators).items() if not spec.is_complete}

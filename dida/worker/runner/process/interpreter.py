@@ -12,11 +12,13 @@ _PACKAGE_PARENT_DIRECTORY = os.path.dirname(os.path.dirname(os.path.abspath(dida
 
 
 def python_command(python: str, module: str, title: str = "", function: str = "main") -> list[str]:
-    """Return the command that calls a function of a module, in the given interpreter or else in this one.
+    """Return the command line that calls `function` of `module` in a new Python process.
 
-    The working directory is not on its `sys.path`, so that no file there passes for the deployed one.
-    The `title` shows in `ps`, but not in `sys.argv`, which users' code may parse.
-    Garbage collection is off during the import, which saves a tenth of its time.
+    An empty `python` selects the current interpreter. The `title` shows in `ps`, but not in `sys.argv`, which users'
+    code may parse.
+
+    The working directory is left out of `sys.path`, so that its files cannot shadow deployed ones. Garbage collection
+    is off while `module` is imported, which saves a tenth of the import time.
     """
     code = (
         f"import gc, sys; gc.disable(); sys.path.append(sys.argv.pop(1)); import {module} as it; sys.path.pop(); "

@@ -45,7 +45,8 @@ def print_in_order() -> None:
 def ignore_requests_to_stop() -> None:
     """Ignore SIGINT, SIGTERM and SIGHUP.
 
-    A terminal and systemd signal all processes at once, but the worker lets its steps finish first.
+    A terminal or systemd sends these signals to all processes at once. This process must survive them, because the
+    worker lets its steps finish first.
     """
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, lambda number, frame: None)  # unlike SIG_IGN, programs that it starts do not inherit it
@@ -53,7 +54,10 @@ def ignore_requests_to_stop() -> None:
 
 
 def heed_requests_to_stop() -> None:
-    """Restore the default handlers in a forked child, because `multiprocessing` ends its children by SIGTERM."""
+    """Restore the default handlers of SIGINT, SIGTERM and SIGHUP in a forked child.
+
+    `multiprocessing` needs this, because it stops its children with SIGTERM.
+    """
     signal.signal(signal.SIGINT, signal.default_int_handler)
     for number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.SIG_DFL)
@@ -83,8 +87,8 @@ def load_code(
 ) -> Code:
     """Import users' code and return it. On failure, call `refuse` with the reason and exit.
 
-    A crash is written to the descriptor `dump`. A forked runner passes the `inherited` code, which is only prepared for
-    its role.
+    If the import crashes, its stack is written to the file descriptor `dump`. A forked process passes its parent's code
+    as `inherited`. That code is not imported again, but only set up for the `role`.
     """
     watch_programs()
     seconds = import_limit(launch.source.app, launch.import_timeout)
@@ -137,9 +141,10 @@ def clean_up() -> None:
 
 
 def _limit_wait_for_pools() -> None:
-    """Start a timer that kills the children of `multiprocessing` after CLOSE_TIMEOUT.
+    """Start a timer that kills the child processes of `multiprocessing` after CLOSE_TIMEOUT.
 
-    Its exit handler joins them, and an idle pool must not use up the whole time for exiting.
+    The exit handler of `multiprocessing` waits for those children. An idle pool could otherwise use up all the time
+    that this process has for exiting.
     """
     if (multiprocessing := sys.modules.get("multiprocessing")) and multiprocessing.active_children():
         timer = Timer(CLOSE_TIMEOUT, kill_pools)

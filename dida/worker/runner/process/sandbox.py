@@ -156,7 +156,8 @@ def limit(memory: int, seconds: float) -> None:
 def enclose(sandbox: str, operators: str, write: str) -> None:
     """Restrict this process's system calls and signals, as far as the kernel allows.
 
-    In a sandbox, connections and files are restricted too. The folder `operators` stays readable, and `write` writable.
+    With a `sandbox`, network and file access are restricted too. The process can still read the directory `operators`,
+    and write to the directory `write`.
     """
     forbid(sandbox != "")
     version = landlock_version()
