@@ -52,14 +52,18 @@ class Steps:
         return known is not None and known.covers(request)
 
     def has_ended(self, request: Execute) -> bool:
-        """Return True if the request is for a step that has already finished here. The worker no longer knows where its
-        run is.
+        """Return True if the request is for a step that has already finished on this worker.
+
+        The worker then no longer knows where the step's run is.
         """
         known = self._known.get((request.meta.run, request.next))
         return known is not None and known.request is None and known.covers(request)
 
     def superseding(self, request: Execute) -> Epoch | None:
-        """Return the epoch of an earlier request for the same step if it is higher than this request's, else None."""
+        """Return the epoch that supersedes this request, or None.
+
+        A request is superseded if an earlier request for the same step had a higher epoch.
+        """
         known = self._known.get((request.meta.run, request.next))
         return known.epoch if known is not None and known.epoch > request.epoch else None
 

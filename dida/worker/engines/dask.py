@@ -49,8 +49,9 @@ class Dask:
         self._mismatch = ""
 
     def connect(self, look: str) -> None:
-        """Connect to the scheduler, and probe whether its workers can execute steps. Busy or silent
-        ones are ignored.
+        """Connect to the scheduler, and test whether its workers can execute steps.
+
+        Workers that are busy or do not reply are ignored.
         """
         from distributed import Client, as_completed
         from distributed.utils import LoopRunner
@@ -83,8 +84,9 @@ class Dask:
             raise EngineRefused(next(iter(problems.values())))
 
     def survey(self) -> Survey:
-        """Return the workers' capacities. Cancel any task whose pinned workers have all left, so that
-        it can be resent.
+        """Return the capacities of the Dask workers.
+
+        A task may be restricted to certain workers. If they have all left, cancel the task, so that it can be resent.
         """
         try:
             workers = self._current_workers()
@@ -180,9 +182,10 @@ def _versions(reply: dict[str, Any]) -> str:
 
 
 def _incompatible(probes: dict[str, Any], workers: dict[str, Any]) -> bool:
-    """Return True if no probe has succeeded, and busy workers do not explain that.
+    """Return True if the test tasks (`probes`) suggest that the Dask workers cannot execute steps.
 
-    A version mismatch alone proves nothing, since many differing versions work together.
+    That is the case if no probe has succeeded, and at least one has failed or is pending on an idle worker. A version
+    mismatch alone proves nothing, since many differing versions work together.
     """
     return all(probe.status != "finished" for probe in probes.values()) and any(
         probe.done() or not workers[address]["metrics"].get("task_counts", {}).get("executing")

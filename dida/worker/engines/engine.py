@@ -11,7 +11,7 @@ CONNECT_TIMEOUT_SECONDS = 5.0
 """Time-out for a connection to an engine, in seconds."""
 
 Execute = Callable[[str], None]
-"""The function that executes a serialized task in an engine's process, which imports it by name."""
+"""The type of the function that executes a serialized task on the cluster, where it is imported by name."""
 Look = Callable[[str], str]
 """The probe function that runs in an engine's process. It returns why that process cannot execute tasks, or ""."""
 MAX_PROBED_PROCESSES = 100
@@ -42,19 +42,19 @@ class Engine(Protocol):
     """A client of a Dask or Ray cluster. Its methods may block, and are called in one thread."""
 
     def connect(self, look: str) -> None:
-        """Connect, and probe whether the engine's processes can execute tasks. `look` is the probe's argument.
+        """Connect to the cluster, and run a probe to test whether its processes can execute tasks.
 
-        It may replace an old connection, but stops no task that is running over a healthy one. Raises EngineAway, or
-        EngineRefused if every process that replies fails the probe.
+        `look` is the probe's argument. An old connection may be replaced, but tasks on a healthy connection keep
+        running. Raises EngineAway, or EngineRefused if every process that replies fails the probe.
         """
 
     def survey(self) -> Survey:
         """Ask the cluster for its workers. Raises EngineAway."""
 
     def submit(self, key: str, task: str, on_over: OnOver, needs: Amounts) -> None:
-        """Let one process of the engine execute the task, once. Raises EngineAway.
+        """Submit a task, to be executed once by one process of the cluster. Raises EngineAway.
 
-        A key may end in `@VERSION`. An engine that can do so keeps separate processes for each such version.
+        `key` may end in `@VERSION`. The engine then uses separate processes for each code version, if it can.
         """
 
     def abandon(self, key: str, begun: bool) -> None:

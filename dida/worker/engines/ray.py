@@ -106,10 +106,10 @@ class Ray:
             raise EngineAway(in_one_line(problem)) from None
 
     def abandon(self, key: str, begun: bool) -> None:
-        """Cancel a task that has not started. A started task is killed by a later `survey`, unless it returns first.
+        """Cancel a task whose step has ended.
 
-        Most started tasks are about to return, and cancelling one at that moment can crash the client's driver on the
-        head node.
+        A task that has started is left running, and a later `survey` kills it if it has not returned. Most such tasks
+        are about to return, and a cancellation at that moment can crash the client's driver on the head node.
         """
         if key not in self._results:
             return

@@ -49,8 +49,8 @@ def perform(action: str) -> None:
 class Subtasks(MetaPathFinder):
     """An import hook that patches Dask and Ray for use in a child process. Install it before they are imported.
 
-    `worker` is from `dask_worker`. `before_pickling` registers with cloudpickle what the cluster cannot import. With a
-    `refusal`, an attempt to reach the cluster raises ValueError with that text.
+    `worker` is the result of `dask_worker()`. `before_pickling` is a callback that registers the user's modules for
+    pickling by value. If `refusal` is not empty, connecting to the cluster raises ValueError with that message.
     """
 
     def __init__(self, worker: Mapping[str, Any], before_pickling: Callable[[], None], refusal: str) -> None:

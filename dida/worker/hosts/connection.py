@@ -40,15 +40,17 @@ from dida.worker.server.run_storage import RunStorage
 MAX_UNTRUSTED_LINE_BYTES = 4 * 1024 * 1024
 """The maximum size in bytes of one line from an isolated process or an engine."""
 MAX_UNTRUSTED_CALLS = 100
-"""The maximum number of storage calls in flight from an isolated or engine process. DIDA's own code makes one at a
-time.
+"""The maximum number of concurrent storage calls from an isolated process or an engine's process.
+
+DIDA's own code makes one call at a time.
 """
 MAX_UNTRUSTED_WAIT_SECONDS = 600.0
-"""How many seconds in all an isolated or engine step may wait for DIDA before sending a run no longer pauses its
-timeout.
+"""Limits how long an isolated or engine step can pause its timeout by submitting runs.
+
+Once the step has waited this many seconds for DIDA in total, a submission no longer pauses the timeout.
 """
 NOTABLE_WAIT_SECONDS = 1.0
-"""A timeout's error message names what the step was waiting for if the wait has lasted more than this many seconds."""
+"""The seconds after which a step's current wait is long enough to be mentioned in a timeout error."""
 LAST_STACK_TIMEOUT = 0.5
 """How many seconds the worker waits for the stack trace of an attempt that has timed out."""
 JITTER = 0.25
@@ -66,10 +68,10 @@ _log = Logger()
 
 
 class AttachedTurn:
-    """A workflow turn that is sent along with an attempt, to be run as soon as the attempt finishes.
+    """A request to resume a workflow, which is sent along with an attempt and handled as soon as that finishes.
 
-    A host that passes the turn on to its runner sets `answer`. The runner takes the turn only if it has the workflow in
-    memory.
+    A host that forwards the request to its runner sets `answer`. The runner resumes the workflow only if it has the
+    workflow in memory.
     """
 
     def __init__(self, turn: Turn, now: float) -> None:
@@ -120,8 +122,9 @@ class Connection:
         self.is_overdue = False
         """True if the attempt has timed out, and its process is kept alive only to report its stack."""
         self.is_heard = False
-        """True if the attempt needs no abort hooks: a runner declined it, or its middleware has already
-        seen it fail.
+        """True if the attempt needs no abort hooks.
+
+        Either a runner has declined the attempt, or the middleware has already seen it fail.
         """
         self.on_run_wait: Callable[[Budget], None] | None = None
         """Called when the attempt starts or stops waiting for other runs."""
@@ -148,9 +151,10 @@ class Connection:
 
     @property
     def seconds(self) -> float:
-        """The attempt's effective timeout: `limit`, capped by the time left to the run's deadline if that applies.
+        """The attempt's effective timeout, in seconds.
 
-        Time spent waiting for a thread or a process counts against a fixed deadline.
+        It is `limit`, or the time left until the run's deadline if that is shorter and the deadline is not suspended.
+        If the client set the deadline, waiting for a thread or a process uses up that time too.
         """
         return self.limit if self.budget.exempt else min(self.limit, self.budget.granted)
 
@@ -163,7 +167,7 @@ class Connection:
     def awaited_runs(self) -> bool:
         """True while the attempt cannot finish until other runs do.
 
-        Polling normally does not count, because the attempt may be working meanwhile.
+        An attempt that only polls for their results normally does not count, because it may be working meanwhile.
         """
         awaited = self.budget.awaited
         if awaited is None or awaited.will_time_out(self._now(), self.budget.lends_until):
@@ -188,9 +192,10 @@ class Connection:
         return timeout.extension(now)
 
     def _may_stop_clock(self) -> bool:
-        """Return True if sending a run may pause the attempt's timeout.
+        """Return True if the attempt's timeout may be paused while the step submits another run.
 
-        Isolated and engine steps have limits, since untrusted code could claim to be sending for ever.
+        Isolated and engine steps get only limited pauses. Their code is untrusted, and could claim to be submitting for
+        ever.
         """
         is_within_limits = len(self._sends) < MAX_UNTRUSTED_CALLS and self.waited < MAX_UNTRUSTED_WAIT_SECONDS
         return is_within_limits or self._transport != "bounded lines"
@@ -219,8 +224,9 @@ class Connection:
             self.on_run_wait(self.budget)
 
     def _on_importing(self, message: m.Importing) -> None:
-        """Pause or resume the timeout for an import. It pauses once per attempt, and only while the process makes
-        progress.
+        """Pause the attempt's timeout when an import begins, and resume it when the import ends.
+
+        Only the attempt's first import pauses the timeout. The pause ends early if the import stalls or takes too long.
         """
         now = self._now()
         if message.is_over:
@@ -324,7 +330,11 @@ class Connection:
             self._close(Failure(problem))
 
     def allow_repetition(self) -> None:
-        """Let a repeatable step start over after its process is lost, just as if its worker had been lost."""
+        """Treat the attempt as not begun, so that its step can start over after its process is lost.
+
+        The effect is the same as if the whole worker had been lost. This applies only if the step has reported that it
+        is repeatable, and has not been interrupted.
+        """
         if self.budget.is_repeatable and not self.interruption:
             self._has_begun = False
 
@@ -386,8 +396,9 @@ class Connection:
         return await self._await_stack(deadlines, seconds)
 
     async def timed_out_in_process(self, deadlines: Deadlines) -> StepFailed:
-        """Wait briefly for the stack of a timed-out attempt whose process is about to be killed, and
-        return its error.
+        """Return the timeout error for an attempt whose process is about to be killed.
+
+        First wait briefly for the attempt's stack trace, so that the error can include it.
         """
         self.is_overdue = True
         await self.stack(deadlines, LAST_STACK_TIMEOUT)
@@ -495,8 +506,9 @@ class Connection:
         raise failed
 
     def _check_storage(self) -> None:
-        """Raise if a storage call found the step superseded, lost or nondeterministic, even if the operator caught the
-        error.
+        """Raise if a storage call has reported that the step is superseded, lost or nondeterministic.
+
+        This raises even if the operator caught the original error.
         """
         storage = self.storage
         if storage.superseded is not None:
@@ -514,7 +526,7 @@ class Connection:
         return problem
 
     async def _offload_journal(self) -> None:
-        """Move journal entries to the storage when they are too many to send along with the run."""
+        """Move entries of the run's journal to the storage, if they would make the run's next request too long."""
         try:
             await self.storage.relieve()
         except DidaError as problem:

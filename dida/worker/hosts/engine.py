@@ -39,9 +39,12 @@ from dida.worker.runner.policy import NO_TIMEOUT, finite
 from dida.worker.runner.storage import ENDED
 
 PREPARING_TIMEOUT = 30.0
-"""How many more seconds a step waits to start after an engine's process reports that it is preparing the code."""
+"""The seconds that a step keeps waiting to start after each report that the engine is preparing its code."""
 MAX_REPLY_HOLD_SECONDS = 0.5
-"""How many seconds a reply may be held back for a storage call's result. After that, the process polls for it."""
+"""The longest time that the worker delays a reply in order to include a storage call's result.
+
+If the result takes longer, the engine's process polls for it.
+"""
 
 
 class _Step:
@@ -89,8 +92,9 @@ class _Step:
             self.fail(FAILED_WITH + error, len(FAILED_WITH))
 
     def exchange(self, messages: list[m.FromAttempt]) -> Deferred[Reply]:
-        """Handle the attempt's messages, and reply with the worker's. The reply waits briefly for a storage call's
-        result.
+        """Handle a batch of messages from the attempt, and return a reply with the messages queued for it.
+
+        If the batch has a storage call, the reply waits briefly for that call's result.
         """
         self._answer()
         reply: Deferred[Reply] = Deferred()
@@ -156,10 +160,12 @@ class EngineSteps:
         return Home(id=self._me.id, address=str(self._me.address), ticket=ticket, authority=authority, cluster=cluster)
 
     async def execute(self, code: Mapping[str, bytes] | EngineBundle, connection: Connection) -> m.Done:
-        """Execute an attempt on Dask or Ray. `code` is a bundle, or files from the worker's own folder.
+        """Execute an attempt on Dask or Ray. Implements `Host`.
 
-        The step's timeout applies twice: to the wait for a process, and then to the execution. The wait is extended
-        while the engine is busy with this worker's other steps, or prepares the code. Implements `Host`.
+        `code` is either a packed code version, or files from the worker's own operators folder.
+
+        The step's timeout applies twice: first to the wait for a process, and then to the execution. The wait is
+        extended while the engine executes this worker's other steps, or prepares the code.
         """
         request, policy = connection.request, connection.policy
         link, ticket, at = self._links[policy.engine], token_urlsafe(32), request.assignment

@@ -22,7 +22,10 @@ from dida.worker.runner.threads import Threads, TimedOut
 RECONNECT_PAUSE = 1.0
 """The seconds before another attempt to reach an engine."""
 REFUSED_PAUSE = 10.0
-"""The seconds before reconnecting to an engine whose processes cannot execute steps, which needs a manual fix."""
+"""The seconds before reconnecting to an engine whose processes cannot execute steps.
+
+The pause is long because such a problem needs a manual fix.
+"""
 RESEND_PAUSE = 0.2
 """The seconds before a task that the engine has lost is sent again."""
 SURVEY_INTERVAL = 2.0
@@ -168,9 +171,10 @@ class EngineLink:
             self._reconnect()
 
     def _on_task_failed_or_lost(self, key: str, problem: str) -> None:
-        """Handle a task that the engine has failed or lost.
+        """Handle the engine's report that a task has failed, or was lost if `problem` is empty.
 
-        If no process has started it, fail its step, or arrange to resend a lost task.
+        A failed task fails its step, and a lost task is resent later. The report is ignored if a process has already
+        started the step.
         """
         if key not in self._tasks:
             return

@@ -16,9 +16,9 @@ ORDINARY_WORD = re.compile(
     r"|(?<![A-Z])(HOT|TURN|LOW|LAC|MIC|HIC|SMO|FLUN|MALAR|SAN|VAL|SORT)KEY",
     re.IGNORECASE,
 )
-"""Matches harmless words, such as MONKEY, that `SECRET` would flag.
+"""Matches harmless words, such as MONKEY, that the `SECRET` pattern would mistake for secrets.
 
-Listing the exceptions keeps an unknown name such as STRIPEKEY filtered.
+Only the listed words are exempt, so an unknown name such as STRIPEKEY still counts as a secret.
 """
 URL_WITH_PASSWORD = re.compile(r"://[^/@:]*:[^/@]*@")
 
@@ -28,8 +28,9 @@ def _is_secret(name: str, value: str) -> bool:
 
 
 def _variables(secret: bool, among: Mapping[str, str] = os.environ) -> dict[str, str]:
-    """Return the variables that look like secrets, or, if `secret` is False, the others. `DIDA_*` is
-    always left out.
+    """Return the environment variables that look like secrets, or all others if `secret` is False.
+
+    `DIDA_*` variables are always left out.
     """
     return {
         name: value
@@ -48,8 +49,9 @@ def environment(python: str = "") -> dict[str, str]:
 
 
 def further_variables(from_file: Mapping[str, str], pass_env: Iterable[str]) -> dict[str, str]:
-    """Return an isolated step's extra variables: the `env-file`'s non-secret ones, and the secrets that match
-    `pass_env`.
+    """Return the extra environment variables for an isolated step.
+
+    These are the non-secret variables of the `env-file`, plus the secrets whose names match a `pass_env` pattern.
     """
     secrets = {
         name: value

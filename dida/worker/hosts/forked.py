@@ -24,7 +24,10 @@ from dida.worker.runner.code.source import CodeSource
 from dida.worker.runner.policy import ExecutionPolicy
 
 SHARED_RUNNER_IDLE_SECONDS = 3.0
-"""The idle seconds after which the shared, threaded runner is closed, if the application uses only the process pool."""
+"""The seconds after which an idle shared runner (the process that runs steps in threads) is closed.
+
+This applies only if all of the application's operators run in the process pool.
+"""
 
 ReadFiles = Callable[[], dict[str, bytes]]
 
@@ -53,7 +56,10 @@ class ForkedPool(Pool):
         return self._started >= self.size or bool(self.problem)
 
     def on_new_parent(self, manifest: Manifest) -> None:
-        """Reset the pool for a new parent process: adopt the size in its manifest, and forget earlier failures."""
+        """Reset the pool for a new parent process, and forget earlier failures.
+
+        The pool's size is recomputed from `manifest`, which is the parent's description of the application.
+        """
         wanted = manifest.pool.processes if manifest.pool else 0
         self.size = self._settings.pool_size(wanted) if any(spec.is_pooled for spec in manifest.specs.values()) else 0
         self._started = 0
@@ -109,7 +115,7 @@ class ForkedRunners(Runners):
 
     @property
     def loading(self) -> bool:
-        """True until the parent has imported the code and the pool is warm."""
+        """True while the parent process is importing the code or starting its pool."""
         return self._parent is not None and not self._parent.is_warm
 
     @property
@@ -147,7 +153,10 @@ class ForkedRunners(Runners):
         self._parent.fork(runner, role)
 
     def maintain_pool(self) -> None:
-        """Fork missing pool processes, record any startup failure, and tell the parent once the pool is warm."""
+        """Fork any missing pool processes, and record any startup failure.
+
+        Notify the parent process once the pool has been filled for the first time, or a process has failed to start.
+        """
         parent = self._parent
         if parent is None or not parent.usable:
             return
@@ -234,7 +243,7 @@ class ForkedRunners(Runners):
     def _has_only_pooled_operators(self) -> bool:
         """Return True if all of the application's operators run in the process pool.
 
-        DIDA's own do not count, because they hold no state between steps.
+        DIDA's built-in operators are ignored, because they hold no state between steps.
         """
         manifest = self.manifest or Manifest()
         return all(spec.is_pooled or name.startswith("dida.") for name, spec in manifest.specs.items())

@@ -37,12 +37,15 @@ RETRY_IMPORT_AFTER = 5.0
 MAX_IMPORT_PAUSE = 60.0
 """The longest pause, in seconds, before a failed import is retried. The pause doubles with each consecutive failure."""
 MAX_SLOW_IMPORTS = 3
-"""How many imports in a row may time out before steps fail instead of waiting for a retry.
+"""The number of consecutive import timeouts at which steps fail, instead of waiting for another try.
 
-If `import-timeout` is set, steps do not wait for a retry at all.
+If `import-timeout` is set, steps never wait for another try.
 """
 ANNOUNCEMENT_TIMEOUT = 1.0
-"""How many seconds a stopping worker without steps waits for its runners to acknowledge the shutdown notice."""
+"""The seconds that the worker waits for a runner to acknowledge the shutdown notice.
+
+The worker waits for this even if it has no steps left.
+"""
 HEALTH_CHECK_INTERVAL_SECONDS = 0.5
 """The seconds between two health checks of the runners."""
 
@@ -78,16 +81,16 @@ class RunnerSettings:
     timeout: float
     """The seconds for which the worker waits for a runner's answer or for files."""
     operator_timeout: float | None
-    """--operator-timeout, in seconds, or NO_TIMEOUT; None if it is not set."""
+    """The value of --operator-timeout in seconds, or None if it is not set. `NO_TIMEOUT` means unlimited."""
     engines: tuple[str, ...]
     labels: tuple[str, ...]
     processes: Slots
     """The worker-wide limit on steps that run in process pools, across all code versions."""
     limits: RunnerLimits
     pool_size: Callable[[int], int]
-    """Returns the size of this worker's pool, given `PoolDefaults.processes`."""
+    """A function that computes this worker's pool size from the framework's setting, `PoolDefaults.processes`."""
     time_to_end: float
-    """The seconds in which a runner that was closed may run its exit handlers."""
+    """The seconds that a runner gets for its exit handlers after it has been asked to exit."""
     executor_threads: int = 0
     """The size of asyncio's default executor in a shared runner, or 0 for asyncio's own."""
 
@@ -160,8 +163,8 @@ class RunnerGroup:
     def announce_stop(self) -> list[Deferred[Any]]:
         """Tell current and future runners that the worker is shutting down.
 
-        Return a Deferred for each runner told now, which fires on its reply, its exit or a timeout. Only the runners of
-        a framework with its own pool are told, since others have nothing to do.
+        Runners are told only if their task framework has its own process pool, since others have nothing to do. Return
+        one Deferred for each runner told now. It fires when the runner replies or exits, or after a timeout.
         """
         told = self._told = self._told or set()
         answers = []
@@ -183,7 +186,7 @@ class RunnerGroup:
             runner.wait_for_end(ends)
 
     def kill_steps(self, run: str) -> None:
-        """Kill any process that is executing only a step of this run."""
+        """Kill the pool processes that are executing a step of this run. The base class does nothing."""
 
     def stop(self, ends: float) -> None:
         """At worker shutdown, wait for the closed runners to exit, and kill those that overrun the deadline `ends`."""
@@ -243,7 +246,7 @@ class RunnerGroup:
         return runner
 
     def _free_index(self) -> int:
-        """Return `Launch.index` for a new runner."""
+        """Return a new runner's number within its pool (`Launch.index`). It is 0 unless a subclass overrides this."""
         return 0
 
     def _start(self, runner: RunnerProcess) -> None:
@@ -317,7 +320,7 @@ class RunnerGroup:
     def _is_used_up(self, runner: RunnerProcess) -> bool:
         """Return True if a runner has reached its step or memory limit.
 
-        The memory limit applies only once it has done some work, however large its import is.
+        Memory is checked only after the runner has done some work, so a large import alone never counts.
         """
         limits = self._limits
         if 0 < limits.steps <= runner.steps_begun:

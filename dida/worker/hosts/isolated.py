@@ -57,7 +57,7 @@ class Bounds:
     sandbox: str = ""
     """The name of the sandbox: `landlock`, `bwrap`, or "" for none.
 
-    A sandboxed process has no connections, and no files but its own.
+    A sandboxed process cannot open connections, and can access only its own files.
     """
 
 
@@ -148,8 +148,9 @@ class IsolatedProcess(ChildProcess):
         self.end(StepFailed(f"ended its process {how}", kind=FailureKind.LOST_WORKER))
 
     def _on_lost(self, error: int) -> None:
-        """Fail the attempt because the fork server could not start the process, or has died and cannot
-        report its exit.
+        """Fail the attempt after a failure of the fork server.
+
+        Either the server could not start the process, or the server has died and cannot report the process's exit.
         """
         self.kill(with_children=False)
         self.close_pipes()
@@ -190,10 +191,11 @@ class IsolatedHost:
     async def execute(
         self, source: CodeSource, variables: Mapping[str, str], forks: Forks | None, connection: Connection
     ) -> m.Done:
-        """Execute an attempt in a new process. It waits for a free slot, but not past a fixed deadline of its run.
+        """Execute an attempt in a new process. Implements `Host`.
 
-        `variables` come from the application's `env-file`. `forks` is given if the code has its own interpreter.
-        Implements `Host`.
+        If too many processes are running, the attempt waits, but not past a deadline that the client set. `variables`
+        come from the application's `env-file`. `forks` is a separate fork server, for code that has its own
+        interpreter.
         """
         left = connection.budget.granted
         if not await self.slots.take(connection.budget):
@@ -213,7 +215,7 @@ class IsolatedHost:
     def _start(
         self, source: CodeSource, variables: Mapping[str, str], forks: Forks, connection: Connection
     ) -> IsolatedProcess:
-        """Start a process in the slot that was taken. Raises StepFailed."""
+        """Start the process for an attempt. The caller must hold one of the `slots`. Raises StepFailed."""
         process = None
         try:
             confinement = m.Confinement(

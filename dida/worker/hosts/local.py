@@ -38,7 +38,8 @@ MAX_BLOCKED_LOOPS = 8
 class Loops:
     """Provides the asyncio loop for steps in the worker's own process.
 
-    That process cannot be replaced as a runner can, so a blocked loop is abandoned, and later steps get a new one.
+    If a step blocks the loop, later steps get a new loop. This is needed because the worker's process, unlike a child
+    process, cannot be replaced.
     """
 
     def __init__(self) -> None:
@@ -130,8 +131,9 @@ class LocalHost:
         self.loops.stop()
 
     def look_for_holdups(self) -> None:
-        """Check for steps that block others, and update `holdups`. Call this regularly while steps run, and once after
-        the last.
+        """Check for steps that block others, and store the warnings in `holdups`.
+
+        Call this regularly while steps run, and once more after the last step has finished.
         """
         self.holdups = self._watch.look(self._attempts, self.loops.watched, self._reactor.seconds())
 

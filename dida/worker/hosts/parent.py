@@ -63,8 +63,9 @@ class ParentProcess(RunnerProcess):
         self.ask(lambda id: m.Fork(id, role)).addBoth(self._on_child_ended, runner)
 
     def _send_pipes(self) -> dict[int, int]:
-        """Create a child's pipes and send its ends to the parent. Return the worker's ends, keyed by the child's
-        descriptors.
+        """Create the pipes for a new child, and send the child's ends to the parent process.
+
+        Return the worker's end of each pipe, keyed by the pipe's descriptor number in the child.
         """
         ours: dict[int, int] = {}
         theirs: dict[int, int] = {}

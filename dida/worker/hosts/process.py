@@ -81,8 +81,9 @@ class RunnerProcess(ChildProcess):
         self.has_flows = False
         """True once the runner has executed a workflow turn."""
         self.open_turns = 0
-        """The number of workflow turns that the runner has not answered, including those that nobody
-        awaits any more.
+        """The number of workflow turns that the runner has not answered.
+
+        This includes turns that the worker has stopped waiting for.
         """
         self.spares_programs = False
         """True if the runner's subprocesses may keep running after it exits gracefully."""
@@ -91,8 +92,9 @@ class RunnerProcess(ChildProcess):
         self.has_green_threads = False
         self._holdups: list[str] = []
         self.time_to_end = CLOSE_TIMEOUT
-        """The seconds that the runner gets to exit after it is closed. A stuck or busy one gets at most
-        CLOSE_TIMEOUT.
+        """The seconds that the runner gets to exit after it is closed.
+
+        A stuck or busy runner gets at most `CLOSE_TIMEOUT`.
         """
         self.on_closing: Callable[[], None] = lambda: None
         """Called when the runner is closed, which starts its exit deadline."""
@@ -105,8 +107,9 @@ class RunnerProcess(ChildProcess):
         self._ids = count(1)
         self._questions: dict[int, Deferred[Any]] = {}
         self._due: dict[int, float] = {}
-        """When each step's timeout expires. Steps without a timeout get an entry too, since they can hang after a
-        cancellation.
+        """The time at which each step's timeout expires.
+
+        Steps without a timeout get an entry too, since they can hang after a cancellation.
         """
         self._gathered: list[bytes] = []
         self._printed = b""
@@ -121,7 +124,7 @@ class RunnerProcess(ChildProcess):
         self.begin_import()
 
     def start(self, variables: Mapping[str, str]) -> None:
-        """Start the process, with these variables besides the worker's. Raises OSError."""
+        """Start the process, with `variables` added to the worker's environment. Raises OSError."""
         self._start_interpreter(variables, {})
 
     def _start_interpreter(self, variables: Mapping[str, str], descriptors: Mapping[int, int]) -> None:
@@ -151,8 +154,9 @@ class RunnerProcess(ChildProcess):
         return self.steps[id].interruption is not None
 
     def is_silent(self, seconds: float = SILENT_AFTER) -> bool:
-        """Return True if a loaded runner has sent nothing for `seconds`, as when a step holds the GIL or blocks its
-        reactor.
+        """Return True if the runner has loaded its code, but has sent nothing for `seconds`.
+
+        This happens when a step holds the GIL or blocks the runner's reactor.
         """
         if self._reactor.seconds() < self.heard + seconds or self.manifest is None:
             return False
@@ -162,8 +166,8 @@ class RunnerProcess(ChildProcess):
     def is_blocked(self, seconds: float = SILENT_AFTER) -> bool:
         """Return True if the runner has sent nothing for `seconds`.
 
-        One that is starved of CPU gets `MAX_EXTENSION_FACTOR` times as long. Call this at every tick, since it samples
-        the CPU use.
+        A runner that is starved of CPU gets `MAX_EXTENSION_FACTOR` times as long. Call this at every health check,
+        because each call samples the runner's CPU use.
         """
         if not self.is_silent(seconds / 2):
             self._silence = None
@@ -184,8 +188,9 @@ class RunnerProcess(ChildProcess):
         )
 
     def runs(self) -> list[str]:
-        """Return "RUN (OPERATOR)" for the runner's steps. Each operator's oldest comes first, since long lists get
-        truncated.
+        """Return a label of the form "RUN (OPERATOR)" for each of the runner's steps.
+
+        The list starts with the oldest step of each operator, because long lists get truncated.
         """
         first: dict[str, str] = {}
         names = []
@@ -271,9 +276,10 @@ class RunnerProcess(ChildProcess):
                 self._hold_descriptor(pipe.fd)
 
     def _hold_descriptor(self, number: int) -> None:
-        """Reserve a closed descriptor's number until the next reactor iteration.
+        """Keep the number of a closed file descriptor from being reused until the next reactor iteration.
 
-        The reactor may have fetched an event for it already, and would give that to a new pipe with the same number.
+        The reactor may already have fetched an event for the old descriptor. It would deliver that event to a new pipe
+        with the same number.
         """
         with suppress(OSError):
             self._reactor.callLater(0, os.close, fcntl.fcntl(0, fcntl.F_DUPFD_CLOEXEC, number))
@@ -290,7 +296,7 @@ class RunnerProcess(ChildProcess):
         self._import = import_deadline(lambda: activity(self.pid), app, seconds, self._reactor.seconds())
 
     def await_fork(self) -> None:
-        """Start a deadline, as long as the import timeout, for the parent process to fork this runner."""
+        """Start the deadline by which the parent process must fork this runner. It uses the import timeout."""
         look = partial(activity, self.launch.parent, children=False)
         self._import = ProgressDeadline(look, self.launch.import_timeout, self._reactor.seconds())
 
@@ -321,9 +327,10 @@ class RunnerProcess(ChildProcess):
         return self._stalled_at is not None and bool(now >= self._stalled_at + seconds)
 
     def end_by(self, ends: float) -> None:
-        """Block until the runner exits, and kill it if it is more than `KILL_MARGIN_SECONDS` late.
+        """Block until the runner exits, and kill it if it misses its deadline.
 
-        The deadline is the time `ends` or the runner's own exit deadline, whichever is earlier.
+        The deadline is the time `ends` or the runner's own exit deadline, whichever is earlier. The runner gets
+        `KILL_MARGIN_SECONDS` beyond that.
         """
         closed = self._reactor.seconds() if self._closed is None else self._closed
         self.time_to_end = min(self.time_to_end, ends - closed)
@@ -361,8 +368,10 @@ class RunnerProcess(ChildProcess):
             self.kill_group()
 
     def close_pipes(self) -> None:
-        """Close the pipes. With `spares_programs`, leave stdout open, or the surviving subprocesses would die of
-        SIGPIPE.
+        """Close the pipes to the runner.
+
+        Standard output stays open if the runner's subprocesses may outlive it (`spares_programs`). Otherwise they would
+        die of SIGPIPE.
         """
         for number, pipe in list(self._pipes.items()):
             if number != 1 or not self.spares_programs:

@@ -17,7 +17,10 @@ from dida.worker.runner.code.source import CodeSource
 SILENT_AFTER = 10.0
 """The seconds without a message after which the relay is killed. A relay that is starved of CPU gets more time."""
 MAX_STUCK_BEATS = 60
-"""The relay is killed after this many consecutive heartbeats, a second apart, without progress on some database."""
+"""The relay is killed after this many consecutive heartbeats report that it is stuck.
+
+Stuck means that it makes no progress on some database. Heartbeats are a second apart.
+"""
 STABLE_BEATS = 5
 """After this many healthy heartbeats, the relay counts as stable, and earlier crashes are forgotten."""
 
@@ -48,8 +51,9 @@ class RelayHost(RunnerGroup):
 
     @property
     def failure(self) -> str:
-        """Why the relay is not working, or "". A single crash does not count, because the next process takes over at
-        once.
+        """The reason why the relay is not working, or "".
+
+        A single crash is not reported, because a new process takes over at once.
         """
         return f"cannot start: {self.problem}" if self.problem else self._trouble
 

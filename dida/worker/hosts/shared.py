@@ -45,29 +45,34 @@ from dida.worker.runner.policy import ExecutionPolicy
 from dida.worker.runner.threads import TimedOut, within
 
 MAX_SINGLE_STEP_RUNNERS = 8
-"""The maximum number of single-step runners per code version. Further steps wait for one of them.
+"""The maximum number of runners per code version that execute only one step at a time.
 
-A step whose shared runner was lost is rerun alone in such a runner.
+When the shared runner is lost, each of its steps is rerun alone in such a runner. At the limit, steps wait.
 """
 MAX_STARTING_RUNNERS = 2
 """The maximum number of single-step runners that import the code at the same time."""
 MAX_RETIRED_RUNNERS = 4
-"""How many replaced runners per version may still be finishing steps before a stuck runner is no longer replaced.
+"""Limits how many replaced runners per code version may still be finishing their steps.
 
-With a step or memory limit on runners, `MAX_USED_UP_RUNNERS` is added to this.
+At this limit, a stuck runner is not replaced. If runners have a step or memory limit, this limit is higher by
+`MAX_USED_UP_RUNNERS`.
 """
 MAX_USED_UP_RUNNERS = 8
-"""A runner at its step or memory limit is replaced only while fewer than this many replaced ones are still busy."""
+"""Limits the replacement of runners that have reached their step or memory limit.
+
+Such a runner stays in use while this many replaced runners are still finishing their steps.
+"""
 IDLE_TIMEOUT = 30.0
 """The idle seconds after which a runner other than the shared one is closed."""
 BLOCKED_RUNNER_SILENCE_SECONDS = 1.5
-"""If a shared runner has been silent for this many seconds, a step that times out there may have been blocked by
-another.
+"""The seconds without a message after which a shared runner is suspected of being blocked.
+
+A step that times out in such a runner may be the victim of another step.
 """
 COMMAND_TIMEOUT = 600.0
 """The seconds for which the worker waits for the reply to a remote command."""
 MAX_CACHE_ENTRIES = 10_000
-"""The size limit of the policy cache, and of the record of flows that have lost a runner."""
+"""The maximum number of cached execution policies, and of flows that are remembered for losing a runner."""
 
 _log = Logger()
 
@@ -75,7 +80,8 @@ _log = Logger()
 class Runners(RunnerGroup):
     """Executes the steps, workflow turns and remote commands of one code version in runner processes.
 
-    `directory` holds the application's `env-file`. `read_files` returns the files to ship elsewhere.
+    `directory` holds the application's `env-file`. `read_files` returns the code's files, for copying to other
+    processes.
     """
 
     def __init__(
@@ -121,7 +127,7 @@ class Runners(RunnerGroup):
 
     @property
     def is_broken(self) -> bool:
-        """True if the last import has failed, and no process is left from an earlier one."""
+        """True if the last import has failed, and no usable runner remains from an earlier import."""
         return bool(self.problem) and not (self.has_usable_runner or self.pool.has_usable_runner)
 
     # --- steps ------------------------------------------------------------------------------------
@@ -160,9 +166,9 @@ class Runners(RunnerGroup):
         return self._policies.setdefault((name, file), policy)
 
     async def execute(self, connection: Connection) -> m.Done:
-        """Execute an attempt in the shared runner, or in one of its own if the step has lost a runner before.
+        """Execute an attempt in a runner process. Implements `Host`.
 
-        Implements `Host`.
+        Steps normally share one runner. A step whose earlier runner was lost gets a runner to itself.
         """
         budget, threads = connection.budget, self._settings.threads
         is_alone = bool(budget.runners_lost)
@@ -193,8 +199,9 @@ class Runners(RunnerGroup):
                     self._release(runner)
 
     def _begin(self, runner: RunnerProcess, connection: Connection) -> Deferred[Any]:
-        """Send an attempt to a runner. The result is None if the runner was retired while the step
-        waited for a thread.
+        """Send an attempt to a runner, and return a Deferred of its outcome.
+
+        The result is None if the runner has stopped accepting work, for example while the step waited for a thread.
         """
         if self._has_limits:
             self._retire_if_used_up(runner)
@@ -204,8 +211,9 @@ class Runners(RunnerGroup):
         return runner.begin(connection, attached) if runner.usable else succeed(None)
 
     async def _too_late(self, runner: RunnerProcess, connection: Connection, late: TimedOut, left: float) -> StepFailed:
-        """Return the error for a step that has timed out. It is RunnerLost if another step may have
-        blocked the runner.
+        """Return the error for a step that has timed out.
+
+        The error is RunnerLost if another step may have blocked the runner.
         """
         if not late.begun:
             return connection.found_none_free("thread", left, self._settings.threads.size, "--threads")
@@ -222,7 +230,10 @@ class Runners(RunnerGroup):
         return failed
 
     def _replace_blocked(self, runner: RunnerProcess) -> None:
-        """Retire a runner that has declined a step. Raises StepFailed if too many have been retired already."""
+        """Stop sending work to a runner that has declined a step because its asyncio loop is blocked.
+
+        Raises StepFailed instead if too many replaced runners are still busy.
+        """
         self._retire(runner, "has a blocked asyncio loop")
         if not runner.retired:
             raise StepFailed("found the asyncio loop of its runner blocked: operators must not block their loop")
@@ -314,8 +325,9 @@ class Runners(RunnerGroup):
         return [name for name, each in details.items() if "problem" in each and name not in self.repaired]
 
     async def recheck_operators(self) -> None:
-        """Check the invalid operators again, since a lazy import may have defined a name that their
-        type hints lacked.
+        """Validate again the operators that were invalid at import.
+
+        A lazy import may since have defined a name that their type hints need.
         """
         seconds = self._settings.timeout
         with suppress(StepFailed, Overdue):  # the next call tries again
@@ -329,8 +341,9 @@ class Runners(RunnerGroup):
     # --- remote commands --------------------------------------------------------------------------
 
     async def run_command(self, name: str, arguments: str) -> str:
-        """Run a remote command in the application's main process, and return its reply. Raises StepFailed, and never
-        retries.
+        """Run a remote command in the application's main process, and return its reply.
+
+        The command is never retried. Raises StepFailed.
         """
         runner = await self._main_process()
         try:
@@ -356,7 +369,10 @@ class Runners(RunnerGroup):
         return self._files
 
     async def source_for(self, sandboxed: bool) -> CodeSource:
-        """Return the code for an isolated step. A sandbox gets a copy, without the project's keys and data."""
+        """Return the location from which an isolated step loads its code.
+
+        A sandboxed step gets a copy of the project without its keys and data. A deployment is not copied.
+        """
         if not sandboxed or self.source.deployment:
             return self.source
         try:
@@ -412,8 +428,9 @@ class Runners(RunnerGroup):
         await self._started("_shared")
 
     async def _take(self, budget: Budget) -> RunnerProcess:
-        """Acquire the runner for a step, and count the wait as queueing time. Pass the runner to
-        `_release` afterwards.
+        """Acquire a runner for a step. Pass the runner to `_release` afterwards.
+
+        The wait counts as the step's queueing time.
         """
         budget.set_queued(True, self._reactor.seconds())
         try:
@@ -437,9 +454,9 @@ class Runners(RunnerGroup):
             await self._next_change()
 
     async def _take_alone(self) -> RunnerProcess:
-        """Wait for a free single-step runner, starting one if the limits allow.
+        """Wait for a runner that a step can have to itself, and start a new one if the limits allow.
 
-        The steps ahead may have no timeout, so `holdups` reports a long wait.
+        The wait is unbounded if the steps in those runners have no timeout, so `holdups` warns about a long wait.
         """
         while True:
             if free := next((each for each, taken in self._alone.items() if each.usable and not taken), None):
@@ -510,10 +527,10 @@ class Runners(RunnerGroup):
         return texts + self._silences.problems(self._reactor.seconds())
 
     def _retire_if_used_up(self, runner: RunnerProcess) -> None:
-        """Retire a runner that has reached its step or memory limit, unless `MAX_USED_UP_RUNNERS` retired ones are
-        still busy.
+        """Stop sending work to a runner that has reached its step or memory limit.
 
-        That cap leaves room for replacing stuck runners.
+        Do nothing while `MAX_USED_UP_RUNNERS` replaced runners are still busy. That leaves room to replace stuck
+        runners.
         """
         if not runner.retired and self._retired() < MAX_USED_UP_RUNNERS and self._is_used_up(runner):
             runner.retired = True
@@ -545,7 +562,8 @@ class Runners(RunnerGroup):
     def ends_pool_first(self) -> bool:
         """True if the process pool must be stopped before the shared runner.
 
-        That runner tells the task framework that the pool has stopped, but cannot wait for the pool by itself.
+        On exit, the shared runner tells the task framework that the pool has stopped. It cannot wait for the pool by
+        itself.
         """
         return bool(self.manifest and self.manifest.pool)
 

@@ -6,7 +6,7 @@ from collections import deque
 
 REPLACEMENTS_TO_REPORT = 3
 REPORT_WINDOW_SECONDS = 600.0
-"""The period, in seconds, within which `REPLACEMENTS_TO_REPORT` runner replacements are reported as a problem."""
+"""The seconds for which the replacement of an unresponsive runner counts towards `REPLACEMENTS_TO_REPORT`."""
 GEVENT_ADVICE = "gevent has patched threading, which blocks a runner: call monkey.patch_all(thread=False)"
 
 
@@ -26,9 +26,9 @@ class Silences:
         self._blames_gevent = has_green_threads
 
     def problems(self, now: float) -> list[str]:
-        """Return a warning, which makes the status `degraded`, if runners keep becoming unresponsive.
+        """Return a warning if runners keep becoming unresponsive. The warning makes the worker's status `degraded`.
 
-        With gevent, once is enough, as every runner will hang.
+        If gevent has patched threading, a single replacement is reported, because every runner will hang.
         """
         recent = sum(now < time + REPORT_WINDOW_SECONDS for time in self._times)
         if recent and self._blames_gevent:

@@ -27,9 +27,9 @@ class Slots:
         return len(self._waiting)
 
     async def take(self, budget: Budget) -> bool:
-        """Wait for a slot, and return False if the run's fixed deadline passes first.
+        """Wait for a slot and return True, or return False if a deadline that the client set passes first.
 
-        Without a fixed deadline, the wait is bounded by the timeouts of the steps ahead.
+        Without such a deadline, the wait is bounded by the timeouts of the steps ahead.
         """
         if self.taken < self.size and not self._waiting:
             self.taken += 1
@@ -53,7 +53,7 @@ class Slots:
         self._hand_over()
 
     def resize(self, size: int) -> None:
-        """Change the number of slots. Steps keep those that they have."""
+        """Change the number of slots. Slots that are in use are not taken away."""
         self.size = size
         self._hand_over()
 

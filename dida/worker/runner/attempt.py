@@ -122,7 +122,7 @@ class Attempt:
         return self.variables.run(self._run, operator)
 
     async def run_async(self, operator: Operator, storage: StorageCalls) -> m.Done:
-        """Execute an `async def` operator. The host runs this coroutine in the attempt's `variables`."""
+        """Execute an `async def` operator. The caller must run this coroutine in the context `self.variables`."""
         try:
             self._enter(operator, storage)
             step = partial(self._step_async, operator, storage)
@@ -253,8 +253,9 @@ class Attempt:
         return call.execute(previous_output if meta.position else input)
 
     def _load_inputs(self, operator: Operator) -> tuple[str, str]:
-        """Return the run's input and the previous output, loading from the blob store what the operator
-        needs. Blocks.
+        """Return the run's input and the previous step's output.
+
+        Values that the operator needs are loaded from the blob store, so this may block.
         """
         input, previous_output, blobs = self.start.input, self.start.previous_output, self._link.blobs
         if not self._has_references:
@@ -302,9 +303,10 @@ class Attempt:
     def _has_committed(
         self, operator: Operator, context: Context, wait: Callable[[Coroutine[Any, Any, Any]], object]
     ) -> bool | None:
-        """Return whether an aborted SQL step has committed, according to its receipt in the database.
+        """Return whether an interrupted SQL step has committed its transaction.
 
-        Return None if the check keeps failing for half of the abort hooks' timeout.
+        This looks for the receipt row that the transaction writes. If the lookup keeps failing for half of the abort
+        hooks' timeout, return None.
         """
         target = operator.target
         if not isinstance(target, Definition) or target.sql is None:

@@ -20,9 +20,10 @@ _ATTRIBUTE = "_dida_waits"
 
 
 class _Waits:
-    """One future's edges in the wait graph: what it awaits, and what awaits it.
+    """One future's edges in the wait graph: the futures that it awaits, and the futures that await it.
 
-    A pending task keeps its waiters alive, so it stays reachable from its step.
+    `waiters` holds strong references. So a pending task keeps its waiters alive, and can still be reached from its
+    step.
     """
 
     def __init__(self) -> None:
@@ -77,8 +78,9 @@ def _add_done_callback(future: Future, callback: Any, /, **options: Any) -> None
 
 
 def _remove_done_callback(future: Future, callback: Any, /) -> int:
-    """Remove a done callback, and its edge in the wait graph unless a cancellation or failure may have cut the wait
-    short.
+    """Remove a done callback from a future, and remove the matching edge from the wait graph.
+
+    The edge stays if the future is done, or if a cancellation or a failure may have ended the wait early.
     """
     if _origin(callback) and not future.done():
         current = asyncio.current_task(future.get_loop())
@@ -100,7 +102,10 @@ class StepTask(asyncio.Task[Any]):
 
 
 def watch_gather() -> None:
-    """Patch the future class of `asyncio.gather` to record its waiters. Unlike tasks, it has no factory hook."""
+    """Patch the future class of `asyncio.gather`, so that its futures record who awaits them.
+
+    A patch is needed because asyncio has a factory hook only for tasks.
+    """
     _Gathering.add_done_callback = _add_done_callback
     _Gathering.remove_done_callback = _remove_done_callback
 
@@ -117,9 +122,10 @@ def _reachable(roots: Iterable[Future]) -> list[Future]:
 
 
 def awaited_chain(main: Any) -> list[Any]:
-    """Return a chain of tasks that starts at `main`, in which each awaits the next. Any thread may call this.
+    """Return a list of tasks that starts with `main`, in which each task awaits the next.
 
-    The chain leads to the task that the loop is executing, if there is such a chain. Otherwise it is a longest one.
+    If possible, the list ends with the task that the loop is executing. Otherwise it follows the longest chain of
+    waits. Any thread may call this.
     """
     current = asyncio.current_task(main.get_loop())
     chains, seen = [[main]], {main}
@@ -193,7 +199,7 @@ def cancel_awaited(main: asyncio.Task[Any]) -> None:
 
 
 def forget_waits(main: asyncio.Task[Any]) -> None:
-    """Remove an ended step from the graph, so that a long-lived task does not keep it in memory."""
+    """Remove a finished step from the wait graph, so that a long-lived task does not keep the step in memory."""
     if hasattr(main, _ATTRIBUTE):
         for waiter in _reachable([main]):
             if waiter is main or (waiter.done() and not _waits_of(waiter).waiters):

@@ -16,7 +16,10 @@ TOO_MANY = f"was not run: {MAX_WAITING_COMMANDS} commands are waiting behind a s
 
 
 def announce_stop(channel: m.Channel, message: m.Stopping, announce: Callable[[], None]) -> None:
-    """Call `announce` in a new thread, or in this one if none can start, and then acknowledge the worker's message."""
+    """Call `announce` in a new thread, and then acknowledge the worker's shutdown message.
+
+    If no thread can be started, do both in the calling thread.
+    """
 
     def work() -> None:
         try:
@@ -65,9 +68,9 @@ class CommandThread:
             self._waiting.append(command)
 
     def has_ended(self, patience: float) -> bool:
-        """Return True if no command is running.
+        """Wait briefly for the command thread to exit, and return True if no command is running.
 
-        First wait for the command thread to exit, but only until `patience` seconds after it started.
+        The wait ends at the latest `patience` seconds after the thread started.
         """
         if self._thread is None:
             return True

@@ -6,6 +6,9 @@ import sys
 
 
 def reset_debugger() -> None:
-    """Discard the debugger that pdb would reuse. After its exit, it silently skips every later `breakpoint()`."""
+    """Discard the debugger instance that pdb would reuse.
+
+    Once the user has quit that instance, it would silently skip every later `breakpoint()`.
+    """
     if pdb := sys.modules.get("pdb"):
         pdb.Pdb._last_pdb_instance = None  # there is no public way

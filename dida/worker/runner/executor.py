@@ -33,7 +33,10 @@ T = TypeVar("T")
 MAX_SPARE_THREADS = 1000
 """The maximum number of spare threads, beyond the executor's regular size. They start on demand."""
 STALL_SECONDS = 0.5
-"""If none of a task's calls starts or ends for this long, one of its runs may get a spare thread."""
+"""The seconds after which a task counts as stalled, if none of its executor calls has started or finished.
+
+One run of a stalled task may get a spare thread.
+"""
 WATCH_SECONDS = 0.1
 """The pause between two checks for a stall."""
 
@@ -45,12 +48,12 @@ class Caller:
     task: str = ""
     began: float = field(factory=monotonic)
     has_called: bool = False
-    """True once one of the attempt's calls has started, so that the attempt may be holding a lock."""
+    """True once one of the attempt's calls has started. From then on, the attempt may be holding a lock."""
     running: int = 0
     spare_call: Future[Any] | None = None
-    """The attempt's latest call in a spare thread, or None if it was never granted one.
+    """The attempt's latest call in a spare thread, or None if it has never been granted a spare thread.
 
-    A spare thread is granted after a stall, and the attempt may use it until it finishes.
+    A spare thread is granted when a task's calls stall. The attempt may then use one for the rest of its calls.
     """
     _queued: set[Future[Any]] = field(factory=set)
     _queued_since: float = 0.0
@@ -196,8 +199,10 @@ class SharedExecutor(ThreadPoolExecutor):
                     return
 
     def relieve_stalls(self, now: float) -> None:
-        """For each task whose calls have made no progress for too long, let one waiting call start in a
-        spare thread.
+        """Give a spare thread to one waiting call of each stalled task.
+
+        A task is stalled if its calls have made no progress for too long. Only attempts that have made an earlier call,
+        and have none running, qualify.
         """
         with self._lock:
             for task, calls in list(self._waiting.items()):
@@ -238,9 +243,10 @@ class SharedExecutor(ThreadPoolExecutor):
 
 @contextmanager
 def not_at_work() -> Iterator[None]:
-    """Mark a `with` block that waits for other runs, so that the enclosing executor call does not count as active.
+    """Mark a `with` block in which an executor call only waits for other runs.
 
-    It has no effect outside the shared executor's threads.
+    During the block, the call does not count as active, so another call of its task may start. This has no effect
+    outside the shared executor's threads.
     """
     on_wait = vars(_this_thread).pop("on_wait", None)  # a wait within this one must not count again
     if on_wait is None:

@@ -48,14 +48,20 @@ class CodeLacking(StepFailed):
 
 
 def lacking(what: str) -> StepFailed:
-    """Return the error for a step that this worker lacks a resource for. Another worker may be able to execute it."""
+    """Return the error for a step that cannot run because this worker lacks the resource `what`.
+
+    Another worker may be able to execute the step.
+    """
     failed = StepFailed(f"was not executed: the worker lacks {what}", kind=FailureKind.NO_WORKER)
     failed.lack = what
     return failed
 
 
 def refusal_of_turn(why: str, wait_kind: str) -> Unavailable:
-    """Return the error that makes the leader resend a workflow turn later. It is flagged if an import is the cause."""
+    """Return the error with which a worker refuses to run a workflow's code for now.
+
+    The leader sends the request again later. If an import is the cause, the error says so in its `wait` field.
+    """
     refusal = Unavailable(why)
     if wait_kind == WaitKind.IMPORT:
         refusal.object = {"wait": wait_kind}
@@ -110,7 +116,7 @@ def failure_of(problem: BaseException, operator: Operator) -> Failed:
 
 
 def _about_await(problem: BaseException, text: str) -> str:
-    """Return a hint to add `await` if the error came from using an awaitable as its result, else ""."""
+    """Return a hint to add `await`, if the error suggests that one is missing. Otherwise return ""."""
     early = isinstance(problem, AttributeError | TypeError) and any(f"'{kind}' object" in text for kind in AWAITABLES)
     return ": await the call, its result comes later" if early else ""
 

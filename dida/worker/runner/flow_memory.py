@@ -1,4 +1,4 @@
-"""Decides whether this process has the memory to keep extra flows between their turns.
+"""Decides whether this process has enough memory to cache more suspended flows than its usual limit.
 
 The memory is measured, because a flow's local variables may be far larger than its events.
 """
@@ -13,13 +13,17 @@ from dida.base import cgroups
 from dida.worker.runner.process.table import resident_memory
 
 MAX_RESIDENT_BYTES = 256 * 2**20
-"""The resident size at which a process stops caching extra flows. The bound is lower if memory is scarce."""
+"""The resident memory size at which a process stops caching flows beyond its usual limit.
+
+The actual bound is lower if memory is scarce.
+"""
 GROWING_SHARE = 0.875
-"""The fraction of the memory bound up to which more flows are cached. The rest is headroom for the
-cached flows' work.
+"""The fraction of the memory bound up to which the flow cache may grow.
+
+The rest is headroom for running the cached flows.
 """
 INTERVAL_SECONDS = 0.05
-"""How long a measurement is used, so that not every turn pays for one."""
+"""How long a memory measurement is reused, to avoid measuring each time that a flow resumes."""
 
 
 class FlowMemory:

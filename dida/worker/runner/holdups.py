@@ -54,8 +54,9 @@ class Holdups:
         self._pinged: Loop | None = None
 
     def look(self, attempts: Collection[Attempt], loop: Loop | None, now: float) -> list[str]:
-        """Check for tasks that block others, and return a warning for each case that has lasted long. `now` is in
-        seconds.
+        """Check for tasks that block others, and return a warning for each long-lasting case.
+
+        `now` is the current time, in seconds.
         """
         holds = dict([*_resources(), *_imports(attempts), *_executor(loop), *_sync_thread(attempts)])
         self._since = {key: self._since.get(key, now) for key in holds}
@@ -126,9 +127,9 @@ def _executor(loop: Loop | None) -> Holds:
 
 
 def _sync_thread(attempts: Collection[Attempt]) -> Holds:
-    """Yield a holdup if steps are queued for the single thread of asgiref's `sync_to_async`.
+    """Yield a (key, warning) pair if steps are queued for the single thread of asgiref's `sync_to_async`.
 
-    In a Django project each step has its own thread, so that one stays unused.
+    This does not happen in a Django project, where each step has its own thread for such calls.
     """
     adapter = getattr(sys.modules.get("asgiref.sync"), "SyncToAsync", None)
     queue = getattr(getattr(adapter, "single_thread_executor", None), "_work_queue", None)

@@ -52,8 +52,9 @@ class ImportContext:
 
 @contextmanager
 def keeping_reactor() -> Iterator[None]:
-    """Restore this process's reactor if an import in the block replaces it, as daphne does. Nothing would run the new
-    one.
+    """Restore this process's reactor if an import in the `with` block replaces it.
+
+    Importing daphne does so, for example, and nothing would run the new reactor.
     """
     installed = sys.modules.get(_REACTOR)
     try:

@@ -25,14 +25,16 @@ _T = TypeVar("_T")
 
 
 class Blocked(BaseException):
-    """Raised inside an operator that blocks the reactor. It is a BaseException, so that `except Exception` cannot
-    swallow it.
+    """Raised inside an operator that blocks the reactor.
+
+    It is a BaseException, so that `except Exception` cannot swallow it.
     """
 
 
 class Interrupts:
-    """A SIGALRM watchdog for operators that block the reactor. Use it only on the main thread, which
-    runs the reactor.
+    """A SIGALRM watchdog for operators that block the reactor.
+
+    Use it only on the main thread, which runs the reactor.
     """
 
     def __init__(self) -> None:
@@ -43,8 +45,9 @@ class Interrupts:
 
     @coroutine
     def execute(self, begin: Callable[[], Coroutine[Any, Any, _T]]) -> Generator[Any, Any, _T]:
-        """Call `begin` and drive the operator's coroutine that it returns, interrupting either if it blocks for too
-        long.
+        """Run an operator's coroutine, and interrupt it if it blocks for too long.
+
+        `begin` creates the coroutine, and can be interrupted in the same way.
         """
         work = self._piece(begin)
         go_on: Callable[[Any], Any] = work.send
@@ -88,8 +91,9 @@ class Interrupts:
 
     @staticmethod
     def _is_safe_to_interrupt(frame: FrameType | None) -> bool:
-        """Return True if the operator can be interrupted safely at `frame`, because it is not inside DIDA or Twisted
-        code.
+        """Return True if the operator can be interrupted safely at `frame`.
+
+        It is unsafe while the operator is inside a call to DIDA or Twisted.
         """
         names = []
         while frame is not None and frame.f_code is not Interrupts._piece.__code__:

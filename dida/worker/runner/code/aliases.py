@@ -1,7 +1,7 @@
-"""Keeps the imports of a deployed operators folder inside its version.
+"""Makes a deployed operators folder import its own modules, and not those of another copy of the folder.
 
-The loader rewrites the import statements that name a neighbour. But `from app.cfg import PRICE`, where `app` is the
-folder that was deployed, and `importlib.import_module("cfg")` would find the worker's own copy of the folder. In a
+The loader rewrites the import statements that name a sibling module. But `from app.cfg import PRICE`, where `app` is
+the folder that was deployed, and `importlib.import_module("cfg")` would find the worker's own copy of the folder. In a
 process that runs one deployment, such names become aliases of the deployment's modules.
 """
 
@@ -24,8 +24,9 @@ from dida.worker.runner.code.sources import PACKAGE, Outline, Parts, Text, Unrea
 
 
 def add_aliases(folder: str, own_folder: str) -> None:
-    """Install an import hook that redirects imports to the deployment in `folder` from any copy, such
-    as `own_folder`.
+    """Install an import hook that makes imports use the deployment in `folder`.
+
+    The hook redirects imports that would find another copy of that folder, such as the worker's `own_folder`.
     """
     sys.meta_path.insert(0, _Aliases(folder, own_folder))
 
@@ -38,8 +39,9 @@ class _Aliases(MetaPathFinder, Loader):
         self._files = [str(each.relative_to(folder)) for each in Path(folder).rglob("*.py")]
         texts = (Text.read(f"{folder}/{name}", (name[:-3],), False) for name in self._names if name.endswith(".py"))
         self._wraps = any(map(_wraps, texts))
-        """True if a deployed file wraps a module of an unrelated package named `operators`, which must not be
-        redirected.
+        """True if a deployed file wraps a module of an unrelated package that is also named `operators`.
+
+        Imports of that package must not be redirected.
         """
         self._aliases: dict[str, Parts] = {}
 
@@ -78,8 +80,8 @@ class _Aliases(MetaPathFinder, Loader):
     def _is_copy(self, directory: str) -> bool:
         """Return True if `directory` is another copy of the deployed folder.
 
-        A copy is the worker's own folder, or has one of the deployment's operators in a file of the same name. A
-        library never counts.
+        The worker's own operators folder can be a copy. So can a directory that defines one of the deployment's
+        operators in a file of the same name. An installed library never is.
         """
         if "site-packages" in directory or "dist-packages" in directory or not self._names & _code_in(directory):
             return False

@@ -59,9 +59,12 @@ from dida.worker.runner.policy import DEFAULT_TIMEOUT, Hooks, policy_of
 class AppCode:
     """Imports an application, and looks up its operators, hooks and warnings.
 
-    Its import roots, `app.path` within `directory`, must be on `sys.path`. `worker` is as in `CodeSource`. `testing`
-    marks a test process, which may have set Django up in its own way. `labels` are the worker's. With None, a module of
-    `[app.labels]` is imported when one of its operators is needed.
+    The application's import roots (`app.path` within `directory`) must be on `sys.path`. `worker` is the id and address
+    of this process's worker, if it has one. `testing` is True in a test process, which may have set Django up in its
+    own way.
+
+    `labels` are the worker's labels, which select the modules of `[app.labels]` to import. If `labels` is None, each
+    such module is imported when one of its operators is needed.
     """
 
     def __init__(
@@ -217,7 +220,7 @@ class AppCode:
                 yield module
 
     def _import(self, setting: str, name: str) -> Iterator[ModuleType]:
-        """Import a module, and the submodules of a package, unless they are for other workers."""
+        """Import and yield a module and its submodules. Skip modules that need a label which this worker lacks."""
         if label_of_module(self.app, name) in self._skipped:
             return
         try:
@@ -243,8 +246,10 @@ class AppCode:
             raise BrokenFile(self._describe(problem, setting) + self._import_order.hint(setting, problem)) from None
 
     def _describe(self, problem: BaseException, setting: str) -> str:
-        """Format an exception with the innermost application line that led to it, or else with the `[app]` setting's
-        name.
+        """Format an exception as a message that says where it came from.
+
+        The message names the innermost line of application code in the traceback. If there is no such line, it names
+        the `[app]` setting.
         """
         text = f"{type(problem).__name__}: {raised(problem).text}"
         if isinstance(problem, SyntaxError) and is_own_file(problem.filename or "", self._import_roots):
@@ -367,10 +372,10 @@ class AppCode:
         return self._found[name]
 
     def _checked(self, definition: Definition) -> Definition:
-        """Validate a task's definition, and return it with its outer decorators.
+        """Validate a task's definition, and return it with its outer decorators applied.
 
-        Raises BrokenFile for a bad type hint or option. That would break the import if Python evaluated it there, so
-        durable runs wait for its repair too.
+        Raises BrokenFile for an invalid type hint or option. Such a mistake is treated like a failed import, so durable
+        runs wait until it is fixed.
         """
         try:
             bound = as_bound(definition).checked()
@@ -404,9 +409,11 @@ class AppCode:
         return hooks
 
     def check_origin(self, name: str, path: str) -> None:
-        """Raise AmbiguousOperator if the caller defines `name` in a different project file than the loaded operator's.
+        """Raise AmbiguousOperator if the caller means another operator with the same name.
 
-        `path` is the tail of the caller's file path. If it matches no file here, the caller is assumed to use a stub.
+        `path` is the end of the path of the file in which the caller defines `name`. The error is raised if `path`
+        matches a project file other than the loaded operator's. If it matches no file, the caller is assumed to use a
+        stub.
         """
         parts, own = path.lstrip("/").split("/"), "/" + self.files.get(name, "").replace(os.sep, "/")
         for tail in ("/".join(parts[first:]) for first in range(len(parts))) if path.endswith(".py") else ():
@@ -417,8 +424,9 @@ class AppCode:
                 raise AmbiguousOperator(f"{text}: rename one, and list both in {APP} modules")
 
     def specs(self) -> dict[str, TaskSpec]:
-        """Return each operator's spec. It may be incomplete if the module is for other workers, and so
-        was only parsed.
+        """Return each operator's options as a `TaskSpec`, by name.
+
+        Modules that are meant for other workers are only parsed, so their specs may be incomplete.
         """
         specs = {name: it.spec for name, it in self._unimported.items()}
         for name, target in self._targets.items():
@@ -487,8 +495,9 @@ class AppCode:
         return [text for each in self._integrations.values() for text in each.advice()]
 
     def suits_forking(self) -> bool:
-        """Return True if the framework's native worker would fork, and forking would lose no thread. Raises
-        LoadingError.
+        """Return True if the application is suited to `fork = true`. Raises LoadingError.
+
+        That is the case if the task framework's own worker would fork, and a fork would lose no thread.
         """
         is_forked_elsewhere = any(each.suits_forking() for each in self._integrations.values())
         return is_forked_elsewhere and not self._threads_lost_in_forks()
@@ -508,7 +517,10 @@ class AppCode:
         return label_of_module(self.app, _module_of(target))
 
     def details(self, names: Iterable[str]) -> dict[str, dict[str, Any]]:
-        """Return the description of each operator that is a function, or its `problem`."""
+        """Return the signature, summary and schemas of each named operator that is a function.
+
+        An operator that cannot be loaded gets `{"problem": reason}` instead.
+        """
         found = {}
         for name in names:
             try:
@@ -522,8 +534,9 @@ class AppCode:
 
 
 def _is_stray_wrapper(value: object, definition: Definition) -> bool:
-    """Return True if `value` wraps a task and has copied its `enqueue`, but is not bound to the task's name in its
-    module.
+    """Return True if `value` is a wrapper around a task that a worker would bypass.
+
+    Such a wrapper has copied the task's `enqueue`, but the task's module does not bind it to the task's name.
     """
     if type(value) is not FunctionType or value is definition.watched or value is definition.function:
         return False
@@ -536,7 +549,7 @@ def _module_of(target: Target) -> str:
 
 
 def as_bound(definition: Definition) -> Definition:
-    """Return the definition with the decorators that its module has put around `@dida.operator`."""
+    """Return the task's definition, including any decorators that are applied on top of `@dida.operator`."""
     function = definition.function
     outer: Any = vars(sys.modules.get(function.__module__) or sys).get(function.__name__)
     return definition.around(outer) if inspect.getattr_static(outer, "__dida__", None) is definition else definition

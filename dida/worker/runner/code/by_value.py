@@ -10,8 +10,9 @@ from dida.worker.runner.code.roots import is_own_file
 
 
 def pickle_by_value(directory: str = "") -> None:
-    """Register the operator files, and the modules imported from `directory`, for pickling by value
-    with cloudpickle.
+    """Tell cloudpickle to pickle the user's modules by value.
+
+    This covers the operator files, and the modules that were imported from `directory`.
     """
     tops = [each for name, each in sys.modules.copy().items() if "." not in name] if directory else []
     own = [each for each in tops if _is_own(getattr(each, "__dict__", {}).get("__spec__"), directory)]

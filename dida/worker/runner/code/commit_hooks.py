@@ -1,4 +1,7 @@
-"""Finds tasks that are sent from Django's `on_commit`. Their outbox rows are inserted too late to be protected."""
+"""Finds tasks that are sent from Django's `on_commit` hooks, where a crash can lose them.
+
+Their outbox rows are inserted only after the commit, so the outbox does not protect them.
+"""
 
 from __future__ import annotations
 

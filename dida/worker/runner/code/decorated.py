@@ -18,7 +18,7 @@ Function = ast.FunctionDef | ast.AsyncFunctionDef
 
 
 def roughly(text: str) -> Iterator[str]:
-    """Yield the names of the functions with a DIDA decorator, using a regex, so that the file need not parse."""
+    """Yield the names of the functions with a DIDA decorator. This uses a regex, so syntax errors do not matter."""
     return (match[1] for match in _DECORATED_FUNCTION.finditer(text))
 
 
@@ -28,9 +28,10 @@ def constants_in(body: Iterable[ast.stmt]) -> dict[str, ast.expr]:
 
 
 _LOCAL_OPTIONS = {"name", "atomic", "inline", "timeout", "retries", "retry_on", "expected", "backoff", "max_backoff"}
-"""The decorator options that only the executing worker needs.
+"""The decorator options that only the worker that executes the task needs to know.
 
-Any other option that cannot be read from the source makes a run wait for the import.
+Any other option must be known before a run starts. If it cannot be read from the source, the run waits until a worker
+has imported the file.
 """
 _NEEDS_IMPORT_KEY = "?"
 
@@ -38,10 +39,10 @@ _NEEDS_IMPORT_KEY = "?"
 def options_of(
     function: Function, imported: Mapping[str, tuple[int, str, str]], constants: Mapping[str, ast.expr]
 ) -> dict[str, str] | None:
-    """Return the constant string options of a function's DIDA decorator, or None if it has no such decorator.
+    """Return the options of a function's DIDA decorator, or None if it has no such decorator.
 
-    The key "@" holds the decorator's name. The key `_NEEDS_IMPORT_KEY` is present if only an import can complete the
-    spec.
+    Only options whose values are string constants are included. The key "@" holds the decorator's name. The key
+    `_NEEDS_IMPORT_KEY` is present if the file must be imported to learn the task's full spec.
     """
     for decorator in function.decorator_list:
         head, _, rest = _name_of(decorator).partition(".")
@@ -67,9 +68,10 @@ def _options_needing_import(keywords: Iterable[ast.keyword]) -> set[str | None]:
 
 
 def _options_known_from_source(function: Function, texts: Mapping[str, str]) -> set[str]:
-    """Return the names of the decorator's placement options, such as `on`, that need no import to be known.
+    """Return the names of the decorator's options, such as `on`, that can be used without importing the file.
 
-    A combination that may be invalid is left to the import.
+    Only options that say where the task runs qualify. Combinations that may be invalid are left out, so that the import
+    checks them.
     """
     if isinstance(function, ast.AsyncFunctionDef):
         return {"on", "loop"}.intersection(texts)
@@ -77,7 +79,10 @@ def _options_known_from_source(function: Function, texts: Mapping[str, str]) -> 
 
 
 def spec_in(options: Mapping[str, str]) -> TaskSpec:
-    """Build a `TaskSpec` from the result of `options_of`. It is marked complete only if no import could add to it."""
+    """Build a `TaskSpec` from the result of `options_of`.
+
+    The spec is marked incomplete if importing the file could reveal more options.
+    """
     return TaskSpec(
         is_complete=_NEEDS_IMPORT_KEY not in options,
         is_flow=options["@"] == "dida.flow",

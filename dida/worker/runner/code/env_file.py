@@ -30,8 +30,9 @@ class EnvFile:
 
     def __init__(self, directory: str, name: str) -> None:
         self.exists = True
-        """False if the file is missing. That is no error, since in production the variables often come from the
-        environment.
+        """False if the file is missing.
+
+        A missing file is not an error, since in production the variables often come from the environment.
         """
         self._name = name
         path = Path(directory, os.path.expanduser(name))

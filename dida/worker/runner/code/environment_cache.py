@@ -16,7 +16,7 @@ from dida.worker.runner.code.temporary import remove
 
 READY, LOCK = "dida-ready", "dida-lock"
 MAX_UNUSED_ENVIRONMENTS = 10
-"""How many unused environments stay in the cache: as many as rollbacks can reach."""
+"""How many unused environments stay in the cache. It is the number of versions that a rollback can reach."""
 
 
 def cache_directory() -> Path:
@@ -62,7 +62,10 @@ def clear(environment: Path) -> None:
 
 
 def remove_unused(cache: Path) -> None:
-    """Remove unlocked environments, except for the `MAX_UNUSED_ENVIRONMENTS` most recently used complete ones."""
+    """Remove the environments that no process has locked.
+
+    The `MAX_UNUSED_ENVIRONMENTS` most recently used ones are spared, provided that they were fully built.
+    """
     found = []
     for each in cache.glob(f"{'[0-9a-f]' * 16}/{LOCK}"):
         with suppress(OSError):

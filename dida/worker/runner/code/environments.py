@@ -45,8 +45,8 @@ _log = Logger("dida.runner.code.environments")
 class Environment:
     """The virtual environment for a deployment's requirements, which is built on demand and cached.
 
-    `files` are the deployment's, unpacked in `directory`. `file` names the requirements file, and `seconds` is the
-    install timeout. The constructor raises BadRequest. Only it and `warnings` may block.
+    `files` are the deployment's files, which are unpacked in `directory`. `file` names the requirements file, and
+    `seconds` is the install timeout. The constructor raises BadRequest. Only the constructor and `warnings` may block.
     """
 
     def __init__(self, directory: str, files: Mapping[str, bytes], file: str, seconds: float) -> None:
@@ -77,8 +77,9 @@ class Environment:
         """Why the last installation has failed."""
         self._failed_at = 0.0
         self._ignores_failure = False
-        """True if the running installer's failure is to be ignored, because it started before `forget_failure` was
-        called.
+        """True if a failure of the running installer will be ignored.
+
+        `forget_failure` sets this if an installer is running at the time.
         """
 
     def exists(self) -> bool:
@@ -103,9 +104,9 @@ class Environment:
         return self._installer is not None
 
     def prepare(self) -> str:
-        """Start the installation if it is needed, and return its progress; empty if the environment is ready.
+        """Start the installation if it is needed, and return a progress message, or "" if the environment is ready.
 
-        Raises BadRequest if it has failed lately.
+        Raises BadRequest if the installation has failed recently.
         """
         if self.is_installing():
             return self._last_line() or "starting"
@@ -121,13 +122,17 @@ class Environment:
         raise BadRequest(self._problem)
 
     def forget_failure(self) -> None:
-        """Let the next `prepare` try again at once, or as soon as a running installer has failed."""
+        """Forget a failed installation, so that the next `prepare` tries again at once.
+
+        If an installer is still running, a failure of that installer is forgotten too.
+        """
         self._ignores_failure = self.is_installing()
         self._problem = ""
 
     def warnings(self) -> list[str]:
-        """Return warnings about skipped requirements, and about unpinned packages, which may differ
-        between machines.
+        """Return warnings about skipped requirements and unpinned packages.
+
+        An unpinned package may have a different version on each machine.
         """
         pinned = {line.name for line in self._requirements.lines if line.pinned}
         found = sorted(

@@ -54,8 +54,9 @@ class ImportOrder:
 
     @contextmanager
     def watching(self) -> Iterator[None]:
-        """Record the environment variables that the Celery module changes during the `with` block, which sets Django
-        up.
+        """Record the environment variables that the Celery module changes during the `with` block.
+
+        The block is meant to set Django up.
         """
         if not self._applies:
             yield
@@ -81,8 +82,9 @@ class ImportOrder:
         change(key, *value)
 
     def warnings(self) -> list[str]:
-        """Return a warning that names the variables which were changed too late. It omits their values, which may be
-        secrets.
+        """Return a warning that names the variables which changed after Django's settings were read, if any did.
+
+        The warning omits their values, which may be secrets.
         """
         if not self._changed:
             return []
@@ -92,7 +94,10 @@ class ImportOrder:
         return [f"importing {self._name} changes {names} after Django's settings were read: {ADVICE}"]
 
     def hint(self, setting: str, problem: BaseException) -> str:
-        """Return advice to append to an error from Django's setup if the import order may have caused it, else ""."""
+        """Return advice to append to an error from Django's setup.
+
+        The advice is "" unless the import order may have caused the error.
+        """
         if not self._applies or setting != self._setting or isinstance(problem, SyntaxError):
             return ""
         failed = _running_modules(walk_tb(problem.__traceback__))
@@ -101,7 +106,11 @@ class ImportOrder:
         return f". Django is set up before {self._name}, which may set variables or sys.path: {ADVICE}"
 
     def _is_imported(self) -> bool:
-        """Return True if the Celery module is imported: every candidate is loaded, or one that is not a package."""
+        """Return True if the project's Celery module has been imported.
+
+        The `celery` setting can refer to several modules. Either all of them must be loaded, or one that is not a
+        package.
+        """
         if self._entry_modules <= sys.modules.keys():
             return True
         return any(name in sys.modules and not hasattr(sys.modules[name], "__path__") for name in self._entry_modules)

@@ -13,7 +13,10 @@ MAX_NAMED_THREADS = 5
 
 
 def lost_in_forks(threads: Iterable[Thread]) -> list[str]:
-    """Describe the running threads that a forked child would lack, because their library does not restart them."""
+    """Describe each running thread that a forked child would lack.
+
+    Threads of libraries that restart them after a fork are left out.
+    """
     lost = []
     for thread in threads:
         module = _module_of(thread)

@@ -117,8 +117,9 @@ class _Build:
         (self._path / READY).touch()
 
     def _install(self, packages: Path) -> None:
-        """Install the requirements with uv or pip. The worker's packages are not visible yet, so every dependency is
-        installed.
+        """Install the requirements with uv or pip.
+
+        Every dependency is installed, because the worker's own packages are not visible in the environment yet.
         """
         for name in self._job.inputs:
             (self._inputs / name).parent.mkdir(parents=True, exist_ok=True)
@@ -159,7 +160,10 @@ class _Build:
         raise _Failed(f"{self._job.file} cannot be installed: this machine has neither uv nor pip: install one")
 
     def _call(self, command: list[str], directory: Path, prefix: str = "") -> list[str]:
-        """Run a program, and return its output if it fails. With a `prefix` its lines are shown as progress."""
+        """Run a program. Return its last lines of output if it fails, or an empty list if it succeeds.
+
+        If `prefix` is given, the program's status lines are reported as progress, with that prefix.
+        """
         output: deque[str] = deque(maxlen=MAX_OUTPUT)
         with subprocess.Popen(  # noqa: S603
             command,
@@ -202,8 +206,8 @@ def _listed(lines: Sequence[Line], constraints: bool) -> list[Line]:
 def _are_workspace_members(directory: Path, lines: Sequence[Line]) -> bool:
     """Return True if the local projects in the requirements depend on each other as members of a uv workspace.
 
-    uv would look for the root of that workspace, which is not installed. Without `tool.uv.sources` it takes the members
-    from the list, as pip does.
+    uv must then be told to ignore `tool.uv.sources`, or it would look for the workspace's root, which is not installed.
+    It finds the members in the requirements instead, as pip does.
     """
     listed = set()
     needed = set()

@@ -21,25 +21,27 @@ LOCAL_NODES = "_DIDA_LOCAL_NODES"
 
 
 class Integration(ABC):
-    """Connects a framework to a process that loads the application.
+    """Connects a task framework, such as Celery, to a process that loads the application.
 
-    `name` is the value of the adapter's setting. `worker` is the id and the address of this process's worker, if it has
-    one. `is_forking` says that runners are forked from a parent, and `testing` that this is the process of a test.
+    `name` is the value of the framework's setting in `[app]`. `worker` is the id and address of this process's worker,
+    if it has one. `is_forking` is True if runners are forked from a parent process. `testing` is True in a test
+    process.
     """
 
     def __init__(self, name: str, worker: tuple[str, str], is_forking: bool = False, testing: bool = False) -> None:
         self.source = name
         """Where the framework finds its tasks, for error messages."""
         self.defaults = Defaults()
-        """The project's `defaults` setting, which selects DIDA's default behaviour. It is set before `set_up` is
-        called.
+        """The project's `defaults` setting, which selects DIDA's default behaviour.
+
+        It is assigned before `set_up` is called.
         """
         self.runs_periodic_tasks = False
         """The project's `beat` setting. It is set before `set_up` is called."""
         self.has_setup = False
         """True if the project names a `setup` function. It is set before `set_up` is called."""
         self.hints: dict[str, str] = {}
-        """Maps each wrong name under which somebody may try to run a task to the error message to show."""
+        """The error message for each wrong task name that a user is likely to try."""
         self.aliases: dict[str, str] = {}
         """Maps a task's `CallInfo.full_name` to the name under which it is listed, where the two differ."""
         self.outbox_methods: tuple[str, ...] = ()
@@ -57,29 +59,39 @@ class Integration(ABC):
 
     @abstractmethod
     def set_up(self) -> Sequence[ModuleType | str]:
-        """Set the framework up and return its task modules. A name is imported together with its submodules."""
+        """Set the framework up, and return its task modules.
+
+        An entry may be a module's name. The caller then imports that module and its submodules.
+        """
 
     @abstractmethod
     def with_tasks(self, found: list[object]) -> list[object]:
-        """Return `found`, the objects that the imports have declared, with the framework's tasks added as operators.
+        """Return the list `found`, with the framework's tasks added as operators.
 
-        An adapter with a `lifecycle` is asked again after `on_start`, which may register further tasks.
+        `found` holds the operators and hooks that the application's modules have declared. If the adapter has a
+        `lifecycle`, this is called again after `on_start`, which may register further tasks.
         """
 
     @abstractmethod
     def warnings(self) -> list[str]:
-        """Return the framework's settings that are unsupported, or work differently."""
+        """Return warnings about the framework's settings that DIDA does not support, or treats differently."""
 
     def can_skip(self, module: str, problem: BaseException) -> bool:
         """Return True if a task module that failed to import can be skipped with a warning."""
         return False
 
     def destinations(self) -> list[tuple[str, list[str], str]]:
-        """Return the settings that say where tasks go: each one's name, its URLs, and advice on making it local."""
+        """Return the framework's settings that determine where tasks are sent.
+
+        Each entry has the setting's name, its URLs, and advice on how to point it at the local system.
+        """
         return []
 
     def local_problem(self) -> str:
-        """Return why the application must not run under `dida up --local`; empty if it may, or runs elsewhere."""
+        """Return why the application must not run under `dida up --local`.
+
+        Return "" if it may run, or if this process was not started by that command.
+        """
         if not os.environ.get(LOCAL_NODES):
             return ""
         from dida.machine.cluster.standing import require_local_urls  # other runners do not need it
@@ -123,7 +135,7 @@ class Integration(ABC):
         return []
 
     def suits_forking(self) -> bool:
-        """Return True if the framework's own worker would fork its pool."""
+        """Return True if the framework's native worker, such as `celery worker`, would fork its pool processes."""
         return False
 
     def prepare_debugging(self, say: Callable[[str], None]) -> None:  # noqa: B027 - it is optional

@@ -25,7 +25,7 @@ class Lifecycle:
 
     @property
     def survives_fork(self) -> bool:
-        """False if the application wants a fresh interpreter in each child of the parent."""
+        """True if a forked child can keep the parent's imports, False if it must start a fresh interpreter."""
         return True
 
     def on_start(self) -> None:
@@ -35,9 +35,10 @@ class Lifecycle:
         """Prepare a process of the pool. They are numbered from 0."""
 
     def run_without_parent(self, is_spare: bool = False) -> None:
-        """Fire the events from `on_ready` to `on_stopped` in the background, when there is no forking parent to do so.
+        """Fire the worker's events, from `on_ready` to `on_stopped`, in the background of this runner.
 
-        `is_spare` marks an extra runner, which may start and exit while the worker runs.
+        A parent process that forks the runners normally fires them, so this is for runners without such a parent.
+        `is_spare` is True for an extra runner, which may start and exit while the worker runs.
         """
 
     def preload(self) -> None:
@@ -56,15 +57,22 @@ class Lifecycle:
         """Announce that the worker is alive."""
 
     def on_command(self, name: str, arguments: str) -> str | None:
-        """Run a remote command, and return its reply. Both are JSON. None says that the framework has no commands."""
+        """Run a remote command, and return its reply, or None if the framework has no commands.
+
+        `arguments` and the reply are JSON.
+        """
         return None
 
     def on_stopping(self) -> None:
-        """Announce that the worker has begun to shut down. Tasks may still be running, and later calls do nothing."""
+        """Announce that the worker has begun to shut down.
+
+        Tasks may still be running. Only the first call has an effect.
+        """
 
     def on_stopping_in_child(self) -> None:
-        """Handle the start of the worker's shutdown in a process that runs tasks, other than the one that gets
-        `on_ready`.
+        """Handle the start of the worker's shutdown in a secondary process, such as a pool process.
+
+        The application's main process gets `on_stopping` instead.
         """
 
     def on_stopped(self) -> None:

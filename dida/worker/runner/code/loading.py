@@ -119,8 +119,9 @@ class OperatorFolder:
     _problems: dict[str, str] = field(factory=dict, init=False)
     """The import error of each operator that failed in the last call of `complete`."""
     _importing: set[str] = field(factory=set, init=False)
-    """The files that `complete` is importing. Another caller sees an entry only if the wait for that
-    import timed out.
+    """The files that `complete` is importing.
+
+    Other callers see an entry only if the wait for that import has timed out.
     """
 
     def __attrs_post_init__(self) -> None:
@@ -146,9 +147,9 @@ class OperatorFolder:
         return kind if loader.is_fresh() and packages.is_current(loader) else None
 
     def find(self, name: str, rescan: bool = True) -> Target:
-        """Return the class or the function of that name. A LoadingError says why it is not available.
+        """Return the operator class or function with this name. Raises LoadingError if it is not available.
 
-        A scan looks at every file: to find many classes, call `operators` once, and then this without `rescan`.
+        A rescan checks every file. To find many operators, call `operators` once, and then pass `rescan=False`.
         """
         if not is_function_name(name):
             raise NoSuchOperator(f"{name!r} is not a class name")
@@ -176,9 +177,10 @@ class OperatorFolder:
         return sorted(found, key=lambda file: len(file.text.module))
 
     def check_origin(self, name: str, path: str) -> None:
-        """Raise AmbiguousOperator if the caller defines `name` in a different file than the one that `find` uses.
+        """Raise AmbiguousOperator if the caller means another operator with the same name.
 
-        `path` is the tail of the caller's file path. If it matches no file here, the caller is assumed to use a stub.
+        `path` is the end of the path of the file in which the caller defines `name`. The error is raised if `find`
+        prefers another file to that one. If `path` matches no file, the caller is assumed to use a stub.
         """
         if not path or len(holders := self.holders(name)) < 2:
             return
@@ -207,7 +209,8 @@ class OperatorFolder:
     def operators(self, only: str = "") -> dict[str, str]:
         """Map each operator's name to its file, without importing anything. `only` restricts the result to one file.
 
-        A class that the source alone cannot classify is included once `find` has loaded it.
+        For some classes, only an import shows whether they are operators. Such a class is included once `find` has
+        loaded it.
         """
         found: dict[str, str] = {}
         for name, file, verdict in self._verdicts(only):
@@ -216,8 +219,9 @@ class OperatorFolder:
         return found
 
     def candidates(self, only: str = "") -> dict[str, str]:
-        """Map each operator's name to its file, including the classes that may turn out to be operators
-        when imported.
+        """Map the name of each possible operator to its file.
+
+        Unlike `operators`, this includes classes that may turn out to be operators when they are imported.
         """
         found: dict[str, str] = {}
         for name, file, verdict in self._verdicts(only):
@@ -253,9 +257,10 @@ class OperatorFolder:
         }
 
     def details(self, operators: Mapping[str, str]) -> dict[str, dict[str, Any]]:
-        """Return the description of each operator that is a function, or its `problem`.
+        """Return the signature, summary and schemas of each given operator that is a function.
 
-        This imports their files, as the last scan found them.
+        An operator that cannot be loaded gets `{"problem": reason}` instead. This imports the operators' files, without
+        rescanning the folder.
         """
         found = {}
         for name in [name for name, file in operators.items() if self._files[file].classes[name].lines]:
@@ -288,9 +293,10 @@ class OperatorFolder:
         return specs
 
     def complete(self, names: Iterable[str], crashes: Mapping[str, str] = MappingProxyType({})) -> None:
-        """Import the named operators from the last scan, so that each spec is complete or has an error.
+        """Import the named operators, so that `specs` can report their full options or their import errors.
 
-        `crashes` maps operators whose trial import crashed or hung to their error. These are not imported.
+        The folder is not rescanned first. Operators in `crashes` are skipped, because a trial import of them has
+        crashed or hung. `crashes` maps their names to that error.
         """
         problems = dict(crashes)
         for name in names:
@@ -307,8 +313,9 @@ class OperatorFolder:
         self._problems = problems
 
     def sources(self, name: str) -> dict[str, bytes]:
-        """Return the contents of a loaded operator's file and of the folder's files that it may import,
-        by file name.
+        """Return the contents of the files that a loaded operator needs, by file name.
+
+        These are the operator's own file, and the files of the folder that it may import.
         """
         self.scan()
         modules = {file.text.module: file for file in self._files.values()}
@@ -421,7 +428,7 @@ def load(folder: str, module: Parts, name: str) -> tuple[Target, Loader]:
 
 
 def _where(problem: BaseException, folder: str, path: str) -> str:
-    """Return why a file could not be imported, with the file of the folder and the line where it happened."""
+    """Format an import error, with the operator file and the line at which it occurred."""
     lines = [
         (frame.filename, frame.lineno)
         for frame in traceback.extract_tb(problem.__traceback__)

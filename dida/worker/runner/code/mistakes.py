@@ -40,8 +40,9 @@ def _flows_in(file: Outline) -> Iterator[tuple[str, Function]]:
 def _direct_calls(
     function: Function, file: Outline, names: Names, seen: set[Function]
 ) -> Iterator[tuple[Outline, ast.Call, str]]:
-    """Yield (file, call, kind) for each direct call of a task or operator in a function, or in the plain helpers that
-    it calls.
+    """Yield (file, call, kind) for each direct call of a task or an operator in a function.
+
+    The undecorated helper functions that it calls are searched too.
     """
     local = _local_names(function)
     for call in (node for statement in function.body for node in ast.walk(statement) if isinstance(node, ast.Call)):

@@ -10,7 +10,10 @@ from types import ModuleType
 from dida.worker.runner.code.roots import is_own_file
 
 NOT_IMPORTED = ("__main__", "conftest", "migrations", "test", "tests")
-"""Submodule names that are skipped, like `test_*`, unless the `modules` setting lists them."""
+"""The names of submodules that are not imported with their package, unless the `modules` setting lists them.
+
+Names that start with `test_` are skipped too.
+"""
 
 
 def submodules(module: ModuleType, roots: Sequence[str] = ()) -> list[str]:

@@ -37,7 +37,7 @@ class Unknown(Enum):
     COMPUTED = auto()
     """The definition is in compiled code, or is created when its module runs."""
     MISSING = auto()
-    """The name's package is not installed, or does not mention it."""
+    """The package that should define the name is not installed, or its source does not contain the name."""
 
 
 Meaning = tuple[Outline, ast.ClassDef | Function] | Unknown
@@ -45,9 +45,10 @@ _Seen = set[tuple[str, Parts]]
 
 
 class Names:
-    """A static resolver for the names in the files of one folder.
+    """Resolves the names in the files of one folder, without importing them.
 
-    `libraries` caches the files of installed packages by path. Without it they are not read.
+    `libraries` is a cache of the parsed files of installed packages, by path. If it is None, installed packages are not
+    read.
     """
 
     def __init__(self, files: Iterable[Outline], libraries: dict[str, Outline] | None = None) -> None:
@@ -61,9 +62,9 @@ class Names:
         return self._modules.get(file.text.module) is file
 
     def is_operator(self, name: str, file: Outline) -> bool | None:
-        """Return whether a file's class or function is an operator; None if only an import can tell.
+        """Return whether a file's class or function is an operator, or None if only an import can tell.
 
-        A class whose base is missing counts as one, so that the reason why it cannot be loaded is reported.
+        A class whose base class cannot be found counts as an operator, so that its import error gets reported.
         """
         files, computed = [], False
         for each in self._ancestry(file.classes[name], file, set()):
@@ -82,8 +83,9 @@ class Names:
         return next((each[1].engine for each in ancestry if isinstance(each, tuple) and each[1].engine is not None), "")
 
     def meanings(self, expression: ast.expr, file: Outline) -> Iterator[Meaning]:
-        """Yield the definitions that a top-level expression may refer to. Builtins and the standard library yield
-        nothing.
+        """Yield the definitions that a top-level expression may refer to.
+
+        Nothing is yielded for builtins and for names from the standard library.
         """
         words = dotted(expression)
         yield from self._member(file, words, set(), MAX_DEPTH) if words else [Unknown.COMPUTED]
@@ -146,7 +148,7 @@ class Names:
         yield from [library] if isinstance(library, Unknown) else self._member(library, path[end:], seen, depth)
 
     def _in_folder(self, file: Outline, path: Parts, relative: bool) -> tuple[Outline, Parts] | None:
-        """Return the file that an import leads to, and the rest of the name."""
+        """Split the dotted name `path` into a file of the folder and a name within that file, or return None."""
         in_package = not relative and path[0] == PACKAGE and not self._has_package
         path = path[in_package:]
         for end in range(len(path) - 1, 0, -1):

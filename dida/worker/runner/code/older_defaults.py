@@ -11,9 +11,10 @@ MAX_NAMED_TASKS = 3
 
 
 def changes_for_tasks(targets: Iterable[Target]) -> tuple[str, ...]:
-    """Describe each change that the latest `defaults` would bring, with the first few tasks that it affects.
+    """Describe how tasks would behave differently under the latest value of the `defaults` setting.
 
-    Each text is a clause to follow "so that".
+    Each text describes one change, and names the first few affected tasks. It is worded to follow "so that" in a
+    message.
     """
     concerned: dict[str, list[str]] = {}
     for target in targets:

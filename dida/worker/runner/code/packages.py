@@ -31,12 +31,13 @@ def name_of(folder: str, module: Parts = ()) -> str:
 
 
 def forget_stale(folder: str) -> None:
-    """Forget the modules of the folder that have changed, and those that use one: the next import loads them again.
+    """Remove the folder's outdated modules from `sys.modules`, so that the next import reloads them.
 
-    Code that has the old ones continues with them.
+    A module is outdated if its file has changed, or a file that it imports. Code that already holds the old module
+    keeps using it.
 
-    A module that another thread is importing stays until the next call: Python's import fails when its module goes
-    away.
+    A module that another thread is importing stays until the next call, because removing it would make that import
+    fail.
     """
     prefix = name_of(folder) + "."
     modules = [(name, module) for name, module in sys.modules.copy().items() if name.startswith(prefix)]
@@ -66,7 +67,7 @@ def is_current(loader: Loader) -> bool:
 
 
 class Loader(SourceFileLoader):
-    """Loads one file, and knows what it depends on."""
+    """Loads one operator file, and records which of the folder's modules it may import."""
 
     def __init__(self, name: str, path: str, folder: str, module: Parts, package: bool) -> None:
         super().__init__(name, path)
@@ -94,7 +95,10 @@ class Loader(SourceFileLoader):
         return compiled(tree, self.path)
 
     def is_fresh(self, seen: set[str] | None = None) -> bool:
-        """Return True if neither its file nor a file that it imports, directly or not, has changed since."""
+        """Return True if the file is unchanged since it was loaded.
+
+        The folder's files that it imports, directly or indirectly, must be unchanged too.
+        """
         try:
             if stamp_of(os.stat(self.path)) != self.stamp:
                 return False
@@ -111,9 +115,7 @@ class Loader(SourceFileLoader):
         return True
 
     def lacks_none(self) -> bool:
-        """Return True if every module that this file may import, and that the folder lacked at load time, is still
-        absent.
-        """
+        """Return True unless the folder has gained a module that this file may import, since the file was loaded."""
         return not any(_has(self._folder, each) for each in self._lacks)
 
     def _owns(self, top: str) -> bool:
@@ -149,7 +151,7 @@ class Finder(MetaPathFinder):
 
 
 def is_within(path: str, folder: str) -> bool:
-    """Return True if a file lies in the folder, links followed."""
+    """Return True if `path` is inside `folder`, after resolving symbolic links."""
     return (os.path.realpath(path) + os.sep).startswith(os.path.join(os.path.realpath(folder), ""))
 
 
@@ -159,8 +161,9 @@ def _has(folder: str, module: Parts) -> bool:
 
 
 def _is_installed(top: str, folder: str) -> bool:
-    """Return True if an installed package is named `top`. One in the working directory or in `folder`
-    does not count.
+    """Return True if an installed package is named `top`.
+
+    Packages in the working directory or in `folder` do not count.
     """
     if top == "dida":
         return True

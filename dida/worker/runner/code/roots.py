@@ -1,4 +1,4 @@
-"""Puts an application's import roots on `sys.path`, so that no other copy of its code, and no stale bytecode, wins."""
+"""Puts an application's import roots on `sys.path`, and keeps imports from using other copies or stale bytecode."""
 
 from __future__ import annotations
 
@@ -38,10 +38,10 @@ def is_own_file(path: str, roots: Iterable[str]) -> bool:
 
 
 class _Finder(MetaPathFinder):
-    """Finds the modules under the roots, and hides those of other copies of the project, such as an editable install.
+    """An import finder that prefers the modules under the application's import roots.
 
-    `named` are the modules that the settings name. Python would prefer any installed package to their directory if it
-    has no `__init__.py`.
+    It hides the modules of other copies of the project, such as an editable install. `named` are the modules that the
+    application's settings list. These win over an installed package even if their directory has no `__init__.py`.
     """
 
     def __init__(self, roots: Sequence[str], named: Sequence[str]) -> None:
@@ -83,7 +83,10 @@ class _Finder(MetaPathFinder):
         return spec
 
     def _is_copy(self, root: str) -> bool:
-        """Return True if `root` is another copy of an import root. site-packages never is, since libraries share it."""
+        """Return True if the directory `root` is another copy of one of the import roots.
+
+        site-packages never counts as a copy, because libraries share it.
+        """
         if not os.path.isabs(root) or root.endswith("-packages"):
             return False
         has_marks = any(os.path.isfile(os.path.join(root, each)) for each in self._marker_files)

@@ -24,8 +24,9 @@ _ALWAYS_SHARED = (type, FunctionType, ModuleType, Logger)
 
 
 def shared_variable_warnings(roots: Sequence[str]) -> list[str]:
-    """Return a warning for each context variable that is defined under the import `roots` and now holds a mutable
-    value.
+    """Return a warning for each of the application's context variables that now holds a mutable value.
+
+    Only variables that are defined under the import `roots` are checked.
     """
     suspects = {variable: value for variable, value in copy_context().items() if not _is_safe_to_share(value)}
     if not suspects:

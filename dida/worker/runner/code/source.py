@@ -28,11 +28,11 @@ class CodeSource(Struct, frozen=True, omit_defaults=True):
     shipped: tuple[str, ...] = ()
     """The names of all files if this is a deployment, else empty."""
     own_folder: str = ""
-    """The worker's own operators folder, which may be another copy of the deployed one."""
+    """The path of the worker's local operators folder. It may hold another copy of the deployed code."""
     python: str = ""
     """The interpreter of the deployment's virtual environment, or "" to use the worker's."""
     search_path: tuple[str, ...] = ()
-    """Entries for `sys.path` that the worker has."""
+    """The worker's `sys.path` entries, which are added to the process that loads the code."""
     worker: tuple[str, str] = ("", "")
     """The id and the address of the worker that runs the code, if one does."""
     labels: tuple[str, ...] | None = None
@@ -54,7 +54,10 @@ class CodeSource(Struct, frozen=True, omit_defaults=True):
 
 
 def search_path(app: App | None) -> tuple[str, ...]:
-    """Return this process's `sys.path`. For an application it lacks the working directory, which twistd adds."""
+    """Return this process's `sys.path`, for passing on to a runner.
+
+    For an application, the working directory, which twistd adds, is left out.
+    """
     here = os.path.realpath(os.curdir) if os.path.exists(os.curdir) else ""
     entries = (os.path.abspath(each) for each in sys.path if each or here)
     return tuple(each for each in entries if app is None or os.path.realpath(each) != here)

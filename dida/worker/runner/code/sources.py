@@ -63,9 +63,9 @@ class Class:
     """True for an operator function, or for a class that defines `process_record` itself."""
     bases: tuple[ast.expr, ...]
     engine: str | None = None
-    """The `engine` that the definition itself sets, or "" if that is not a string literal.
+    """The value of `engine` in the definition itself, or "" if that value is not a string literal.
 
-    Without an `engine`, it is None for a class and "" for a function.
+    If the definition sets no `engine`, this is None for a class and "" for a function.
     """
     lines: tuple[int, ...] = ()
     """For a function, the line numbers of all definitions with the same operator name."""
@@ -75,7 +75,7 @@ class Class:
 
 @frozen
 class Text:
-    """A snapshot of one Python file: its content, its module name, and its stamp when it was read."""
+    """A snapshot of one Python file: its content, its module name, and its `stat` fields when it was read."""
 
     path: str
     module: Parts
@@ -212,9 +212,9 @@ class Outline:
 
     @cached_property
     def is_imported_ahead(self) -> bool:
-        """True if the file must be imported before any run, because a decorator sets an option such as `queue`.
+        """True if the file must be imported in advance, because a decorator sets an option such as `queue`.
 
-        Such options matter before a run exists, or to schedulers that never request an import.
+        Such options are needed before a run is created, or by schedulers that never ask a worker to import a file.
         """
         return bool(self._given_as("queue", "priority", "rate", "on_failure", "sensitive"))
 
@@ -264,10 +264,13 @@ class Outline:
 def neighbourly(
     text: Text, tree: ast.Module, owns: Callable[[str], bool]
 ) -> tuple[ast.Module, frozenset[Parts], frozenset[str]]:
-    """Rewrite a file's absolute imports of sibling modules as relative imports. `owns` says which names are siblings.
+    """Rewrite a file's absolute imports of sibling modules as relative imports.
 
-    Return the new tree, the folder's modules that it may import (including attributes of those), and the top-level
-    names that it imports from elsewhere.
+    `owns(name)` says whether a top-level name is a sibling. Return three values:
+
+    - the new tree;
+    - the folder's modules that the file may import, and the names that it imports from them;
+    - the top-level names that it imports from elsewhere.
     """
     rewriting = _Neighbours(text, owns, wrapped_by(text, tree))
     tree = rewriting.visit(tree)
@@ -286,9 +289,10 @@ def installed_spec(module: Parts) -> ModuleSpec | None:
 
 
 def wrapped_by(text: Text, tree: ast.Module) -> str:
-    """Return "operators.X" if the file X imports a different, installed module of that name, or else "".
+    """Return the name of the installed module that this file wraps, or "".
 
-    An installed module that also imports its own name is taken for another version of the same file.
+    A file `X.py` wraps the installed module `operators.X` if it imports that name. If the installed module imports the
+    name too, it is taken for another version of the same file, and "" is returned.
     """
     name = ".".join((PACKAGE, *text.module))
     if text.package or PACKAGE.encode() not in text.content or not _imports(tree, name):

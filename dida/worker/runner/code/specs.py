@@ -14,8 +14,9 @@ MAX_PROBLEM_LENGTH = 500
 
 
 def spec_of(target: Target) -> TaskSpec:
-    """Return the spec of an operator class or function. With invalid options, the spec is incomplete
-    and has the error.
+    """Return the options of an operator class or function as a `TaskSpec`.
+
+    If the options are invalid, the spec is marked incomplete and carries the error.
     """
     spec = NO_OPTIONS
     if isinstance(target, Definition):

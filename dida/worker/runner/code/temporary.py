@@ -18,7 +18,8 @@ from threading import Thread
 PREFIX = "dida-locked-"
 """The name prefix of locked temporary folders.
 
-It differs from `dida-worker-`, under which a `dida worker` of release 0.6 stores its certificate without a lock.
+It must differ from `dida-worker-`. Release 0.6 stores a worker's certificate in an unlocked folder with that prefix,
+which would be removed as abandoned.
 """
 _UNLOCKED = "dida-new-"
 _own: list[str] = []
@@ -47,9 +48,10 @@ def locked_folder() -> str:
 
 
 def _close_locks() -> None:
-    """Close the inherited folder locks in a forked child.
+    """In a forked child, close the inherited folder locks and clear their list.
 
-    They are also forgotten, because in a grandchild the same descriptors may be the operator's own files.
+    The list is cleared so that a later fork does not close the same descriptors again. By then they may be the
+    operator's own files.
     """
     while _locks:
         os.close(_locks.pop())

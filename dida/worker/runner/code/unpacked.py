@@ -16,10 +16,10 @@ from dida.worker.runner.code import packages
 from dida.worker.runner.code.temporary import own_folder
 
 PICKLE_BY_VALUE_MARKER = "__main__"
-"""A word in the cache directory's name, and so in its modules' names, that makes Dask pickle them by value.
+"""A word that makes Dask pickle the cached modules by value, since other machines cannot import them.
 
-Other machines cannot import those modules. Dask uses cloudpickle for a task graph only if its plain pickle contains
-this word (`distributed.protocol.pickle`).
+The word is part of the cache directory's name, and so of each module's name. Dask uses cloudpickle for a task graph
+only if the graph's plain pickle contains this word (`distributed.protocol.pickle`).
 """
 MAX_UNUSED_FILE_SETS = 20
 """How many unused sets of files stay cached. Each edit of an operator creates a new set."""
@@ -38,8 +38,9 @@ def write_files(folder: str, files: Mapping[str, bytes]) -> None:
 
 
 class Unpacked:
-    """A process's on-disk cache of sets of operator files. Identical sets share a folder, so that they are imported
-    once.
+    """A process's on-disk cache of sets of operator files.
+
+    Identical sets share a folder, so that they are imported only once.
     """
 
     def __init__(self) -> None:
@@ -62,8 +63,9 @@ class Unpacked:
                 self._forget_old()
 
     def _written(self, files: Mapping[str, bytes]) -> str:
-        """Return the folder for these files, and write any that are missing. A cleaner of temporary files may have
-        removed some.
+        """Return the cache folder for these files, after writing any that are missing.
+
+        Files can go missing when the system cleans up temporary files.
         """
         if not os.path.isdir(self._place):
             self._place = mkdtemp(prefix=PICKLE_BY_VALUE_MARKER, dir=own_folder())

@@ -19,11 +19,12 @@ from dida.worker.runner.code.sources import Stamp, stamp_of
 MAX_DIRECTORIES = 5000
 """The maximum number of directories that are watched. The shallowest come first."""
 RECENT_FILES = 32
-"""The number of files that every call of `changed` checks without inotify."""
+"""How many of the most recently modified files `changed` checks on each call, if inotify is unavailable."""
 MIN_PAUSE, MAX_PAUSE = 0.5, 2.0
 PAUSE_FACTOR = 20
-"""The polling thread sleeps this many times as long as its last scan took, within `MIN_PAUSE` and
-`MAX_PAUSE` seconds.
+"""The ratio of the polling thread's pause to the duration of its last scan.
+
+The pause is clamped between `MIN_PAUSE` and `MAX_PAUSE` seconds.
 """
 _EVENTS = 0x4 | 0x8 | 0x40 | 0x80 | 0x100 | 0x200 | 0x400 | 0x800
 """inotify(7): ATTRIB, CLOSE_WRITE, MOVED_FROM, MOVED_TO, CREATE, DELETE, DELETE_SELF and MOVE_SELF."""
@@ -109,7 +110,7 @@ class Watch:
         return found
 
     def snapshot(self, watching: bool = False) -> dict[str, Stamp]:
-        """Return the stamps of all files as they are now."""
+        """Return the current mtime, ctime, size and inode of each watched file, by path."""
         return {path: stamp for path in self._paths(watching) if (stamp := _stamp(path))}
 
     def _paths(self, watching: bool) -> Iterator[str]:

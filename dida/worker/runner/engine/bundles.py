@@ -20,8 +20,9 @@ class CodeVersion(msgspec.Struct, frozen=True):
 
 
 class EngineBundle:
-    """One code version's files, packed and split into parts for download. The constructor blocks, and raises
-    BadRequest.
+    """One code version's files, packed and split into parts for download.
+
+    The constructor blocks, and can raise BadRequest.
     """
 
     def __init__(self, files: Mapping[str, bytes], import_timeout: float, install_timeout: float) -> None:

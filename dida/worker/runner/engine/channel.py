@@ -1,7 +1,7 @@
 """How the messages of an attempt on an engine travel: inside `step` requests to its worker, and inside the replies.
 
-The worker cannot write to this process by itself. It answers a request that has a storage call only once it has the
-result, and the process polls, so that it also hears of a cancellation while the step makes no call.
+The worker cannot write to this process by itself. If a request has a storage call, the worker briefly delays its reply
+to include the result. The process also polls, to get slower results and to hear of a cancellation.
 """
 
 from __future__ import annotations
@@ -36,7 +36,10 @@ REPLY_MARGIN_SECONDS = 5.0
 PROTOCOL = 2
 """The version of `Task` and of the messages in the `step` verb."""
 POLL_INTERVAL = 0.5
-"""The seconds between two requests of a step that makes no storage call. They carry what it has printed."""
+"""The seconds between two polls of the worker while a step makes no storage call.
+
+Each poll also delivers what the step has printed.
+"""
 MAX_BATCH_BYTES = 2**20
 """The size in bytes at which no more messages are added to a request."""
 
@@ -47,8 +50,9 @@ class Home(msgspec.Struct, frozen=True, kw_only=True):
     id: str
     address: str
     ticket: str
-    """A secret that authorizes one step's storage calls until it finishes. A probe's ticket allows only a version
-    check.
+    """A secret that authorizes one step's storage calls until the step finishes.
+
+    The ticket that is used for testing the connection allows only a version check.
     """
     authority: str = ""
     """The CA certificate that verifies the worker's TLS certificate, or "" without TLS."""
@@ -78,8 +82,9 @@ class Task(Envelope, frozen=True, kw_only=True):
     code: CodeVersion | None = None
     """The application or deployment to download. If set, it is used instead of `files`."""
     step: Mapping[str, float] = msgspec.field(default_factory=lambda: {"deadline": REPLY_MARGIN_SECONDS})
-    """A compatibility field. Without it, a process with protocol 1 could not decode the task and report
-    its versions.
+    """An unused field that is kept for compatibility with protocol 1.
+
+    A process with that protocol needs the field to decode the task, and so to report the version mismatch.
     """
 
 
@@ -90,8 +95,9 @@ def versions() -> str:
 
 
 class EngineChannel:
-    """The connection from a step on an engine to its worker. Closing it ends the attempt. The constructor raises
-    DidaError.
+    """The connection from a step on Dask or Ray to its worker.
+
+    Closing the connection ends the attempt. The constructor can raise DidaError.
     """
 
     def __init__(self, task: Task) -> None:
@@ -156,8 +162,9 @@ class EngineChannel:
             self._receive(each)
 
     def _take_batch(self) -> list[m.Message]:
-        """Dequeue the messages for one request. A storage call ends the batch, because the reply waits
-        for its result.
+        """Dequeue the messages for one request.
+
+        A storage call ends the batch, because the worker delays its reply for that call's result.
         """
         batch: list[m.Message] = []
         size = 0
@@ -188,8 +195,9 @@ _flusher = Flusher()
 
 
 def start_polling() -> None:
-    """Start the thread that polls the workers of this process's steps. Make forked children close the steps'
-    connections.
+    """Start the thread that polls the worker of each step in this process.
+
+    Also register a fork hook that closes the steps' connections in any forked child.
     """
     Thread(target=_poll, daemon=True).start()
     os.register_at_fork(after_in_child=_close_all)

@@ -38,7 +38,10 @@ from dida.worker.runner.process.crashes import MAX_DUMP_BYTES, failed_import, im
 from dida.worker.runner.process.interpreter import python_command
 
 MAX_RUNNERS = 8
-"""The maximum number of child processes per engine process. Steps of a further version wait until one is idle."""
+"""The maximum number of child processes per engine process.
+
+At the limit, a step that needs another code version waits for a child to become idle.
+"""
 FREE_CHILD_TIMEOUT_SECONDS = 60.0
 """The seconds for which a step waits for one of the `MAX_RUNNERS` children to become idle, before it fails."""
 IDLE_TIMEOUT = 60.0
@@ -49,8 +52,9 @@ DONE = b"done\n"
 
 
 class ChildLaunch(msgspec.Struct, frozen=True):
-    """The startup settings that a child process reads from standard input. `control` and `dump` are
-    file descriptors.
+    """The startup settings that a child process reads from standard input.
+
+    `control` and `dump` are file descriptors.
     """
 
     launch: Launch
@@ -103,8 +107,9 @@ class _Runner:
         return not (self.users or (self._environment is not None and self._environment.is_installing()))
 
     def advance(self, download: Callable[[], bytes]) -> bool:
-        """Do the next stage of preparing the child, and return True once it accepts steps. Raises NotStarted and
-        DidaError.
+        """Perform the next stage of preparing the child, and return True once the child accepts steps.
+
+        Raises NotStarted and DidaError.
         """
         if not self._loaded and self._lock.acquire(timeout=POLL_INTERVAL_SECONDS):
             try:

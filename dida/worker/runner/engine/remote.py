@@ -69,9 +69,9 @@ def look(text: str) -> str:
 
 
 def execute(text: str) -> None:
-    """Execute a step, unless it has begun elsewhere.
+    """Execute a serialized step, unless another process has already started it.
 
-    Its outcome goes to its worker. Raises DidaError if that is gone.
+    The outcome is sent to the step's worker. Raises DidaError if that worker is gone.
     """
     envelope = decoding.decode(text, type=Envelope)
     if envelope.versions != versions():
@@ -147,8 +147,9 @@ def _execute_in_child(task: Task, code: CodeVersion, text: str) -> None:
 
 
 class _OwnVersion:
-    """The one code version that a Ray process imports directly, without a child process. Ray runs one task at a time
-    there.
+    """The single code version that a Ray process imports directly, without a child process.
+
+    Ray runs one task at a time in such a process.
     """
 
     def __init__(self) -> None:
@@ -204,9 +205,10 @@ _creating = Lock()
 
 
 def prepare() -> None:
-    """Set this process up for steps, once: capture their output, start polling, and pickle operator files by value.
+    """Set this process up to execute steps. Only the first call has an effect.
 
-    Functions in subtasks must be sent by value, because the other processes do not have the files.
+    This captures the steps' output, starts polling their workers, and registers operator files for pickling by value.
+    Subtasks need pickling by value, because the cluster's other processes do not have the files.
     """
     with _creating:
         _prepare()
