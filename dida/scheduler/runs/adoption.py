@@ -13,13 +13,15 @@ from dida.scheduler.runs.runs import Runs
 
 
 def adopt(runs: Runs, request: Execute, now: float, ago: float = 0.0, late: float = 0.0) -> RunRecord | None:
-    """Process a step's request that a worker has reported, and adopt its run if it is unknown here. Return the run.
+    """Handle an `Execute` request that a worker has reported, and return its run. Adopt the run if unknown.
 
-    The worker had the request `ago` seconds ago. `late` is the time since a worker was last known to have the step.
-    That worker may have died since, before this incarnation of the scheduler began.
+    The worker had the request `ago` seconds ago. Some worker was last known to have the step `late` seconds ago. That
+    worker may have died since, before this scheduler started.
 
-    Return None if the run is not adopted: it was started or has ended here and was dropped, the table is full, or it is
-    an unknown or outdated child.
+    Return None if the run is not adopted, for one of these reasons:
+    - The run started or ended on this scheduler, and has since been dropped.
+    - The table of runs is full.
+    - The request is for a step of a durable run, and that step is unknown or outdated.
     """
     id = request.meta.run
     kept = runs.get(id)
@@ -83,10 +85,13 @@ def adopt(runs: Runs, request: Execute, now: float, ago: float = 0.0, late: floa
 
 
 def _follow(runs: Runs, run: RunRecord, request: Execute, in_hand: bool, now: float) -> None:
-    """Update a known run from a reported request. Its step may have gone to a worker that was not chosen here.
+    """Update a known run from an `Execute` request that a worker has reported.
 
-    A newer execution supersedes the known ones, so their work from that step on does not count. `in_hand` means that
-    the worker certainly has the step. Otherwise it must confirm that, or the step is sent from here.
+    The step may have gone to a worker that this scheduler did not choose. If the request is from a newer execution, the
+    work of older executions from that step on is discarded.
+
+    `in_hand` means that the worker certainly has the step. Otherwise the worker must confirm that it does, or this
+    scheduler sends the step again.
     """
     step = request.assignment
     if run.state != GOING_ON or request.epoch < run.epoch or step.position >= len(run.chain):

@@ -28,8 +28,9 @@ MAX_DETAIL_BYTES = 2**17
 MAX_CAUSES = 200
 """The most causes in the reply to `failures`."""
 TIMESTAMP_TTL_SECONDS = 600.0
-"""Seconds after a run's end for which replies include its vector timestamp. An old one may name storage nodes that are
-gone.
+"""How long after a run's end replies still include its vector timestamp, in seconds.
+
+An older timestamp may name storage nodes that no longer exist.
 """
 _NEVER = 2**63 - 1
 _TOP_LEVEL_TERM = ("top", "")
@@ -108,8 +109,9 @@ def search(request: ListRuns, first: Position | None) -> Search:
 
 
 def _shortened(value: Any, length: int, items: int, most: int = MAX_VALUE_CHARACTERS) -> Any:
-    """Shorten a JSON value: cut lists to `items` items, texts in lists to `length` characters, and other texts to
-    `most`.
+    """Shorten the lists and strings in a JSON value.
+
+    Lists are cut to `items` items. Strings inside lists are cut to `length` characters, and other strings to `most`.
     """
     if isinstance(value, str) and len(value) > most:
         return f"{value[:most]}… [cut from {len(value):,} characters]"
@@ -121,7 +123,10 @@ def _shortened(value: Any, length: int, items: int, most: int = MAX_VALUE_CHARAC
 
 
 def _first(values: list[Any], count: int) -> list[Any]:
-    """Return the first `count` values, in order, except that a tree's failed calls displace earlier values."""
+    """Return at most `count` values, in their original order.
+
+    A flow's failed calls are chosen first, and then the earliest of the other values.
+    """
     if len(values) <= count:
         return values
     failed = {at for at, each in enumerate(values) if isinstance(each, dict) and each.get("phase") == FAILED}
@@ -138,8 +143,8 @@ def entry_of(
 ) -> Entry:
     """Return the archive entry of an ended run.
 
-    `keyed` means that its client's id may be an idempotency key. `due` is the end of its delay, or None if a retry has
-    made its time in the queue unknown.
+    `keyed` means that the id which the client gave the run may be an idempotency key. `due` is the time when the run's
+    delay ended. It is None if a retry has made the time spent in the queue unknown.
     """
     reply = with_errors_hidden(result(run, detail=True))
     if run.call.sensitive:
@@ -178,8 +183,9 @@ def entry_of(
 
 
 def with_cause(summary: str, detail: str) -> tuple[str, str, str]:
-    """Add a failure cause to an entry that an earlier release archived. Return the cause's id, the summary and the
-    detail.
+    """Add a failure cause to an entry that an earlier release archived.
+
+    Return the cause's id, the new summary and the new detail.
     """
     parts = msgspec.json.decode(detail)
     outcome = parts["outcome"]
@@ -208,7 +214,10 @@ def failure_group(
 
 
 def listed(entry: Entry, record: str | None) -> dict[str, Any]:
-    """Return an entry as `runs` lists it. With a `record`, the entry must have its detail."""
+    """Return an archive entry in the form that the reply to `runs` uses.
+
+    If a `record` key is given, add the versions of it that the run wrote. The entry must then include its `detail`.
+    """
     members: dict[str, Any] = msgspec.json.decode(entry.summary)
     if TASK_ID in members.get("tags", ()) and members["input"].startswith("("):  # as release 0.4 has archived tasks
         members.setdefault("arguments", members["input"])

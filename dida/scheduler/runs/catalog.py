@@ -70,7 +70,10 @@ class Catalog:
 
     @remembered
     def pool_shares(self, workers: Collection[str]) -> dict[str, int]:
-        """Return how many processes each worker may use, when each group's limit is divided among these workers."""
+        """Return how many pool processes each worker may use.
+
+        Some workers form a group with a shared limit. That limit is divided among the group's members in `workers`.
+        """
         shares = {id: self.offers.processes[id] for id in workers if id in self.offers.processes}
         groups: dict[str, list[str]] = {}
         for id in shares:
@@ -93,7 +96,10 @@ class Catalog:
         return sum(self.offers.threads.get(id, 0) for id in self.with_label(label, workers))
 
     def is_everywhere(self, operator: str, code: str) -> bool:
-        """Return True if a run uses the workers' own code, and all of them list its operator. This is quick."""
+        """Return True if every worker's operator list has the operator. This is a quick check.
+
+        It covers only the workers' own code, so it returns False if `code` names a deployment.
+        """
         return not code and operator in self.offers.everywhere
 
     def with_label(self, label: str, workers: Places) -> Places:
@@ -125,16 +131,16 @@ class Catalog:
         return among(workers, lambda id: id not in lists or operator not in lists[id].unimportable)
 
     def import_problem(self, operator: str, code: str, workers: Places) -> str:
-        """Return the error of an import that may be keeping an operator from one of the workers, if there is one."""
+        """Return an import error that may explain why one of the workers lacks an operator, or an empty string."""
         broken = () if code or not self.offers.broken_workers else self.offers.broken_workers.intersection(workers)
         problems = (self.offers.lists[id].import_problem(operator) for id in sorted(broken))
         return next(filter(None, problems), "") or self.declared.listed(operator, code).problem
 
     def is_awaited(self, operator: str, call: CallInfo | None, code: str, workers: Places) -> bool:
-        """Return True if a durable run should wait for an operator that the workers lack, instead of being refused or
-        failed.
+        """Return True if a durable run should wait for an operator that the workers lack.
 
-        A name that was given as text may be misspelt, but nobody can tell while an import is broken.
+        Otherwise the run is refused or fails. An operator name that was given as text may be a typo. But while an
+        import is broken, nobody can tell, so the run waits.
         """
         if call is not None and call.vouches_for(operator):
             return True
@@ -208,11 +214,17 @@ class Catalog:
         return any(id in self.offers.lists and operator in self.offers.lists[id].classes for id in workers)
 
     def were_broken(self, operators: Collection[str]) -> bool:
-        """Return True if one of the operators was last seen in a broken file. It may be repaired, and be a flow."""
+        """Return True if one of the operators was last seen in a file that cannot be imported.
+
+        The file may have been repaired since, and the operator may then turn out to be a flow.
+        """
         return not self.declared.current and not self.offers.broken.isdisjoint(operators)
 
     def missing(self, operators: Iterable[str], workers: Places) -> str | None:
-        """Return the first operator that all these workers are known to lack; None without workers."""
+        """Return the first operator that all the `workers` are known to lack.
+
+        Return None if there is no such operator, or if `workers` is empty.
+        """
         return next((operator for operator in operators if workers and not self.able(operator, workers)), None)
 
     def hint(self, operator: str, workers: Places) -> str:
@@ -229,7 +241,10 @@ class Catalog:
 
 @define
 class BundleCatalog:
-    """The counterpart of `Catalog` for one deployment. Workers share its code, and differ in engines and labels."""
+    """Answers which workers can execute what, for one deployment. It is the counterpart of `Catalog`.
+
+    All workers get the same deployed code, so they differ only in their engines and labels.
+    """
 
     code: str
     manifest: Manifest | None
@@ -266,7 +281,10 @@ class BundleCatalog:
         return all(self.able(operator, workers) for operator in set(operators))
 
     def missing(self, operators: Iterable[str], workers: Places) -> str | None:
-        """Return the first operator without a worker; None if none of them takes deployed code."""
+        """Return the first operator that none of the `workers` can execute.
+
+        Return None if there is no such operator, or if none of the workers can run this deployment at all.
+        """
         return (
             next((each for each in operators if not self.able(each, workers)), None) if self.modern(workers) else None
         )

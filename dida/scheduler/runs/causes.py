@@ -57,7 +57,10 @@ class Cause(Struct, frozen=True):
 
 @lru_cache(64)
 def cause_of(operator: str, reason: str, traceback: str, kind: str = "") -> Cause:
-    """Return the cause of a failed run. A flow that was ended by a failed call has that call's type and function."""
+    """Return the cause of a failed run.
+
+    If a flow failed because one of its calls did, the exception type and the function come from that call.
+    """
     parts = traceback.split(CAUSED)
     raiser = operator
     while len(parts) > 1 and _FAILED_CALL.match(_predicate(reason)):

@@ -60,8 +60,9 @@ class DeclaredCode:
         self.deployed = 0.0
         """When the current deployment became current, in seconds since 1970."""
         self.has_pools = self.has_labels = self.has_rates = self.has_incomplete = False
-        """Whether any spec has ever had a pool, a label or a rate, or been incomplete. Until then, runs skip those
-        checks.
+        """Whether any task spec has ever had a pool, a label or a rate, or has been incomplete.
+
+        Runs skip the corresponding check while a flag is False.
         """
         self.needed: frozenset[str] = frozenset()
         """The operators of the workers' own code whose incomplete specs some run has asked about."""
@@ -77,8 +78,9 @@ class DeclaredCode:
     # --- reports --------------------------------------------------------------------------------
 
     def on_report(self, worker: str, code: OwnCode | None) -> None:
-        """Record a worker's report about its own code. `code` is None if the worker has gone, or may be back with other
-        code.
+        """Record a worker's report about its own code.
+
+        `code` is None if the worker has gone, or may have come back with different code.
         """
         if code == self._reports.get(worker):
             return
@@ -95,7 +97,7 @@ class DeclaredCode:
         self._collect_patterns()
 
     def on_bundle(self, version: str, manifest: Manifest | None) -> None:
-        """Take note of what a deployment has, or that it was dropped."""
+        """Record a deployment's manifest. A `manifest` of None means that the deployment was dropped."""
         self.bundles.pop(version, None)
         if manifest is not None:
             self.bundles[version] = manifest
@@ -109,7 +111,10 @@ class DeclaredCode:
         self._collect_patterns()
 
     def on_declarations(self, worker: str, declaration: Declaration | None, periodic: Periodic | None) -> None:
-        """Take note of what a `dida worker` declares, and of any worker's periodic tasks. None stands for unknown."""
+        """Record the queues, schedules and periodic tasks that a worker declares. None means unknown.
+
+        Only a `dida worker` has a `declaration` of queues and schedules. Any worker may have `periodic` tasks.
+        """
         if (declaration, periodic) == (self.declarations.get(worker), self.periodic.get(worker)):
             return
         self.declaration_changes += 1

@@ -9,9 +9,10 @@ from typing import Generic, TypeVar
 T = TypeVar("T")
 
 SUCCESS_SHARE = 0.25
-"""The fraction of the capacity for ended runs that older failures cannot take away from successes.
+"""The share of the room for ended runs that is reserved for successes.
 
-The clients of those successes may not have read their results yet.
+Below this share, an older failure is dropped instead of a success. The clients of those successes may not have read
+their results yet.
 """
 
 

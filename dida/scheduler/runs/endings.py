@@ -60,9 +60,10 @@ def on_failed(
     parts: ReasonParts | None = None,
     traceback: str = "",
 ) -> RunRecord | None:
-    """Fail a run and return it. Return None if it had ended before, or goes on in another attempt or execution.
+    """Fail a run and return it.
 
-    `epoch` is that of the reporting worker. A failure that is not `final` may be amended, and is counted by `finalize`.
+    Return None if the run has already ended, or continues in another attempt or execution. `epoch` is the epoch of the
+    reporting worker. Unless `final` is set, the failure may still be amended, and `finalize` counts it later.
     """
     run = runs[id]
     if run.state != GOING_ON or (epoch is not None and epoch < run.epoch):
@@ -101,9 +102,10 @@ def finalize(runs: Runs, run: RunRecord) -> None:
 def amend(
     runs: Runs, run: RunRecord, reason: str, outputs: Mapping[int, str] | None = None, seen: Iterable[Timestamp] = ()
 ) -> None:
-    """Correct a failure before any client has heard of it. An empty `reason` turns it into a success.
+    """Correct a run's failure before any client has seen it. An empty `reason` turns it into a success.
 
-    `outputs` has, by position, the outputs of the steps that committed after all. The run got no further than the last.
+    `outputs` maps step positions to outputs, for the steps that turned out to have committed. The run got no further
+    than the last of these steps.
     """
     if not reason.startswith(run.reason):  # the parts stay valid if something is only appended
         run.reason_parts = None

@@ -8,14 +8,14 @@ from dida.scheduler.runs.run_record import RunRecord
 from dida.scheduler.runs.runs import Runs
 
 SEAL_EPOCH_OFFSET = 1_000_000
-"""How far above the known epochs a sealing epoch is numbered, so that no other scheduler's epoch can exceed it."""
+"""How much `seal` adds to a run's highest known epoch, so that no other scheduler's epoch is higher."""
 
 
 def start_new_epoch(runs: Runs, run: RunRecord, above: Epoch = FIRST, position: int | None = None) -> None:
-    """Continue a run as a new execution, from the step at `position` or else from its current step.
+    """Continue a run as a new execution, from the step at `position`. The default is the current step.
 
-    Its epoch is higher than the run's known epoch and than `above`, so it supersedes those executions. Their work from
-    that step on does not count.
+    The new epoch is higher than both `run.epoch` and `above`. Whatever older executions have done from that step on is
+    discarded.
     """
     if position is None:
         position = run.current.position if run.current is not None else len(run.chain)
@@ -35,19 +35,22 @@ def learn_epoch(runs: Runs, run: RunRecord, epoch: Epoch, position: int) -> None
 
 
 def seal(runs: Runs, run: RunRecord, reported: Epoch = FIRST) -> Epoch:
-    """Return an epoch above all that any scheduler or worker has given the run, to fence the storage to it.
+    """Return an epoch that is higher than any which a scheduler or worker has given the run.
 
-    Successive leaders that verify the same outcome arrive at the same number, so the term decides between them.
-    `reported` is the epoch of that outcome. The seal's number tells later schedulers which execution has counted.
+    Fencing the storage to this epoch shuts out all existing executions. `reported` is the epoch of the outcome that is
+    being verified. From the returned number, later schedulers can tell which execution counted.
+
+    Two leaders that verify the same outcome compute the same number. The leader's term breaks the tie.
     """
     by = f"{run.parent.term:016x}{runs.incarnation}" if run.parent else runs.incarnation
     return Epoch(max(run.epoch, reported).number + SEAL_EPOCH_OFFSET, by)
 
 
 def on_sealed(runs: Runs, run: RunRecord, epoch: Epoch, now: float, borne_out: bool) -> None:
-    """Note that the storage is fenced to the sealing `epoch`.
+    """Note that the storage now rejects a run's updates from below `epoch`, which came from `seal`.
 
-    Unless the reported outcome has passed verification (`borne_out`), an open run goes on in a new execution.
+    `borne_out` means that the run's reported outcome has passed verification. If it has not, an open run continues in a
+    new execution.
     """
     run.epoch, run.sealed = epoch, True
     if not borne_out and run.state == GOING_ON:
@@ -57,9 +60,9 @@ def on_sealed(runs: Runs, run: RunRecord, epoch: Epoch, now: float, borne_out: b
 
 
 def on_superseded(runs: Runs, id: str, by: Epoch, now: float) -> None:
-    """Note that an execution was refused because of the higher epoch `by`.
+    """Note that an execution of a run was refused because a higher epoch, `by`, exists.
 
-    If that epoch is news to this scheduler, an open run goes on in a new execution above it.
+    If this scheduler did not know of that epoch, an open run continues in a new execution with a still higher epoch.
     """
     run = runs.reported(id)
     if run.state == GOING_ON and run.epoch < by:

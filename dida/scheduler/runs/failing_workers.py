@@ -20,10 +20,10 @@ class FailedStep(NamedTuple):
 
 
 def usual_worker(steps: Sequence[FailedStep], catalog: Catalog, workers: Places) -> dict[str, Any]:
-    """Return a `mostly_on` field if nearly all of these failed steps were on one worker, though others could take them.
+    """Return a `mostly_on` field that names the worker on which nearly all of the steps failed.
 
-    Otherwise, or with fewer than `MIN_FAILED_RUNS` steps, return no field. Workflows are left out, since they fail
-    wherever their calls have failed.
+    Return no field if there is no such worker, or no other worker could have run the steps. At least `MIN_FAILED_RUNS`
+    steps are needed. Workflows are not counted, since they fail wherever their calls have failed.
     """
     code = catalog.declared.current
     tasks = [it for it in steps if it.operator and it.worker and not catalog.declared.listed(it.operator, code).is_flow]

@@ -21,7 +21,7 @@ class KeptRun(Struct, frozen=True, omit_defaults=True):
     id: str
     input: str
     chain: tuple[tuple[str, str], ...]
-    """Operators and their workers."""
+    """The run's steps, each as a pair of operator name and worker id."""
     start: float
     life: str
     since: Timestamp = {}
@@ -115,7 +115,10 @@ def kept(run: RunRecord, now: float = 0.0) -> KeptRun:
 
 
 def restored(kept: KeptRun, now: float) -> RunRecord:
-    """Return the record of a run. One that had not ended waits, without workers, at its first unfinished step."""
+    """Rebuild a `RunRecord` from its stored form.
+
+    A run that had not ended gets no workers, and waits at its first unfinished step.
+    """
     waits = kept.state == GOING_ON
     steps = [(operator, "" if waits else worker) for operator, worker in kept.chain]
     chain = [Assignment(operator, place, worker, "", 0) for place, (operator, worker) in enumerate(steps)]

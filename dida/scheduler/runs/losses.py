@@ -13,7 +13,7 @@ from dida.base.timestamps import Timestamp
 from dida.scheduler.runs.run_record import RunRecord
 
 MAX_REMEMBERED = 10_000
-"""The most pairs of client and stream that are remembered."""
+"""The most losses that are remembered. Each is a pair of a client and a storage update stream."""
 
 
 class ReportedLosses:
@@ -23,13 +23,14 @@ class ReportedLosses:
         self._reported: dict[tuple[str, str], None] = {}
 
     def among(self, client: str, after: Mapping[str, int]) -> Timestamp:
-        """Return the part of a client's timestamp that has already failed one of its runs."""
+        """Return the entries of the vector timestamp `after` whose loss has already failed a run of the client."""
         return {stream: count for stream, count in after.items() if (client, stream) in self._reported}
 
     def excuse(self, run: RunRecord, lost: Mapping[str, int]) -> bool:
-        """Return True if a run may go on despite lost updates, since they already failed another run of its client.
+        """Return True if a run may continue although storage updates that it depends on were lost.
 
-        They are then removed from the run's timestamps. Otherwise the loss is remembered for that client.
+        It may if the same loss has already failed another run of its client. The lost updates are then removed from the
+        run's timestamps. Otherwise the loss is remembered for that client.
         """
         if not run.client:
             return False
@@ -45,5 +46,5 @@ class ReportedLosses:
 
 
 def without(after: Mapping[str, int], lost: Mapping[str, int]) -> Timestamp:
-    """Return a timestamp without the lost streams."""
+    """Return the vector timestamp `after` without its entries for the update streams in `lost`."""
     return {stream: count for stream, count in after.items() if stream not in lost}

@@ -26,8 +26,8 @@ class NeededImports:
     def assign(self, worker: str, offered: Collection[str] | None) -> tuple[tuple[str, ...], tuple[str, ...]]:
         """Choose the operators that a worker is asked to import.
 
-        Return them, and the subset that a worker was importing when it was lost. For a busy worker, `offered` is None,
-        and it gets no new ones.
+        Return these operators, and the suspect ones among them. An operator is suspect if some worker was lost while
+        importing it. `offered` is None for a busy worker, which gets no new operators.
         """
         before = self._asked.pop(worker, frozenset())
         possible = self._declared.needed.intersection(before if offered is None else offered)
@@ -40,7 +40,7 @@ class NeededImports:
     def on_lost(self, worker: str) -> None:
         """Let other workers take over the imports of a lost or silent worker.
 
-        They are marked as suspect, since one of them may have crashed or hung it.
+        Those imports are marked as suspect, because one of them may have crashed or hung the worker.
         """
         self._suspect |= self._asked.pop(worker, frozenset()) & self._declared.needed
 

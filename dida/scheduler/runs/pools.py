@@ -49,8 +49,9 @@ class Pools:
         run.redispatch_reason = NO_FREE_PROCESS
 
     def free(self, workers: Places, run: RunRecord | None = None) -> dict[str, int]:
-        """Return the number of free processes of each worker that has any. The process that `run` occupies counts as
-        free.
+        """Return the number of free processes of each worker that has any.
+
+        The process that `run` occupies counts as free.
         """
         return dict(self._with_free(workers, self.workers.get(run, "") if run is not None else ""))
 
@@ -63,7 +64,10 @@ class Pools:
         return self._taken.get(worker, 0)
 
     def has_room(self, worker: str, workers: Places, run: RunRecord) -> bool:
-        """Return True if `worker` has a process for `run`, when each group's limit is divided among `workers`."""
+        """Return True if `worker` has a pool process available for `run`.
+
+        Some workers form a group with a shared limit. That limit is divided among the group's members in `workers`.
+        """
         share = self._catalog.pool_shares(workers).get(worker, 0)
         return self._free_at(worker, share, self.workers.get(run, "")) > 0
 
@@ -74,7 +78,10 @@ class Pools:
                 yield id, free
 
     def _free_at(self, worker: str, share: int, own: str) -> int:
-        """Return a worker's free processes, if one process of the worker `own` counts as free."""
+        """Return how many more steps a worker's pool can take, given its `share` of processes.
+
+        `own` is the worker on which the asking run already occupies a process, if any. That process counts as free.
+        """
         catalog = self._catalog
         free = share - self._taken.get(worker, 0) + (worker == own)
         if not catalog.offers.pool_groups:

@@ -6,7 +6,10 @@ import json
 from collections.abc import Iterable
 
 QUOTED_PREFIX_CHARACTERS = 20
-"""How many leading characters of a message a text must contain to count as quoting it, since either may be cut."""
+"""How many leading characters of an error message a text must contain to count as quoting it.
+
+Only a prefix is compared, because the message or the text may have been truncated.
+"""
 
 
 def quotes_any(text: str, messages: Iterable[str]) -> bool:

@@ -13,9 +13,9 @@ from dida.scheduler.runs.run_record import RunRecord
 from dida.scheduler.runs.runs import Runs
 
 MAX_SUSPECTED_STEPS = 10
-"""If a worker is lost with at most this many steps, each is suspected of having killed it.
+"""The most steps that a lost worker may have had for each of them to be suspected of crashing it.
 
-Among more steps, only those that were lost before are suspected. See `RunRecord.isolate_at`.
+If the worker had more, a step is suspected only if it has also been lost before. See `RunRecord.isolate_at`.
 """
 MAX_SUSPECTED_CRASHES = 5
 """A run fails once this many workers were lost while one of its steps may have been executing on them."""
@@ -24,7 +24,10 @@ MAX_LOSSES = 50
 
 
 def lost_runs(runs: Runs, lost_at: Mapping[str, float], there: Collection[str], now: float) -> list[RunRecord]:
-    """Return the runs whose current step was on a worker that was lost (`lost_at`), or is no longer in `there`."""
+    """Return the runs whose current step was on a worker that is lost or gone.
+
+    `lost_at` maps lost workers to the time of their loss. `there` has the workers that are still present.
+    """
     return [run for run in runs.open if run.is_lost(lost_at, there, now)]
 
 
@@ -61,9 +64,10 @@ def doubtful_runs(
 
 
 def on_lost(runs: Runs, run: RunRecord, workers: Places, now: float, others: int = 0) -> RunRecord | None:
-    """Give the lost current step to another worker. Return the run if it was lost too often and has failed.
+    """Give a run's current step to another worker, after its worker was lost.
 
-    `others`: how many steps of other runs were lost with it.
+    If the step has been lost too often, fail the run and return it. Otherwise return None. `others` is the number of
+    other runs' steps that were lost with the same worker.
     """
     step = run.current
     assert step is not None

@@ -76,7 +76,10 @@ def on_report(runs: Runs, it: Request, workers: Places, now: float) -> Ok:
 
 
 def _note_pauses(runs: Runs, report: Holding) -> None:
-    """Count a retried step's process as free while the step waits for its next attempt, and as taken afterwards."""
+    """Update the use of pool processes for the steps that a worker is retrying.
+
+    A step's process counts as free while the step waits for its next attempt, and as taken afterwards.
+    """
     paused = set(report.paused)
     for id, *_ in report.retries:
         run = runs.get(id)
@@ -85,9 +88,10 @@ def _note_pauses(runs: Runs, report: Holding) -> None:
 
 
 def on_outcome(runs: Runs, it: Ended | Failed, epoch: Epoch, now: float) -> RunRecord | None:
-    """End a run with a worker's report of its success or failure, which counts as coming from `epoch`.
+    """End a run with the success or failure that a worker has reported, and return the run.
 
-    Return the run, or None if the report does not end it, as when it was superseded.
+    The report is treated as coming from the execution `epoch`. Return None if it does not end the run, for example
+    because that execution was superseded.
     """
     if isinstance(it, Ended):
         on_printed(runs, it.run, len(it.chain) - 1, it.printed)
@@ -136,12 +140,12 @@ def on_completed(
     carried: Carried = Carried(),  # noqa: B008 - it is immutable
     ago: float = 0.0,
 ) -> Assignment | None:
-    """Note that a worker has executed the operator at `position`. A late or repeated report changes nothing.
-
-    `ago` is the age of the report. If it is old, the next step's worker may have died before this incarnation of the
-    scheduler began.
+    """Note that a worker has executed the step at `position`. A late or repeated report changes nothing.
 
     If `workers` is given, the next step's worker is chosen again. Return that step if its worker has changed.
+
+    `ago` is the age of the report in seconds. If the report is old, the next step's worker may have died before this
+    scheduler started.
     """
     run = runs.reported(id)
     late = epoch < run.epoch and position >= run.continued_epochs.get(epoch, -1)
@@ -181,8 +185,9 @@ def on_completed(
 
 
 def on_holding(runs: Runs, worker: str, id: str, left: float, queued: bool, now: float) -> bool:
-    """Note that a worker holds a step of a run, with `left` seconds to its deadline. Return False if the run has
-    failed.
+    """Note that a worker still has a step of a run. Return False if the run has failed.
+
+    `left` is the number of seconds until the step's deadline.
     """
     run = runs.get(id)
     if run is not None and run.state == GOING_ON:

@@ -47,7 +47,7 @@ def has_reserved_workers(label: str) -> bool:
 
 
 def users_labels(label: str) -> str:
-    """Return a step's label without its reservation."""
+    """Return the user-defined labels in a step's `label`, without the `@` word that selects a queue's workers."""
     return " ".join(each for each in label.split() if not each.startswith(UNRESERVED))
 
 

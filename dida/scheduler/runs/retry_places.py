@@ -61,8 +61,9 @@ class RetryPlaces:
         self._failing.setdefault(worker, set()).add(operator)
 
     def on_retry(self, run: str, operator: str, worker: str, machine: str, total: int, expires: bool) -> None:
-        """Note that a step has failed and will be retried. `total` counts all its failures, even those retried on the
-        worker.
+        """Note that a step has failed and will be retried.
+
+        `total` counts all failures of the step, including those that a worker has retried by itself.
         """
         self._failing.setdefault(worker, set()).add(operator)
         step = self._steps.setdefault(run, StepFailures())

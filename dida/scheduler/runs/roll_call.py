@@ -33,5 +33,8 @@ class RollCall:
         return worker not in self._asked
 
     def awaited(self, alive: Iterable[str], now: float, late_by: float = 0.0) -> list[str]:
-        """Return the `alive` workers that have owed a report for at least `late_by` seconds, but not timed out."""
+        """Return the `alive` workers whose report has been missing for at least `late_by` seconds.
+
+        Workers that have reached the timeout are left out.
+        """
         return [id for id in alive if id in self._asked and late_by <= now - self._asked[id] < self._timeout]

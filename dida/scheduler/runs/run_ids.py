@@ -27,18 +27,23 @@ class RunIds:
         self._named: dict[str, RunRecord] = {}
         """The runs by the id that their client gave them."""
         self._short: dict[str, RunRecord] = {}
-        """The newest run for each short name: the part of its id before the hyphen, and its `short_id`."""
+        """The newest run for each short id.
+
+        A run has two: the part of its id before the hyphen, and the longer form that `short_id` returns.
+        """
         self._forgotten: OrderedDict[str, None] = OrderedDict()
         self._journalled: OrderedDict[str, None] = OrderedDict()
-        """The ids of dropped runs that had a journal.
+        """The ids of dropped runs that had a journal in the storage.
 
-        They have their own limit because the storage counts only such runs, and so refuses their ids for longer.
+        They have their own size limit, to match the storage. The storage counts only runs with a journal, and so
+        refuses their ids for longer.
         """
 
     def in_short(self, name: str) -> RunRecord | None:
-        """Return the newest run with the short id `name`, among the runs that have a client's id.
+        """Return the newest run with the short id `name`, or None.
 
-        A short id is `r7` if the client's id ends in 7, or `r7-` followed by the next characters of the run's id.
+        Only runs that got an id from their client are found. If that id ends in 7, the short id is `r7`. It may go on
+        with a hyphen and the next characters of the run's id.
         """
         return self._short.get(name)
 
@@ -87,7 +92,7 @@ class RunIds:
                 del self._short[name]
 
     def forget(self, run: str, journalled: bool = False) -> None:
-        """Add the id of an ended run to the dropped ids, for which `forgotten` returns True."""
+        """Remember that an ended run was dropped, so that `forgotten` returns True for its id."""
         ids = self._journalled if journalled else self._forgotten
         ids[run] = None
         if len(ids) > MAX_DROPPED_IDS:

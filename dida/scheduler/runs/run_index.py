@@ -18,7 +18,7 @@ from dida.scheduler.runs.run_record import RunRecord
 from dida.scheduler.runs.run_view import RunView, summary
 
 MAX_BYTES = 2**28
-"""Memory limit for the outcomes of ended runs, in bytes, however few they are."""
+"""The memory limit for the outcomes of all ended runs, in bytes. It applies even if there are few runs."""
 MAX_SCANNED_PER_PAGE = 10_000
 """The most runs that are looked at for one page of a list."""
 MAX_CURSORS = 1000
@@ -73,9 +73,10 @@ class DurableRuns(Protocol):
 
 
 class RunIndex:
-    """Holds all open runs and the newest ended ones: `keep` in all, or fewer if they are large.
+    """An index of all open runs and of the most recently ended runs.
 
-    When room is needed, successes are dropped before failures, as `EndedRuns` decides.
+    Ended runs are dropped when there are more than `keep` runs in total, or when ended runs take more than `max_bytes`.
+    Successes are dropped before failures, as `EndedRuns` decides.
     """
 
     def __init__(self, incarnation: str, keep: int, max_bytes: int, max_looked: int) -> None:
@@ -92,8 +93,9 @@ class RunIndex:
         """The start time of each run that a listing has named as `next`, by run id."""
         self.durable: DurableRuns | None = None
         self.children: dict[str, RunRecord] = {}
-        """The open runs that execute steps of durable runs. Clients do not see them, and they do not count against
-        `keep`.
+        """The open runs that execute steps of durable runs.
+
+        Clients do not see them, and they do not count against `keep`.
         """
 
     @property
@@ -135,12 +137,15 @@ class RunIndex:
             self.ids.release(run)
 
     def discard_waiting(self, run: RunRecord) -> None:
-        """Forget a waiting run, so that the record which a worker has reported can take its place."""
+        """Remove a run that has no workers, so that a worker's reported version of the run can replace it."""
         del self._all[run.id], self._going_on[run.id]
         self.ids.release(run)
 
     def reweigh(self, run: RunRecord) -> None:
-        """Update the size and failure status that retention counts for an ended run whose outcome has changed."""
+        """Account again for an ended run whose outcome has changed.
+
+        The run's size and whether it has failed determine when it is dropped.
+        """
         if run in self._ended:
             self._ended.add(run, run.bytes, run.state == FAILED)
 
@@ -151,7 +156,8 @@ class RunIndex:
     def reported(self, id: str) -> RunRecord:
         """Return the run that a worker's report is about.
 
-        Raises no-such-run if it is unknown or has no workers. The worker must then report its request first (`adopt`).
+        Raises no-such-run if the run is unknown or has no workers. The worker must then first send its `Execute`
+        request, so that the scheduler can `adopt` the run.
         """
         run = self[id]
         if run.unassigned:
@@ -159,11 +165,14 @@ class RunIndex:
         return run
 
     def newest_first(self) -> Iterator[RunRecord]:
-        """Return all known runs, newest first."""
+        """Return all known plain runs, newest first."""
         return (run for run in reversed(self._all.values()) if run.parent is None)
 
     def cursor(self, name: str) -> RunView | None:
-        """Return the run at which a listing continues. If it was dropped since, that is a stand-in with its start."""
+        """Return the run at which the next page of a listing begins, or None if it is unknown.
+
+        If that run has been dropped, return a placeholder that has only its start time.
+        """
         return self.shown(name) or (RunView("", self._cursors[name]) if name in self._cursors else None)
 
     def note_cursor(self, id: str, start: float) -> None:
@@ -207,7 +216,7 @@ class RunIndex:
 
     @property
     def going_on(self) -> int:
-        """The number of runs that have not ended."""
+        """The number of plain runs that have not ended."""
         return len(self._going_on) - len(self.children)
 
     @property
@@ -232,7 +241,7 @@ class RunIndex:
 
     @property
     def waiting(self) -> list[RunRecord]:
-        """The runs that are known from the disk, and that no worker has reported."""
+        """The open plain runs that were restored from disk, and that no worker has reported yet."""
         return [run for run in self._going_on.values() if run.unassigned and run.parent is None]
 
     def _make_room(self) -> None:

@@ -53,7 +53,7 @@ class Durable(Struct, frozen=True, omit_defaults=True):
     schedule: str = ""
     waiting_for: str = ""
     turn_holder: str = ""
-    """The id of the run whose turn on a contended record this run is waiting behind."""
+    """The id of the run that currently has a contended record to itself, if this run is waiting behind it."""
     flow: bool = False
     parent: str = ""
     failed_compensations: list[str] = []
@@ -66,17 +66,28 @@ class Durable(Struct, frozen=True, omit_defaults=True):
     compensated: bool = False
     """True if it has ended and all its compensations have succeeded, so that it can never be retried."""
     stage: str = ""
-    """Refines the phase: `scheduled` if it is queued but not due, `waiting` if it is running but nothing executes."""
+    """A more precise form of the phase, if there is one.
+
+    It is `scheduled` for a queued run that is not due yet. It is `waiting` for a running run in which nothing is
+    executing.
+    """
     in_backoff: bool = False
     """True while it waits in the ledger for one of its `retries`."""
     build: str = ""
-    """The build that last advanced its flow."""
+    """The build (worker image version) that last advanced the run's flow."""
     ignored: bool = False
     """True if it is done because its task has raised Celery's `Ignore`."""
     own_failure: bool = False
-    """True for a failed compensation that is listed and retried by itself, because its flow has not failed."""
+    """True for a failed compensation whose flow has not failed.
+
+    Such a compensation is listed and retried separately from the flow.
+    """
     purpose: str = ""
-    """`COMPENSATION` or `EPILOGUE` if an open run, or one of its ancestors, is such a run. Otherwise it is empty."""
+    """Marks an open run that cleans up after another run, or that descends from such a cleanup.
+
+    It is `COMPENSATION` for undoing a call, and `EPILOGUE` for reacting to a failure or cancellation. Otherwise it is
+    empty.
+    """
     cancel_pending: bool = False
     """True if its flow has been cancelled, but no worker has run its code since."""
 
@@ -105,7 +116,7 @@ class RunFailure(NamedTuple):
 
 
 class RunView(Struct, frozen=True):
-    """A snapshot of a run. Until its end is stored, it is still running."""
+    """A snapshot of a run, as clients see it. An ended run shows as running until its end is stored."""
 
     id: str
     start: float
@@ -199,7 +210,7 @@ class RunView(Struct, frozen=True):
 
     @property
     def hides_errors(self) -> bool:
-        """True if the run's error messages are sensitive, so that only a runner may read them."""
+        """True if the run's error messages are sensitive. Reading them then requires the `runner` role."""
         return self.call.sensitive or self.has_sensitive_error
 
     @property
@@ -228,7 +239,7 @@ class RunView(Struct, frozen=True):
         return self.failure is not None and self.failure.expected and self.phase == FAILED
 
     def wrote(self, key: str) -> list[Version]:
-        """Return the versions of a record that it has made, as far as that is known here."""
+        """Return the versions of the record `key` that the run is known to have written."""
         touches = (touch for step in self.steps for touch in step.records if touch.key == key)
         return [touch.version for touch in touches if touch.how not in self.READS]
 
@@ -273,12 +284,18 @@ def _optional(run: RunView) -> Mapping[str, object]:
 
 
 def summary_as_arguments(text: str) -> str:
-    """Return a `CallInfo.summary` in parentheses. Senders of release 0.4 give no other form of the arguments."""
+    """Format a `CallInfo.summary` as an argument list, by putting it in parentheses.
+
+    Clients of release 0.4 send no other displayable form of the arguments.
+    """
     return text if not text or text.startswith("(") else f"({text})"
 
 
 def _task_arguments(run: RunView) -> str:
-    """Return what to show in place of an input that is a framework's message; empty for any other input."""
+    """Return the arguments to display for a task from a framework such as Celery, or else an empty string.
+
+    The input of such a task is the framework's raw message.
+    """
     return run.call.arguments or summary_as_arguments(run.call.summary)
 
 

@@ -73,10 +73,10 @@ class LeastActive:
         return load.worker
 
     def on_due(self, planned: str, reachable: Collection[str], before: str = "") -> str:
-        """Choose the worker for a step that is now due: the planned one, unless another is less busy or it is
-        unreachable.
+        """Choose the worker for a step that is now due.
 
-        `before` is the worker that executed the previous step.
+        The step stays with its `planned` worker, unless that worker is unreachable or another is less busy. `before` is
+        the worker that executed the previous step.
         """
         plan = self.loads.get(planned)
         if plan is None or not self.due_anew:

@@ -26,8 +26,9 @@ PAGE_BYTES = 2**16
 
 
 class Bucket(msgspec.Struct, frozen=True, array_like=True):
-    """The finished runs and queue depths that the process `source` saw in `interval` seconds from the Unix time
-    `start`.
+    """The numbers of finished runs and the queue depths that one scheduler process saw in one period.
+
+    The period begins at the Unix time `start`, and lasts `interval` seconds. `source` identifies the process.
     """
 
     interval: int
@@ -41,8 +42,9 @@ class Bucket(msgspec.Struct, frozen=True, array_like=True):
 
 
 class TrendPage(msgspec.Struct, frozen=True):
-    """A page of changed buckets for another scheduler. `cursor` maps the sender to the number of the last change
-    included.
+    """A page of changed buckets for another scheduler.
+
+    `cursor` maps the sender's id to the number of the last change on this page.
     """
 
     buckets: list[Bucket]
@@ -50,7 +52,10 @@ class TrendPage(msgspec.Struct, frozen=True):
 
 
 class Trends:
-    """The buckets that a scheduler knows. `source` is unique to its process, and `now` is always a Unix time."""
+    """The time series of finished runs and queue depths that a scheduler knows, as `Bucket` objects.
+
+    `source` is a unique id for this scheduler process. `now` is always a Unix time.
+    """
 
     def __init__(self, source: str) -> None:
         self.last_change = 0
@@ -95,8 +100,9 @@ class Trends:
                 del buckets[max(buckets, key=lambda each: (abs(each[0] - now), each))]
 
     def changes(self, after: int) -> Iterator[tuple[int, Bucket]]:
-        """Yield the buckets that have changed since the change numbered `after`, each with the number of its last
-        change.
+        """Yield the buckets that have changed since change number `after`.
+
+        Each comes in a pair, after the number of its last change.
         """
         for buckets in self._buckets.values():
             yield from takewhile(lambda each: each[0] > after, reversed(buckets.values()))

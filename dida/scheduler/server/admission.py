@@ -85,7 +85,10 @@ class Admission:
         return Deferred.fromCoroutine(self._start_later(request, self._now() + request.deadline * WAIT_FRACTION))
 
     def is_ready(self, request: Run) -> bool:
-        """Return True if `admit` would give a durable run to the ledger at once. Raises id-in-use."""
+        """Return True if `admit` would pass a durable run to the ledger without waiting.
+
+        Raises id-in-use if a different request already has this request's id.
+        """
         if self._may_be_too_long(request) or not all(map(is_operator_name, request.operator)):
             return False
         return self._known(request) is None and (self._may_await_operators(request) or self._has_operators(request))
@@ -187,7 +190,8 @@ class Admission:
     def _needed_now(self, request: Run) -> Sequence[str]:
         """Return the operators that some worker must have before a request is accepted.
 
-        For a durable run, this leaves out those that it can wait for: ones that need a label, or whose code is awaited.
+        A durable run can wait for some operators, so these are left out. They are the operators that need a label, and
+        those for which `Catalog.is_awaited` is True.
         """
         catalog = self._runs.catalog
         if not (request.durable or catalog.declared.needs_ledger(request.operator, catalog.declared.current)):
@@ -212,8 +216,9 @@ class Admission:
         return any(self._catalog.able(name, self._workers.reachable) for name in unread)
 
     async def _ask_for_operators(self, request: Run, ends: float) -> None:
-        """Ask all workers for their operators. Raises no-such-operator if all have replied and lack one that the
-        request needs.
+        """Ask all workers which operators they have.
+
+        Raises no-such-operator if all workers have replied, and none has an operator that the request needs.
         """
         while True:
             patience = min(self._workers.timing.ask_timeout, max(0.0, ends - self._now()))

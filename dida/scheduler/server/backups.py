@@ -39,8 +39,9 @@ class BlobExport:
     """Answers `backup-blobs` in threads, since the store may hang."""
 
     def __init__(self, reactor: Any, grace: float = 0.0, needed: Callable[[], set[str]] = set) -> None:
-        """Create the exporter. `grace` is the sweep's grace period in seconds, and `needed` returns the blobs that runs
-        need.
+        """Create the exporter.
+
+        `grace` is the number of seconds for which unused blobs are retained. `needed` returns the blobs that runs need.
         """
         self._grace = grace
         self._needed = needed

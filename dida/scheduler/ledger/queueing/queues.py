@@ -26,10 +26,10 @@ MAX_SET_ASIDE_PER_TICK = 2000
 
 
 def _keys(job: Job) -> list[tuple[bool, str]]:
-    """Return the keys that a run holds once started: (True, series) if it is serial, and (False, queue key).
+    """Return the concurrency keys that a run holds once it has started.
 
-    A series is the runs of one schedule, one unique key, or one owner's compensations. A compensation may have both
-    keys.
+    A serial run holds `(True, series)`. The series identifies its schedule, its unique key, or the owner of a
+    compensation. A run with a queue key holds `(False, queue_key)`. A compensation may hold both.
     """
     if not (job.serial or job.queue_key):
         return []
@@ -39,7 +39,10 @@ def _keys(job: Job) -> list[tuple[bool, str]]:
 
 
 class Backlog:
-    """The waiting and started runs of one queue. It adds itself to `active` whenever a tick may have work here."""
+    """The waiting and started runs of one queue.
+
+    The scheduler's periodic tick visits only the queues in `active`. A backlog adds itself whenever it may have work.
+    """
 
     def __init__(self, settings: Queue, now: float, labels: LabelledSteps, active: ActiveQueues[Backlog]) -> None:
         self.settings = settings
@@ -47,8 +50,10 @@ class Backlog:
         self.is_awake = False
         """True while each tick visits this queue. Only `ActiveQueues` sets this."""
         self.queued: dict[Job, int] = {}
-        """The queued runs, in the order in which they became due. Each maps to the ticket number that identifies its
-        valid entry, or to 0 while it is delayed."""
+        """The queued runs, in the order in which they became due.
+
+        The value is a ticket number, which tells the run's current entry from stale entries. It is 0 for a delayed run.
+        """
         self.delayed: set[Job] = set()
         """The queued runs that are not due yet."""
         self.postponed: set[Job] = set()
@@ -60,15 +65,20 @@ class Backlog:
         self.exempt: dict[Job, None] = {}
         """The open runs that any worker may take (`dida.protocols.wire.exemptions`), oldest first."""
         self.started: set[Job] = set()
-        """The runs that hold their keys: started runs, and runs that wait for a rate limit or a worker and must not be
-        overtaken.
+        """The runs that hold their concurrency keys.
+
+        Besides started runs, it has runs that wait for a rate limit or a worker and must not be overtaken.
         """
         self.returning: dict[Job, None] = {}
-        """The started runs that gave up their slot, as flows do, and need one for their next step. They go before
-        queued runs.
+        """The started runs that need a slot for their next step. They go before queued runs.
+
+        They gave up their slot earlier, as flows do.
         """
         self.resuming: dict[Job, None] = {}
-        """The runs that gave up their slot while no worker had their launched step's label, and need it back."""
+        """The runs that need a slot for a step that is already launched.
+
+        They gave up their slot while no worker had the step's label.
+        """
         self.in_line: set[Job] = set()
         """The started runs that wait for a contended record (`dida.scheduler.ledger.steps.record_lines`)."""
         self.last_end = 0.0
@@ -215,7 +225,7 @@ class Backlog:
 
     @property
     def has_due_runs(self) -> bool:
-        """True if a run waits that is due, and that no pause holds back."""
+        """True if some run is due and waiting to start. In a paused queue, only `exempt` runs count."""
         if self.settings.paused:
             return any(self.queued.get(job) or job in self.resuming for job in self.exempt)
         return bool(self.returning or self.resuming) or any(self.queued.values())
@@ -227,7 +237,7 @@ class Backlog:
             self._active.add(self)
 
     def add_resuming(self, job: Job) -> None:
-        """Let a launched step wait for the slot that it has given up."""
+        """Queue a run to get its slot back, for a step that is already launched."""
         self.resuming[job] = None
         if not self.is_awake:
             self._active.add(self)
@@ -304,9 +314,9 @@ class Backlog:
                 del self._blocked[key]
 
     def _unblock_free_keys(self, job: Job) -> None:
-        """Unblock the next run for each of a job's keys that is below its limit.
+        """For each of the job's keys that is below its concurrency limit, unblock the next waiting run.
 
-        The job may itself have been unblocked for such a key, and then turned out to be unable to start.
+        This passes on a chance that the job could not use: it may have been unblocked itself, and then failed to start.
         """
         for key in _keys(job):
             if not self._is_full(key):
@@ -319,7 +329,10 @@ class Backlog:
         return None if job in self.started else next(filter(self._is_full, _keys(job)), None)
 
     def holders(self, job: Job, among: Iterable[Job]) -> list[Job]:
-        """Return the runs in `among` that hold the key which blocks `job`; none if no key of it is at its limit."""
+        """Return the runs in `among` that block `job` by holding one of its concurrency keys.
+
+        The list is empty unless that key is at its limit.
+        """
         key = self._blocker(job)
         return [each for each in among if each in self.started and key in _keys(each)] if key else []
 
@@ -356,10 +369,10 @@ class Backlog:
             self._rate.store_if_slow()
 
     def _consider_booking(self, job: Job, now: float) -> None:
-        """Reserve (book) all of a run's rate limits at once, if it has missed too many chances to start.
+        """Reserve all of a run's rate limits at once, if the run has missed too many chances to start.
 
-        This applies only if its operator has a rate limit, and its queue or key has another. Only the operator's is
-        shared with other queues.
+        This applies only to a run with several limits: one on its operator, and another on its queue or key. The
+        operator's limit is the only one that other queues compete for.
         """
         if not ((self.settings.rate or self.settings.per_key_rate) and self._labels.rate_of(job)):
             return
@@ -385,7 +398,10 @@ class Backlog:
         return None
 
     def postpone(self, since: float, seconds: float) -> None:
-        """Delay the next rate-limited starts, because the runs started at `since` are dispatched `seconds` late."""
+        """Push back the next start under the rate limits of the queue and its keys, by `seconds`.
+
+        The runs that were started at the time `since` are dispatched that many seconds late.
+        """
         self.starts.postpone(since, seconds)
         self.key_starts.postpone(since, seconds)
 
@@ -414,7 +430,10 @@ class Backlog:
 
     @property
     def awaits_labels(self) -> bool:
-        """True if runs are set aside for any `Need`, such as a worker's label, a process or an operator."""
+        """True if some queued runs wait for a resource (a `Need`), such as a labelled worker or a process.
+
+        A missing operator counts too.
+        """
         return len(self._lines) > (None in self._lines)
 
     @property
@@ -496,11 +515,11 @@ class Backlog:
     def start_early(self, awaited: Job, room: int, now: float, has_host: bool) -> Job | None:
         """Start the run `awaited` in a slot borrowed from a task that is blocked waiting for it.
 
-        If another run with the same key must go first, start that one instead. Return the started run, or None if none
-        may start.
+        If another run with the same key must go first, start that run instead. Return the started run, or None if no
+        run may start.
 
-        Only the limits that follow from the number of threads are lifted, since the waiting task's thread is idle.
-        `has_host` means that the waiting task's worker accepts this very run, although it is stopping.
+        The waiting task's thread is idle, so limits on the number of threads are lifted. All other limits still apply.
+        `has_host` means that the waiting task's worker is stopping, but still accepts `awaited`.
         """
         settings = self.settings
         if settings.paused or settings.undeclared or not (has_host or self._labels.threads_for(settings.id, room)):
@@ -549,7 +568,10 @@ class Backlog:
             self._wake_keys(now)  # a high rate allows the key's next start at once
 
     def _wait_for_slot(self, room: int, now: float) -> float:
-        """Return the seconds until the queue's own limits let its first run start, or NEVER if time alone will not."""
+        """Return the seconds until the queue's own limits allow its first run to start.
+
+        Return `NEVER` if something else must happen first, such as a slot becoming free.
+        """
         settings = self.settings
         if not (self._open and room):
             return NEVER
@@ -563,7 +585,10 @@ class Backlog:
         return max(0.0, self._rate.opens_at - now) if settings.rate else 0.0
 
     def wait(self, room: int, now: float) -> float:
-        """Return the seconds until a run may be able to start, or NEVER if no wait ends with time alone."""
+        """Return the seconds until a run may be able to start.
+
+        Return `NEVER` if something else must happen first, such as a slot becoming free.
+        """
         seconds = min(self._wait_for_slot(room, now), self._key_rates.next_timer - now)
         if self._bookings.open:
             seconds = min(seconds, self._bookings.next_change(now) - now)
@@ -573,7 +598,10 @@ class Backlog:
         return seconds
 
     def rest(self, room: int, now: float) -> Rest | None:
-        """Return what this queue waits for, so that ticks can skip it until then, or None if they must visit it."""
+        """Return what this queue is waiting for, so that the scheduler's ticks can skip it until then.
+
+        Return None if the ticks must keep visiting the queue.
+        """
         if self.exempt or self.returning or self.resuming or self._bookings.open or self._key_rates.is_in_use:
             return None
         if self.is_idle:

@@ -14,11 +14,21 @@ from math import inf
 from typing import NamedTuple
 
 INTERVAL_FACTOR = 1.02
-"""The factor that stretches the interval between starts, since steps take varying times to reach their target."""
+"""A safety factor on the interval between two rate-limited starts.
+
+Steps take varying times to reach the service that the limit protects, so they could otherwise arrive too close
+together.
+"""
 CATCH_UP_SECONDS = 0.02
-"""Seconds of lateness that later starts may make up for, so that batching does not hold a high rate below its limit."""
+"""How late a start may be without delaying the following starts, in seconds.
+
+This applies only to high rates. Runs start in batches, which would otherwise hold such a rate below its limit.
+"""
 MAX_FAILOVER_PAUSE_SECONDS = 3.0
-"""The most seconds that a new leader waits before it first uses a rate. A rate with a longer interval is *slow*."""
+"""The longest time that a new leader waits before its first start under a rate limit.
+
+A rate limit whose starts are further apart than this is called *slow*.
+"""
 
 
 class Starts:
@@ -26,13 +36,15 @@ class Starts:
 
     def __init__(self, unknown_until: float) -> None:
         self.held: dict[str, float] = {}
-        """For each name, the time until which its rate is reserved for one run
-        (`dida.scheduler.ledger.queueing.bookings`).
+        """For each rate limit, the time until which it is reserved for one run.
+
+        See `dida.scheduler.ledger.queueing.bookings`.
         """
         self.store: Callable[[str, float, float], None] = lambda name, time, interval: None
-        """A hook that stores a start of a slow rate, given its name, time and interval.
+        """A callback that stores the last start under a slow rate limit, so that it survives a failover.
 
-        With an interval of 0, it only corrects a start that is already stored.
+        It takes the limit's name, the start time and the interval. With an interval of 0, it only corrects a start that
+        is already stored.
         """
         self.unknown_until = unknown_until
         self._inherited: dict[str | None, float] = {}
@@ -57,7 +69,7 @@ class Starts:
         return max(self.last(name) + interval, self.unknown_until + min(interval, MAX_FAILOVER_PAUSE_SECONDS))
 
     def inherit(self, name: str | None, time: float) -> None:
-        """Note a start of an earlier leader, which need not have been its last."""
+        """Record that an earlier leader started a run at `time`. That leader may also have started later runs."""
         self._inherited[name] = max(time, self._inherited.get(name, time))
         self._last_inherited = max(time, self._last_inherited)
 
@@ -101,7 +113,10 @@ class Rate(NamedTuple):
 
     @property
     def spaced_at(self) -> float:
-        """The earliest time of the next start, ignoring any reservation. It applies to the reserving run."""
+        """The earliest time of the next start, going only by the interval since the last start.
+
+        This applies to a run that has reserved the rate limit. Other runs wait for `opens_at`.
+        """
         return self.starts.next(self.name, self.interval)
 
     @property
@@ -117,14 +132,18 @@ class Rate(NamedTuple):
         self.store_if_slow()
 
     def count_from(self, time: float) -> None:
-        """Move the last start up to `time`, because a run that was already counted does not execute before then."""
+        """Count the interval to the next start from `time`, if that is later than the last start.
+
+        This is for a run that was already counted as started, but will not execute before `time`.
+        """
         if time > self.starts.last(self.name):
             self.starts.set(self.name, time)
             self.store_if_slow()
 
     def store_if_slow(self) -> None:
-        """Store the last start in the ledger if the interval exceeds `MAX_FAILOVER_PAUSE_SECONDS`, a new leader's
-        longest wait.
+        """Store the time of the last start in the ledger, if the rate is slow.
+
+        A rate is slow if its interval exceeds `MAX_FAILOVER_PAUSE_SECONDS`, the longest that a new leader waits.
         """
         if self.interval > MAX_FAILOVER_PAUSE_SECONDS and (last := self.starts.last(self.name)) > -inf:
             self.starts.store(self.name, last, self.interval)

@@ -24,7 +24,10 @@ class Rotation:
         self._turns = count(1)
 
     def take_sendings(self, backlogs: Iterable[Backlog], room: int, now: float) -> Iterator[Job]:
-        """Start and yield the due runs that only send a periodic task, regardless of the overall limit on runs."""
+        """Start and yield the due runs whose only purpose is to enqueue a periodic task.
+
+        The overall limit on runs does not apply to them.
+        """
         for backlog in [each for each in backlogs if each.exempt]:
             backlog.wake(room, now)
             while (job := backlog.next_to_start(room, now)) and sends_periodic_task(job):
@@ -32,9 +35,9 @@ class Rotation:
                 yield job
 
     def take(self, active: ActiveQueues[Backlog], room: int, now: float) -> Iterator[Job]:
-        """Yield the runs that start now. The caller must launch each before it asks for the next.
+        """Yield the runs that start now. `room` is the total number of worker threads.
 
-        `room` is the threads of all workers.
+        The caller must launch each run before asking for the next.
         """
         ready = []
         for backlog in list(active.awake):
@@ -57,7 +60,8 @@ class Rotation:
     ) -> Iterator[Job]:
         """Start and yield runs from several queues, in rotation.
 
-        Of the resting queues that wait for the same capacity, only the first competes. The next is woken after it.
+        Several sleeping queues may wait for the same kind of capacity. They are woken one at a time, each after the
+        previous queue has had its chance.
         """
         waiting = sorted((self._sort_key(backlog, job), backlog, job) for backlog, job in ready)
         woken: dict[Backlog, Need] = {}
@@ -89,8 +93,8 @@ class Rotation:
     def _sort_key(self, backlog: Backlog, job: Job) -> tuple[bool, int, int]:
         """Return the sort key that decides which queue's next run starts first.
 
-        Runs that need only an ordinary thread sort first. One of them may be blocking a later run in its queue, and
-        that queue may be next for a process or a labelled thread.
+        Runs that need only an ordinary thread sort first. Otherwise such a run could hold up a later run in its queue,
+        just when that queue is next in line for a process or a labelled thread.
         """
         need = backlog.next_place
         return need is not None, backlog.last_turn.get(need, 0), job.number

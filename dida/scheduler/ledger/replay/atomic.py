@@ -29,11 +29,14 @@ from dida.scheduler.ledger.workflows.flows import Session
 from dida.scheduler.ledger.workflows.history import digest
 
 CONTENTION_BACKOFF_SECONDS = 1.0
-"""Seconds for which no run of a flow may run ahead, once the flow's records count as contended."""
-CONFLICT_COST, MAX_DEBT = 3, 30
-"""The debt that one conflict adds to a flow, and the debt above which its records count as contended.
+"""How long speculative execution stays off for a flow whose steps conflict too often, in seconds.
 
-Each successful commit repays 1, since a conflict wastes as much as `CONFLICT_COST` commits save.
+This applies to all runs of that flow.
+"""
+CONFLICT_COST, MAX_DEBT = 3, 30
+"""The penalty points for one conflict, and the total above which a flow's speculative execution pauses.
+
+Each successful commit removes one point. One conflict wastes as much work as `CONFLICT_COST` commits save.
 """
 RAN_AHEAD = "it has the flow, and ran ahead"
 """The reason that users see for the choice of worker, for a step that has run ahead."""
@@ -43,9 +46,10 @@ STEP_OVERHEAD_BYTES = 1500
 
 @define(eq=False)
 class Proposal:
-    """The atomic steps that a worker has run ahead in one turn of a flow, and that await their commit.
+    """The atomic steps that a worker has executed speculatively for one flow, and that await their commit.
 
-    Once they are in a batch, `rows` has the writes of their history segment and their runs.
+    They come from a single turn of the flow. Once they are in a batch, `rows` has the ledger writes for their runs and
+    their part of the history.
     """
 
     job: Job
@@ -61,7 +65,10 @@ class Proposal:
         return self.steps.checks.keys() | self.steps.writes.keys()
 
     def note_versions(self, versions: Mapping[str, Sequence[str]]) -> None:
-        """Add the record versions that the commit created to the steps' runs, in memory and so later in the archive."""
+        """Note in each step's run which record versions the step has created, now that they are committed.
+
+        This changes the runs only in memory. The archive gets the versions from there later.
+        """
         # Deleting an absent record makes no version, and it is then unknown which step has made which.
         writes = self.steps.writes
         left = {key: iter(versions[key]) for key in writes if len(versions.get(key, ())) == len(writes[key])}
@@ -124,7 +131,11 @@ class Proposals:
         )
 
     def _is_allowed(self, job: Job) -> bool:
-        """Return True if a flow may run ahead, as far as the default queue, the storage and cancellation go."""
+        """Return True if nothing in the ledger's state forbids a flow to execute steps speculatively.
+
+        The default queue must have no limits, label or pause. The storage must have room, and the other schedulers must
+        be upgraded. The flow must not be in the middle of a cancellation.
+        """
         jobs = self._jobs
         queue = jobs.backlogs[DEFAULT_QUEUE].settings
         is_limited = queue.paused or queue.concurrency or queue.rate or queue.per_key or queue.per_key_rate or queue.on
@@ -135,9 +146,10 @@ class Proposals:
         self.open[job] = Proposal(job, session, steps)
 
     def take(self, bytes: int, keys: int) -> list[Proposal]:
-        """Record and return the proposals that are still valid and fit in `bytes` and `keys`. Drop the others.
+        """Choose the proposals for the next batch, add them to their flows' histories, and return them.
 
-        Call it right after a flush of the table.
+        A proposal is dropped if it conflicts, is no longer valid, or exceeds what is left of the budgets `bytes` and
+        `keys`. Call this right after a flush of the table.
         """
         taken: list[Proposal] = []
         dropped: dict[Proposal, bool] = {}

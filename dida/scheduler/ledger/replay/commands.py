@@ -163,9 +163,9 @@ class Commands:
         return ""
 
     def call_again(self, job: Job, number: int, command: Command) -> None:
-        """Retry the run behind a call that is open in the history, if the run has ended.
+        """Retry the child run of a call, if the run has ended but the history still shows the call as open.
 
-        It gets the options that the flow's code passes now.
+        The run gets the options that the flow's code passes now.
         """
         call = self._flows.histories[job.id].open.get(number)
         if call is None or ((child := self._jobs.all.get(call.run)) and child.phase not in ENDED):
@@ -198,7 +198,10 @@ def _reraises_error_of(end: Command, call: Job) -> bool:
 
 
 def configure(child: Job, parent: Job, number: int, call: Command) -> None:
-    """Set a child run's options from its call, which is command `number` of the flow `parent`, and from that flow."""
+    """Set the options of a child run, from the flow's `call` command and from the `parent` flow.
+
+    `number` is the position of that command in the flow's history.
+    """
     if call.options or parent.priority or parent.options or child.command >= 0:  # else it is new, and has the defaults
         options = call.options or CallOptions()
         child.set_options(options, parent)

@@ -123,7 +123,10 @@ def tree(jobs: Jobs, job: Job, request: Tree) -> dict[str, Any]:
 
 
 def _timed_out(items: list[_Item]) -> dict[str, int]:
-    """Return the `timed_out` field of a tree, if any: the number of failed waits, which fail only by timing out."""
+    """Return a tree's `timed_out` field, which counts the failed waits. Return no field if there are none.
+
+    A wait can fail only by timing out.
+    """
     count = sum(it.kind == "wait" and phase == FAILED for it, _, phase in items)
     return {"timed_out": count} if count else {}
 

@@ -61,8 +61,9 @@ class Turns:
         """The flows that get no turn for now, each with the time at which that ends."""
 
     def pause(self, job: Job) -> None:
-        """Give a flow no turns until `resume` is called or `TURN_DEADLINE_SECONDS` pass, so that its history can
-        settle.
+        """Stop advancing a flow for a while, so that its history can settle.
+
+        The pause ends with `resume`, or after `TURN_DEADLINE_SECONDS`.
         """
         self._paused[job] = self._jobs.environment.now() + TURN_DEADLINE_SECONDS
 
@@ -108,10 +109,10 @@ class Turns:
             yield session.worker, turn
 
     def holder(self, child: Job) -> str:
-        """Return the worker that has a child's parent flow in memory, or an empty string.
+        """Return the worker that can pass a child run's result straight to the parent flow, or an empty string.
 
-        It is returned only if the child's current step is all that the flow waits for, and the flow may be given that
-        step's result before it is recorded.
+        That worker has the flow in memory. The flow must be waiting only for the child's current step. It must also be
+        allowed to see a result that is not recorded yet.
         """
         job = self._jobs.all.get(child.parent)
         session = job and self._idle_session(job)
@@ -123,9 +124,10 @@ class Turns:
         return session.worker if is_sole and len(history.commands) >= history.careful_until else ""
 
     def following(self, child: Job) -> Turn:
-        """Return the turn to send along with a child, so that its worker can pass the result straight to the flow.
+        """Return the request that advances the parent flow with a child run's result.
 
-        The child must have a `holder`.
+        It is sent along with the child's step, so that the worker can pass the result straight to the flow. `holder`
+        must have returned a worker for the child.
         """
         job = self._jobs.all[child.parent]
         session = self._flows.sessions[job]
@@ -176,9 +178,10 @@ class Turns:
         return session if is_idle and job not in self._flows.runnable and not self._jobs.halted else None
 
     def on_step(self, child: Job, step: Step, stop: bool, journalled: bool, sent: Turn, reply: Turned | None) -> None:
-        """Record a finished step whose request also carried its flow's next turn, `sent`.
+        """Record a finished step that was sent together with a request to advance its parent flow.
 
-        That turn's `reply` is applied too, unless something else has happened to the flow meanwhile.
+        `sent` is that request, and `reply` is the worker's reply to it. The reply is applied only if nothing else has
+        happened to the flow meanwhile.
         """
         flows = self._flows
         job = self._jobs.all.get(sent.run)
@@ -200,9 +203,10 @@ class Turns:
             self.on_reply(turn, reply)
 
     def tick(self, there: Collection[str]) -> None:
-        """Give up the turns at workers that are not in `there`, end expired pauses, and retry the stalled flows.
+        """Do the periodic housekeeping. `there` has the ids of the workers that are still present.
 
-        Call it periodically.
+        Turns that were sent to any other worker count as lost. Expired pauses end, and the `stalled` flows are tried
+        again.
         """
         for worker, turn in list(self.in_flight.values()):
             if worker not in there:

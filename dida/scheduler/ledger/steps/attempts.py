@@ -34,13 +34,16 @@ from dida.scheduler.ledger.store.slices import for_each, in_order
 MAX_ONCE_RECORDS, MAX_ONCE_BYTES_PER_STEP = 10_000, 2**26
 """The most `once` records of one step, and their largest total size."""
 MAX_ONCE_BYTES_TOTAL = 2**28
-"""The most memory for the `once` records of all runs. It is twice what ended runs can hold, so they never use it up."""
+"""The memory limit for the `ctx.once` results of all runs together, in bytes.
+
+Ended runs can hold only half this much, so they never use it all up.
+"""
 RECORD_OVERHEAD_BYTES = 200
 """The bytes that each `once` record counts towards `MAX_ONCE_BYTES_TOTAL`, besides its value."""
 SMALL_DECISION_CHARACTERS = 8192
-"""The most characters of a step's decision on how it ends that are stored whole even if there is no room.
+"""The length up to which a step's chosen ending (its *decision*) is always stored in full.
 
-A longer decision is then cut to its first line.
+If storage is short, a longer decision is cut to its first line.
 """
 
 
@@ -58,7 +61,10 @@ class Attempts:
         self._bytes: dict[str, int] = {}
         self._total_bytes = 0
         self._began_after: dict[str, dict[str, int]] = {}
-        """For each call of `once` that has emitted and not ended, the last offset before its first item."""
+        """For each `ctx.once` call in progress, the stream's last offset before the call emitted its first item.
+
+        It is keyed by run id and then by name. Calls that have emitted nothing are left out.
+        """
 
     def load(self) -> Iterator[None]:
         """Index the stored rows."""
@@ -178,9 +184,10 @@ class Attempts:
         return True, settlement.record_doubt(job, request.name, request.value or "")
 
     def _decide(self, job: Job, request: Once, has_room: bool) -> tuple[bool, str | None]:
-        """Look up or record a step's decision on how it ends, or the delivery of that decision. Return as `once` does.
+        """Look up or store a step's chosen ending (its *decision*), or the note that it was carried out.
 
-        A decision is never refused for lack of room, but it loses to a cancellation that has interrupted its step.
+        Return whether the request is accepted, and the stored value. A decision is never refused for lack of room. It
+        is refused if a cancellation has already interrupted the step.
         """
         record = self._records.get(job.id, {}).get(request.name)
         if record is not None or request.value is None:
@@ -210,7 +217,10 @@ class Attempts:
         self._keep(row)
 
     def is_overtaken(self, job: Job, epoch: Epoch, attempt: int) -> bool:
-        """Return True if the step has a later attempt than the given one, whose items then no longer count."""
+        """Return True if a later attempt at the step has superseded the given attempt.
+
+        The stream items of the given attempt then no longer count.
+        """
         return job.id in self._latest and self._latest[job.id].rank > (job.generation, epoch, attempt)
 
     def on_success(self, job: Job, epoch: Epoch, attempt: int) -> None:

@@ -37,7 +37,10 @@ MAX_LOST_TURNS_IN_A_ROW = 3
 Otherwise a step that can never commit would block the others.
 """
 TURN_MARGIN_SECONDS = 2.0
-"""The seconds that a step's turn on a record lasts, on top of twice the step's longest try."""
+"""The safety margin in the time for which a step has a contended record to itself, in seconds.
+
+The step gets this margin plus twice the duration of its longest try.
+"""
 
 _GroupId = tuple[frozenset[str], str, str, str | None]
 
@@ -48,7 +51,7 @@ class _Group:
     places: SortedKeyList = Factory(lambda: SortedKeyList(key=lambda place: place.order))
     woken: _Place | None = None
     ticket: Ticket | None = None
-    """The group's request for its record keys, or None while its woken step cannot start."""
+    """The group's entry in the queues for its record keys. It is None while the woken step cannot start."""
 
 
 @define(eq=False)
@@ -126,9 +129,9 @@ class RecordLines:
         self._advance(place.group)
 
     def on_launch(self, job: Job) -> None:
-        """Start the clock on a woken step's turn, now that the step is launched.
+        """Start the timeout of a step's turn on its records, now that the step is launched.
 
-        If it had passed its turn on, it requests its keys again, but does not wait for them.
+        A step that had given its turn away joins the queues for its records again, but runs without waiting.
         """
         if job in self.woken:
             self._unlaunched.pop(job, None)
@@ -138,7 +141,7 @@ class RecordLines:
                 self._request(place.group, place)
 
     def pass_turn(self, job: Job) -> None:
-        """Let other groups go ahead of a woken step that cannot start for now."""
+        """Give away the turn of a step that was woken but cannot start yet, so that other steps can go first."""
         self._places[job].expires_at = inf
         self._request(self._places[job].group, None)
 
@@ -169,9 +172,9 @@ class RecordLines:
         return ""
 
     def pass_unused_turns(self) -> bool:
-        """Pass on the turns of the woken steps that have not been launched, because their queues hold them back.
+        """Give away the turns of all steps that were woken, but that their task queues have not launched.
 
-        Return True if that wakes other steps, which then need a tick.
+        Return True if this wakes other steps. Those need another tick to start.
         """
         held_back, self._unlaunched = self._unlaunched, {}
         for job in held_back:
@@ -183,9 +186,9 @@ class RecordLines:
         return tuple(sorted(self._places[job].group.id[0])) if job in self.woken else ()
 
     def reserved_keys(self) -> tuple[str, ...]:
-        """Return the contended keys on which a step must give way unless it has the turn.
+        """Return the record keys for which steps are queued. A step may write them only during its turn.
 
-        The list is capped, so the keys on which steps have conflicted during their own turn come first.
+        The list has a size limit. It starts with the keys on which a step has conflicted even during its own turn.
         """
         if not self._owners:
             return ()
@@ -209,9 +212,9 @@ class RecordLines:
             del self._groups[group.id]
 
     def _request(self, group: _Group, place: _Place | None) -> None:
-        """Replace a group's request for its keys with one for the step `place`, or withdraw it if `place` is None.
+        """Replace a group's entry in the queues for its record keys, and wake the steps whose turn begins.
 
-        Then wake the steps whose turn begins.
+        The new entry is for the waiting step `place`. If `place` is None, the group leaves those queues.
         """
         old = group.ticket
         if old is not None:

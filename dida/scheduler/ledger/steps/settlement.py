@@ -19,14 +19,18 @@ from dida.scheduler.ledger.store.rows import CANCELLED, FAILED, Doubt, Failure, 
 MAX_RETRY_PAUSE_SECONDS = 5.0
 """The most seconds between two tries at settling a step."""
 MIN_TRIES_BEFORE_ABANDONING = 120
-"""How many tries at settling an SQL step must fail before a repeated cancellation may end it (about ten minutes)."""
+"""How many attempts to learn whether a step's SQL has committed must fail before the run can give up.
+
+They take about ten minutes. After that, a repeated cancellation may end the run.
+"""
 MAX_ERROR_CHARACTERS = 300
 
 
 def record_doubt(job: Job, name: str, token: str) -> str:
-    """Update `job.doubt` from the transaction state `name` that the latest attempt reports.
+    """Update `job.doubt` with the state of the SQL transaction that the latest attempt reports.
 
-    Return the token under which the step is in doubt.
+    The state `name` is `IN_DOUBT`, `COMMITTED` or `ROLLED_BACK`. Return the token that identifies the doubt. For
+    `IN_DOUBT`, the token of an existing doubt wins over `token`.
     """
     if name == IN_DOUBT:
         job.doubt = job.doubt or Doubt(token)
@@ -37,9 +41,9 @@ def record_doubt(job: Job, name: str, token: str) -> str:
 
 
 def is_in_doubt(job: Job) -> bool:
-    """Return True if a step's SQL may have committed, so that its run must not end before an attempt has checked.
+    """Return True if a step's SQL may have committed, and an attempt must check before the run ends.
 
-    This no longer holds for a run that is being cancelled after `MIN_TRIES_BEFORE_ABANDONING` failed checks.
+    A run that is being cancelled gives up after `MIN_TRIES_BEFORE_ABANDONING` failed checks.
     """
     doubt = job.doubt
     return doubt is not None and bool(job.began) and not (job.cancelling and doubt.tries >= MIN_TRIES_BEFORE_ABANDONING)
@@ -79,7 +83,10 @@ def next_try(job: Job, error: str) -> tuple[float, str]:
 
 
 def finish(job: Job) -> bool:
-    """Clear the settlement of a step that has ended or awaits a retry. Return True if it had put off a cancellation."""
+    """Clear the failure or cancellation that was put off for a step. Return True if it was a cancellation.
+
+    Call this when the step has ended, or waits for a retry.
+    """
     interruption = job.settling
     job.settling = job.pending_failure = None
     return interruption is not None and interruption[0] == CANCELLED
@@ -96,9 +103,9 @@ def fail(job: Job, failure: Failure, has_decided: bool) -> str:
 
 
 def close(job: Job, has_decided: bool) -> list[str]:
-    """Clear the settlement of a run that ends without success, and return warnings if its SQL may have committed.
+    """Stop settling a run that ends without success. Return warnings if its SQL may have committed.
 
-    `job.doubt` stays set, so that a retry can find out.
+    `job.doubt` stays set, so that a retry can find out whether it has.
     """
     finish(job)
     doubt = job.doubt

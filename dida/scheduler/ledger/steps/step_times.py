@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 SHORT_MS = 50.0
-"""The average duration below which an operator's steps count as short.
+"""The average duration below which an operator's steps count as short, in milliseconds.
 
-For longer steps, choosing the best worker gains more than saving the request for the flow's turn does.
+Sending a step to the worker that has its flow saves one request. For longer steps, choosing the best worker gains more.
 """
 NEWEST_STEP_WEIGHT = 0.25
 """The share of the newest step in an operator's average."""
@@ -13,7 +13,10 @@ MAX_OPERATORS = 10_000
 
 
 class StepTimes:
-    """A moving average of each operator's step duration. An operator is not short until one of its steps has ended."""
+    """A moving average of each operator's step duration.
+
+    An operator with no finished step yet does not count as short.
+    """
 
     def __init__(self) -> None:
         self._averages: dict[str, float] = {}

@@ -40,7 +40,10 @@ class Waiters:
         self.unread: dict[str, None] = {}
         """The awaited keys that may have changed since their version was last read."""
         self.woken: dict[Job, float] = {}
-        """The woken steps that hold back other waiters, each with the last time at which it was not running."""
+        """The steps that were woken, and that the other waiters must wait for.
+
+        Each maps to the last time at which it was seen not running. Its timeout counts from then.
+        """
         self._jobs = jobs
         self._lines: dict[_LineId, _Line] = {}
         self._line_of: dict[Job, _Line] = {}
@@ -74,7 +77,7 @@ class Waiters:
         self._advance(line)
 
     def expire_turns(self, now: float) -> None:
-        """Stop holding waiters back for the woken steps that have been running for `TURN_SECONDS`."""
+        """Let the next waiter go ahead wherever a woken step has already run for `TURN_SECONDS`."""
         for job, since in list(self.woken.items()):
             if job.phase != RUNNING:
                 self.woken[job] = now

@@ -24,7 +24,10 @@ class ClockJumps:
         self._doubted_until: float | None = None
 
     def compare_with_stored(self, now: float, newest: float, limit: float) -> None:
-        """Assume a clock jump if this process began over `limit` seconds after the latest stored time, `newest`."""
+        """Check for a clock jump from before this process began, using the latest stored time, `newest`.
+
+        A jump is assumed if the process began more than `limit` seconds after `newest`.
+        """
         if self._began - newest > limit:
             self._began = newest
             self._offset = newest - now

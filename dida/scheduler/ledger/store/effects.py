@@ -30,7 +30,7 @@ class LedgerEnvironment:
     keep: int = 100_000
     """The most outcomes of ended runs that are retained. See also `keep_packed`."""
     overflow: Callable[[], int] = lambda: 0
-    """Returns `--overflow-size` in bytes, or 0 while no outcome can be moved to the blob store."""
+    """Returns the `--overflow-size` setting in bytes. It is 0 while outcomes cannot move to the blob store."""
     labelled_threads: Callable[[str], int] = lambda label: 0
     """Returns the threads of the workers that have a label and can execute durable steps."""
     upgraded: bool = False
@@ -40,7 +40,7 @@ class LedgerEnvironment:
     scheduler_format: int = 0
     """The newest format that all schedulers understand; 0 while that is unknown."""
     shared_commits: bool = False
-    """True while all storage nodes accept users' keys in a ledger commit."""
+    """True while all storage nodes can commit users' records together with the ledger's own rows."""
     splittable: bool = False
     """True if a partition could split the storage into two working halves. A standby then never takes over."""
     processes: Callable[[str], int] = lambda label: 0
@@ -55,7 +55,7 @@ class LedgerEnvironment:
     """Tells whether a token exists with which a `dida worker` can join."""
     is_plain_run_open: Callable[[str], bool] = lambda id: False
     is_server_removed: Callable[[str], bool] = lambda url: False
-    """Tells whether the storage has removed its nodes on the machine of the scheduler with the given URL."""
+    """Tells whether the machine of the scheduler at a given URL has been removed from the storage cluster."""
     stalled_after: float = 120.0
     """Seconds after which the status reports a queue as stalled, if due runs wait in it and none of its runs ends."""
     pack_rows: int = 100
@@ -66,10 +66,14 @@ class LedgerEnvironment:
     page_rows: int = 10_000
     """The most records that a new leader asks for at once."""
     max_slices: int = 1000
-    """The most slices of rows that a new leader indexes without a pause, however quick they are."""
+    """How many slices (small groups of rows) a new leader may load before it must pause.
+
+    This limit applies however quickly they load.
+    """
     clock_jumps: ClockJumps = field(init=False)
-    """Detects jumps of the wall clock. It lives as long as the scheduler, so a standby knows of a jump when it takes
-    over.
+    """Detects jumps of the wall clock.
+
+    It lives as long as the scheduler, so a standby that takes over already knows of an earlier jump.
     """
 
     def __attrs_post_init__(self) -> None:
@@ -117,9 +121,9 @@ class Release(Struct, frozen=True):
 
 
 class Acknowledge(Struct, frozen=True, eq=False):
-    """Effect: signal to whoever waits for it that all earlier changes are committed.
+    """Effect: tell a waiting caller that all earlier changes are committed.
 
-    One that nobody waits for still makes the leader write the batch promptly.
+    This effect also makes the leader write the batch promptly, even if no caller is waiting.
     """
 
 
@@ -138,9 +142,9 @@ class Changed(Struct, frozen=True):
 
 
 class CommittedStep(Struct, frozen=True):
-    """Effect: announce that a speculatively executed atomic step is committed with its flow's history.
+    """Effect: announce the commit of an atomic step that a worker has executed speculatively.
 
-    `job` is the step's ended run.
+    The step was committed together with its flow's history. `job` is the step's ended run.
     """
 
     job: Job

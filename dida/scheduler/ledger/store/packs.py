@@ -31,7 +31,10 @@ T = TypeVar("T")
 MAX_PACK_ITEMS = 256
 """The most items of a pack, since the index numbers them with one byte."""
 MAX_BYTES = 192 * 1024
-"""The most bytes of a pack before compression, unless it has only one item. This bounds the time to rewrite it."""
+"""The size limit of a pack before compression, in bytes. It bounds the time to rewrite a pack.
+
+A pack with a single item may be larger.
+"""
 LEVEL = 3
 """The zlib compression level. The default level takes three times as long, and saves only 4%."""
 MAX_REWRITES = 16
@@ -77,10 +80,13 @@ def _size(pack: Pack) -> int:
 
 
 class Packs(Generic[T]):
-    """The packs of one kind, whose items have the type `shape`. Items are returned as copies.
+    """All packs of one `kind`, with an index of their items. Items are returned as copies.
 
-    `names` returns the names by which an item is found. They are part of the stored format, like `kind`. `time` and
-    `number` return an item's time and number. Each `Pack` stores the range of its times, and its highest number.
+    `shape` is the type of the items. `names` returns the names by which an item can be looked up. These names and
+    `kind` are part of the stored format.
+
+    `time` and `number` return an item's time and number. Each `Pack` stores the range of its items' times, and their
+    highest number.
     """
 
     def __init__(
@@ -109,8 +115,9 @@ class Packs(Generic[T]):
         """The packs by number, oldest first."""
         self._newest = 0
         self._buckets: dict[int, bytearray] = {}
-        """The in-memory index of names. A bucket has eight bytes for each hash in each pack: the hash, and the pack's
-        number.
+        """The in-memory hash table from item names to packs.
+
+        Each entry of a bucket has eight bytes: the hash of a name, and the number of a pack that contains it.
         """
         self._by_time = SortedList()
         self._by_earliest = SortedList()
@@ -237,7 +244,7 @@ class Packs(Generic[T]):
         return (item for _, _, item in self._lookup(name)) if self.may_have(name) else iter(())
 
     def items(self, pack: Pack) -> list[T]:
-        """Return the items of a pack, oldest first. One that has been dropped has none."""
+        """Return the items of a pack, oldest first. The list is empty if the pack has been dropped."""
         return [*map(self._decode, self._lines(pack))]
 
     def newest_first(self) -> Iterator[T]:
@@ -260,7 +267,10 @@ class Packs(Generic[T]):
 
     @property
     def is_busy(self) -> bool:
-        """True if this batch has rewritten all the packs that it may. Further deletions must wait for the next one."""
+        """True if the current write batch has reached its limit of pack rewrites.
+
+        Further deletions must wait for the next batch.
+        """
         return len(self._rewritten) >= MAX_REWRITES and self._table.is_dirty(self._rewritten[0])
 
     def remove(self, name: str, is_meant: Callable[[T], bool] = lambda item: True) -> None:

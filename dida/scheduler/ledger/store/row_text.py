@@ -21,9 +21,9 @@ COMPRESSED = "~"
 MIN_TASK_ROW_BYTES = 2500
 """The bytes of JSON below which a task's row is not worth the leader's time to compress."""
 MAX_INPUT_CHARACTERS = 32 * 1024
-"""The longest input, in characters, for which a task's row is compressed because it repeats its arguments.
+"""The longest input for which a task's row is compressed to save the copies of its arguments.
 
-Next to a longer input, the shortened copies hardly count.
+Those copies are shortened, so they add little to a row with a longer input.
 """
 MAX_COMPRESSION_RATIO = 3
 """The largest compression ratio. A row that shrinks further is padded with spaces.
@@ -31,7 +31,10 @@ MAX_COMPRESSION_RATIO = 3
 The leader holds rows uncompressed, and only the storage's memory limit stops a backlog from growing.
 """
 WIDE_BYTES_PER_CHARACTER = 1.5
-"""The UTF-8 bytes per character above which a row is not escaped, since escapes may cost more memory than they save."""
+"""The average UTF-8 bytes per character above which a row is not escaped to ASCII.
+
+In such a row, escapes may cost more memory than they save.
+"""
 MIN_WIDE_ROW_BYTES = 1000
 """The size of JSON, in bytes, below which `WIDE_BYTES_PER_CHARACTER` does not apply."""
 
@@ -55,9 +58,10 @@ def from_stored(text: str) -> str:
 
 
 def _repeats_arguments(row: Row) -> bool:
-    """Return True for the row of a framework's task that holds copies of its arguments, and so compresses well.
+    """Return True if a row holds several copies of a task's arguments, and so compresses well.
 
-    The answer must not depend on the phase, or cancelling the backlog of a full storage would need more memory.
+    That is the case for the tasks of a framework such as Celery. The answer must not depend on the run's phase.
+    Otherwise cancelling queued runs could need more memory, even when the storage is full.
     """
     return (
         isinstance(row, Job)

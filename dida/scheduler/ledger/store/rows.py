@@ -56,20 +56,24 @@ class Failure(Struct, frozen=True, omit_defaults=True, gc=False):
 
 
 class Doubt(Struct, frozen=True, omit_defaults=True, gc=False):
-    """A marker that an attempt at an SQL step may have committed, or still may (`dida.functions.fences`)."""
+    """A marker that a step's SQL transaction may have committed, or may still commit.
+
+    See `dida.functions.fences`.
+    """
 
     token: str
     """The token that identifies the doubt, chosen by the first attempt that may have committed."""
     has_committed: bool = False
-    """True once a later attempt has found the receipt."""
+    """True once a later attempt has found proof of the commit (a receipt) in the database."""
     tries: int = 0
-    """How many executions have failed to settle the step."""
+    """How many executions have tried and failed to find out whether the transaction has committed."""
 
 
 class Job(Row, eq=False):
     """The ledger's row for a durable run. Times are seconds since 1970.
 
-    While the run is running, the row records the intent to execute the step after `steps`, under the id `child`.
+    `steps` has the finished steps. In the running phase, the row also records the intent to execute the next step,
+    under the id `child`.
     """
 
     input: str
@@ -90,12 +94,16 @@ class Job(Row, eq=False):
     """The run's time limit, in seconds from `began`."""
     schedule: str = ""
     serial: bool = False
-    """True if it waits for earlier runs of its schedule or unique key, or earlier compensations of its `owner`."""
+    """True if the run must wait for the earlier runs of its series.
+
+    A series is the runs of one schedule, the runs with one unique key, or the compensations of one `owner`.
+    """
     phase: str = QUEUED
     began: float = 0.0
     """When the run left its queue.
 
-    A queued run can have it set after a flow. That run still holds its key, and waits for a slot.
+    A run may be queued again between two steps, as after a flow. It then keeps this time and its concurrency key while
+    it waits for a slot.
     """
     ended: float = 0.0
     code: str | None = None
@@ -103,7 +111,10 @@ class Job(Row, eq=False):
     steps: tuple[Step, ...] = ()
     generation: int = 0
     epoch: int = 0
-    """The number of the epoch to which the current step was fenced after a failed execution, or 0."""
+    """The epoch (execution number) below which the storage rejects the current step's updates, or 0.
+
+    It is set after an execution has failed.
+    """
     updates: int = 0
     """How many record updates the failed step had made."""
     cancelling: bool = False
@@ -112,7 +123,7 @@ class Job(Row, eq=False):
     flow: bool = False
     """True if its current step is a flow that has begun."""
     rewind: tuple[int, int] | None = None
-    """The numbers of the event and the command at which a retry cuts the history of a failed flow."""
+    """The point to which a retry cuts back a failed flow's history: an event number and a command number."""
     fresh: bool = False
     """True during a fresh retry (`dida retry --fresh`), which may repeat work that was already recorded."""
     parent: str = ""
@@ -121,7 +132,7 @@ class Job(Row, eq=False):
     undo: tuple[str, str] | None = None
     """The operator and input of the compensation to register if this call succeeds."""
     unwanted: bool = False
-    """True if its flow has abandoned this call, so that a success is compensated at once."""
+    """True if the parent flow has abandoned this call. If the call still succeeds, it is compensated at once."""
     undoing: bool = False
     """True if it is a compensation."""
     owner: str = ""
@@ -136,50 +147,63 @@ class Job(Row, eq=False):
     defaults: str = ""
     """The default values that were generated for the input of the current step."""
     attempts: tuple[int, int] = (0, 0)
-    """The number of the current step's next attempt, and how many have failed; zeros before its first retry."""
-    cleanup: tuple[tuple[int, int], ...] | None = None
-    """The ranges of command numbers of the calls that a failed flow made in reaction to the event at `rewind`.
+    """The current step's next attempt number, and its count of failed attempts.
 
-    It is None if they are unknown.
+    Both are 0 before the step's first retry.
+    """
+    cleanup: tuple[tuple[int, int], ...] | None = None
+    """The calls that a failed flow made in reaction to its failure, as ranges of command numbers.
+
+    The failure is the event at `rewind`. The value is None if these calls are unknown.
     """
     planned: tuple[tuple[int, int], ...] = ()
-    """The ranges of command numbers of the calls after the event at `rewind` that cannot be reactions to it."""
+    """The calls that a failed flow made after its failure but not because of it, as ranges of command numbers.
+
+    They are items of a `map` that had already begun. The failure is the event at `rewind`.
+    """
     idle_retry: bool = False
     """True while a retried flow has only replayed its history, and has made no new progress."""
     warnings: tuple[str, ...] = ()
     stream_before: int = 0
-    """The last offset of its stream when its flow's history began."""
+    """The last offset in the run's output stream at the time when the flow's current history began."""
     awaited: dict[str, Version | None] = {}
-    """The record versions that a waiting atomic step has read. For their values after a conflict, see
-    `dida.base.conflicts`.
+    """The records that an atomic step is waiting for, each with the version that the step has read.
+
+    After a conflict, the values have another meaning: see `dida.base.conflicts`.
     """
     options: dict[str, Any] = {}
     """The run options that are set and have no field of their own, by name."""
     epilogue: str = ""
     """The id of the latest run that was queued to react to this run's failure or cancellation."""
     on_failure: str = ""
-    """The `on_failure` hook of the current step, stored for a new leader that no worker has reported to yet.
+    """The `on_failure` hook of the current step.
 
-    A leader from before format 5 ignores it.
+    It is stored because a new leader may need it before any worker has reported. A leader from before format 5 ignores
+    it.
     """
     settling: tuple[str, str] | None = None
-    """The phase and reason of the interruption that is put off until the current step is settled.
+    """A failure or cancellation that is put off until the current step's true outcome is known.
 
-    See `dida.scheduler.ledger.steps.settlement`. It needs format 5.
+    It is a pair of phase and reason, and needs format 5. See `dida.scheduler.ledger.steps.settlement`.
     """
     pending_failure: Failure | None = None
-    """The failure of the execution that was ended by the interruption in `settling`."""
+    """The failure of the interrupted execution. It is held back while `settling` is set."""
     doubt: Doubt | None = None
     """Set while it is uncertain whether the current step's SQL has committed. It needs format 5."""
     id_scheme: int = 0
-    """How the ids of its calls are made (`dida.protocols.wire.run_ids`). It is chosen on submission, and calls inherit
-    it."""
-    build: str | None = None
-    """The build that last advanced its flow (`dida.scheduler.ledger.workflows.builds`)."""
-    tried_builds: tuple[str, ...] | None = None
-    """The live builds that have failed to replay the flow since it last advanced.
+    """The scheme for generating the ids of the run's calls (`dida.protocols.wire.run_ids`).
 
-    A leader from before format 5 ignores this and `build`.
+    It is chosen when the run is submitted, and child runs inherit it.
+    """
+    build: str | None = None
+    """The build (worker image version) that last advanced the run's flow.
+
+    See `dida.scheduler.ledger.workflows.builds`.
+    """
+    tried_builds: tuple[str, ...] | None = None
+    """The builds (worker image versions) that have failed to replay the flow since it last advanced.
+
+    Only builds that still have a worker are retained. A leader from before format 5 ignores this field and `build`.
     """
     ignored: bool = False
     """True if its last successful step has dropped its task, as Celery's `Ignore` does."""
@@ -189,9 +213,9 @@ class Job(Row, eq=False):
     See `dida.scheduler.ledger.life.task_queues`.
     """
     undo_unset: tuple[str, ...] = ()
-    """The names of the options that the call's compensation takes from its own task's declaration.
+    """The names of the options that this call's compensation does not inherit from the call.
 
-    Releases up to 0.7 ignore this and `unset`.
+    They come from the declaration of the compensating task instead. Releases up to 0.7 ignore this field and `unset`.
     """
     may_be_sensitive: bool = False
     """True if its task's spec was incomplete when the run arrived or ended, so the run may need hiding.
@@ -199,9 +223,15 @@ class Job(Row, eq=False):
     Releases up to 0.8 ignore it.
     """
     moved: float = 0.0
-    """When its large values went to the blob store, to make room for other outcomes. Releases up to 0.8 ignore it."""
+    """When the run's large values were moved to the blob store, to make room for other outcomes.
+
+    Releases up to 0.8 ignore this field.
+    """
     shared_blobs: tuple[str, ...] = ()
-    """The blobs that somebody else had already stored when its values moved. They keep their grace period."""
+    """The run's blobs that already existed when its large values were moved to the blob store.
+
+    Others may use these blobs too, so they keep their grace period before deletion.
+    """
 
     def option(self, name: str) -> Any:
         """Return the value of a run option."""
@@ -238,7 +268,10 @@ _JOB_FIELDS = frozenset(Job.__struct_fields__)
 
 
 class InlineCall(Row, eq=False):
-    """A legacy row from release 0.3: an open call, stored under its flow's id. Loading gives the job its own row."""
+    """A legacy row from release 0.3, which stores an open call under the id of its flow.
+
+    When it is loaded, the call's job gets a row of its own.
+    """
 
     job: Job
 
@@ -274,7 +307,10 @@ class RecordedCommand(Struct, frozen=True, array_like=True, omit_defaults=True, 
 
 
 class Marker(Struct, frozen=True, array_like=True, omit_defaults=True, tag="m", gc=False):
-    """A history entry that is not replayed: the id of a read signal, a call from before a retry, or a compensation."""
+    """A history entry that is only for bookkeeping, and is not replayed.
+
+    It records the id of a signal that was read, a call from before a retry, or a compensation.
+    """
 
     kind: Literal["signal", "result", "failure", "compensation"]
     id: str
@@ -282,7 +318,7 @@ class Marker(Struct, frozen=True, array_like=True, omit_defaults=True, tag="m", 
     value: str = ""
     input: str = ""
     spent: bool = False
-    """True for a call from before a retry that is only kept to be shown."""
+    """True for a call from before a retry that cannot be reused. It is retained only for display."""
 
 
 Entry = Event | RecordedCommand | Marker
@@ -296,7 +332,10 @@ class Segment(Row, eq=False):
     defaults: dict[int, str] = {}
     """The defaults that were generated for the values of events, by event number."""
     reached: tuple[int, int] = (0, 0)
-    """The furthest point that the flow has reached (`Progress.reached`), if that is beyond `seen`."""
+    """The furthest point that the flow has ever reached in its history (`Progress.reached`).
+
+    It only needs to be set if it lies beyond the first `seen` events.
+    """
     patches: dict[str, int] = {}
 
 
@@ -312,15 +351,15 @@ class Chunk(Row, eq=False):
     callers: tuple[str, ...] = ()
     """The flows between the outermost run and the run that emitted the items."""
     notices: tuple[tuple[int, int], ...] = ()
-    """The notices (stream entries without items) among a stream's dropped chunks.
+    """Corrections for counting the items that a stream has dropped. Only the `is_head` chunk has any.
 
-    Only the gap that replaces those chunks has any. Each is a pair: the notice's offset, and the number of items that
-    it stood for, less one.
+    A notice is a stream entry that takes one offset but has no items. Each dropped notice is listed as a pair: its
+    offset, and the number of missing items that it reported, minus one.
     """
 
     @property
     def is_head(self) -> bool:
-        """True for the gap that stands for a stream's dropped chunks."""
+        """True for the placeholder at the start of a stream that replaces the stream's dropped chunks."""
         return not self.items.step
 
     @property
@@ -330,23 +369,30 @@ class Chunk(Row, eq=False):
 
 
 class LatestAttempt(Row, eq=False):
-    """The last attempt at a run's current step that has emitted or used `once`. It has the id of the run."""
+    """The latest attempt at a run's current step that has emitted stream items or called `ctx.once`.
+
+    The row has the id of the run.
+    """
 
     rank: tuple[int, Epoch, int]
-    """The job's generation, the execution's epoch, and the attempt's number."""
+    """The sort key that orders attempts: the job's generation, the execution's epoch, and the attempt number."""
     after: int
+    """The stream's last offset before this attempt."""
     began: int
-    """The stream's last offset before the step's first attempt. `after` is the last offset before this attempt."""
+    """The stream's last offset before the step's first attempt."""
     count: int = 0
-    """The number of its items that are stored or dropped."""
+    """How many stream items this attempt has emitted, whether they were stored or dropped."""
 
 
 class Postponed(Row, eq=False):
-    """The latest wait of a run's current step for another attempt. It has the id of the run, and needs format 4."""
+    """A step's most recent wait for its next attempt.
+
+    The row has the id of the run, and belongs to the run's current step. It needs format 4.
+    """
 
     until: float
     error: str
-    """How the attempt before the wait has ended."""
+    """The error with which the attempt before this wait ended."""
     runners_lost: int = 0
     """How often the step has lost its runner."""
     since: float = 0.0
@@ -362,14 +408,19 @@ class Revocation(Row, eq=False):
 
     until: float = 0.0
     terminated: bool = False
-    """True if it has interrupted a run."""
+    """True if this revocation has interrupted a run that was executing."""
     spare_native: bool = False
-    """True to cancel only runs that a framework has sent, as in `Revoke`. Leaders before format 5 ignore it."""
+    """True to cancel only the runs that a framework such as Celery has sent, and spare DIDA's own.
+
+    See `Revoke`. Leaders from before format 5 ignore this field.
+    """
 
 
 class StoredResult(Row, eq=False):
-    """A framework's result (`dida.scheduler.ledger.ended.results`). It needs format 4, and does not expire if `until`
-    is 0."""
+    """A task result that is stored for a framework such as Celery (`dida.scheduler.ledger.ended.results`).
+
+    It expires at `until`, or never if that is 0. The row needs format 4.
+    """
 
     value: str
     revision: int
@@ -389,7 +440,7 @@ class OnceRecord(Row, eq=False):
 
 
 class Published(Row, eq=False):
-    """A flow's latest value for a name. Its id is RUN/NAME."""
+    """The latest value that a flow has published under a name. The row's id is RUN/NAME."""
 
     value: str
 
@@ -402,8 +453,10 @@ class RequestReply(Row, eq=False):
 
 
 class HeldSignal(Row, eq=False):
-    """An unread signal that is kept outside its flow's history (`dida.scheduler.ledger.workflows.inbox`). Its id is
-    RUN/NUMBER."""
+    """An unread signal that is stored outside its flow's history.
+
+    The row's id is RUN/NUMBER. See `dida.scheduler.ledger.workflows.inbox`.
+    """
 
     event: Event
 
@@ -423,16 +476,18 @@ class RateStart(Struct, frozen=True, omit_defaults=True, gc=False):
 
 
 class Key(Row, eq=False):
-    """An idempotency key whose run is no longer stored, or was started under another key.
+    """Maps an idempotency key to a run id, when no `Job` row has that key.
 
-    A row with a `start` has no run, and stores the last start of a rate limit instead. A leader that does not know that
-    field still deletes the row when it expires.
+    Either the run is no longer stored, or it was started under another key.
+
+    A row with `start` set is different: it has no run, and stores the last start under a rate limit. A leader that does
+    not know that field still deletes the row when it expires.
     """
 
     run: str
     until: float
     request: str = ""
-    """If the run was started under another key, the id that this key's own run would have had."""
+    """The run id that this key's request would have got, if the request joined another key's run instead."""
     start: RateStart | None = None
 
 
@@ -444,7 +499,7 @@ class Queue(Row, eq=False):
     per_key: int = 0
     paused: bool = False
     change_id: str = ""
-    """Identifies the last conditional change and its result, so that it can be repeated."""
+    """The id of the last conditional change, plus the resulting ETag. It lets a repeated request succeed."""
     on: str = ""
     """The label that a worker must have to execute its runs. It needs format 4."""
     undeclared: bool = False
@@ -453,13 +508,19 @@ class Queue(Row, eq=False):
     It starts no runs until it is declared. This field needs format 5.
     """
     declared_limits: tuple[int, float, int, str] = NO_LIMITS[:4]
-    """The first four values of `declared`, which are the limits that format 5 knows."""
+    """The `concurrency`, `rate`, `per_key` and `on` values that workers last declared.
+
+    These are the limits that format 5 knows. `declared` has all limits.
+    """
     from_project: bool | None = None
     """True if `dida up` or `dida deploy` has set it. A leader from before format 5 leaves this unknown."""
     fair: bool = False
     per_key_rate: float = 0.0
     declared_key_limits: tuple[bool, float] = NO_LIMITS[4:]
-    """The `fair` and `per_key_rate` values of `declared`. Like those two fields, it needs format 6."""
+    """The `fair` and `per_key_rate` values that workers last declared.
+
+    This field needs format 6, as those two settings do. `declared` has all limits.
+    """
     had_limits: bool | None = None
     """True once it has had a limit or a label. A leader from before release 0.10 leaves this unknown."""
 
@@ -470,16 +531,17 @@ class Queue(Row, eq=False):
 
     @property
     def declared(self) -> QueueLimits:
-        """The limits that workers last declared and that were applied
-        (`dida.scheduler.ledger.declared.declarations`).
+        """The most recent limits that were applied from the workers' declarations.
+
+        See `dida.scheduler.ledger.declared.declarations`.
         """
         return *self.declared_limits, *self.declared_key_limits
 
     @property
     def never_had_limits(self) -> bool:
-        """True if the queue never had limits that somebody could have removed.
+        """True if the queue has no limits, and not because somebody removed them.
 
-        It then takes the limits that new code declares, as a new queue does.
+        Like a new queue, it then takes the limits that new code declares.
         """
         may_have_had = self.from_project if self.had_limits is None else self.had_limits
         return not may_have_had and self.limits == self.declared == NO_LIMITS
@@ -514,14 +576,14 @@ class Schedule(Row, eq=False):
     outcome: LastOutcome | None = None
     """The outcome for the latest scheduled time whose run has ended."""
     manual: bool = False
-    """True if it is known that no `dida.toml` has ever declared it."""
+    """True if the schedule is known never to have been declared in a `dida.toml`."""
     declared_by: str = ""
     """The file or application that last declared the schedule, if any.
 
-    A leader of release 0.5 drops this field, and the only consequence is that the schedule is not deleted.
+    A leader of release 0.5 drops this field. The only consequence is that the schedule is not deleted automatically.
     """
     change_id: str = ""
-    """Identifies the last conditional change and its result, so that it can be repeated."""
+    """The id of the last conditional change, plus the resulting ETag. It lets a repeated request succeed."""
     paused_next: float | None = None
     """The value that `next` had before a pause.
 
@@ -535,9 +597,10 @@ class Schedule(Row, eq=False):
 
 
 class DeclaredSchedule(Row, eq=False):
-    """The last declaration of a schedule that was applied for the workers. It needs format 5.
+    """A digest of the last declaration of a schedule that was applied on behalf of the workers.
 
-    It has the id of the schedule and outlasts it, so that the workers do not undo a deletion.
+    The row has the schedule's id. It stays when the schedule is deleted, so that the workers do not create the schedule
+    again. It needs format 5.
     """
 
     digest: str
@@ -570,26 +633,40 @@ class Rollout(Row, eq=False):
 
 
 class Identity(Row, eq=False):
-    """The name by which this system owns SQL outboxes. There is at most one such row, and it needs format 5."""
+    """The name that identifies this DIDA system as the owner of SQL outbox tables.
+
+    There is at most one such row. It needs format 5.
+    """
 
     name: str
     homes: dict[str, str] = {}
-    """The data directory of each scheduler that has led outside a cluster, by which a copy is recognized."""
+    """The data directory of each scheduler that has been the leader outside a cluster.
+
+    If a scheduler later leads from another directory, its data is recognized as a copy.
+    """
 
 
 class KnownOutbox(Row, eq=False):
-    """An SQL outbox that workers have relayed. Its id is the name of the database, and it needs format 5."""
+    """An SQL outbox table whose rows workers have relayed to this system.
+
+    The row's id is the name of the database. It needs format 5.
+    """
 
     system: str
     """The name that this system had when the outbox was recorded."""
     token: str = ""
     location: str = ""
-    """A digest of the database's address. With `token`, it tells apart databases of one name. See `ReportOutbox`."""
+    """A digest of the database's address.
+
+    Together with `token`, it distinguishes databases that have the same name. See `ReportOutbox`.
+    """
 
 
 class Pack(Row, eq=False):
-    """Compressed items of one kind (`dida.scheduler.ledger.store.packs`). Its id is KIND/NUMBER, and it needs format
-    7."""
+    """A row that holds many compressed items of one kind (`dida.scheduler.ledger.store.packs`).
+
+    Its id is KIND/NUMBER. It needs format 7.
+    """
 
     kind: str
     number: int
@@ -601,12 +678,14 @@ class Pack(Row, eq=False):
     time: float
     """The latest time among its items, such as their end times. `earliest` is the earliest."""
     last: int = 0
-    """The highest number among the items that it was made with, such as a revision."""
+    """The highest sequence number, such as a revision, among the items that the pack was created with."""
 
 
 class Format(Row, eq=False):
-    """The format that a leader must know (`dida.scheduler.ledger.store.formats`). From format 7 on there is one such
-    row."""
+    """The version of the ledger format that a scheduler must support in order to lead.
+
+    From format 7 on, there is one such row. See `dida.scheduler.ledger.store.formats`.
+    """
 
     number: int
 
@@ -637,4 +716,7 @@ TAGS: dict[type[Row], str] = {
     Pack: "Pack",
     Format: "Format",
 }
-"""The tags are part of the stored format, so they stay the same when a class is renamed."""
+"""The prefix of the storage key for each class of row.
+
+These tags are part of the stored format, so they stay the same when a class is renamed.
+"""

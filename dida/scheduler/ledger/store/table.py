@@ -22,8 +22,10 @@ Writes = dict[str, str | None]
 MAX_RECORD_CHARACTERS = 100_000
 """The most characters in one storage record. Each character takes at most four bytes on the wire."""
 LEADER, STAGED = "leader", "staged/"
-"""The key of the leader row and the prefix of staging records. Both belong to
-`dida.scheduler.ledger.leading.leadership`."""
+"""The storage key of the leader's row, and the key prefix of the records that stage a large commit.
+
+These records belong to `dida.scheduler.ledger.leading.leadership`.
+"""
 
 _encode = msgspec.json.Encoder(enc_hook=str).encode
 _DECODERS = {tag: decoding.decoder(kind, dec_hook=lambda _, text: Version.parse(text)) for kind, tag in TAGS.items()}
@@ -46,8 +48,8 @@ def _names(key: str, count: int) -> Iterator[str]:
 class Table:
     """All rows of the ledger, by kind and id.
 
-    It collects their changes, and the `effects` that depend on those, until `flush`. Loading raises BadRequest for a
-    row of an unknown kind, because skipping it could lose work.
+    Changes to rows are buffered until `flush`, along with the `effects` that must wait for their commit. Loading raises
+    BadRequest for a row of an unknown kind, because skipping the row could lose work.
     """
 
     def __init__(self, records: Mapping[str, str]) -> None:

@@ -22,7 +22,7 @@ MAX_FLOWS_CHANGED_PER_SCAN = 1000
 """The maximum number of parked flows whose rows change in one tick."""
 
 _Requirements = tuple[str, str, int]
-"""What decides which workers can run a flow: its name, its queue and the version of its history's rules."""
+"""What a worker must support to run a flow: the flow's name, its queue and its semantics version."""
 
 
 class Builds:
@@ -73,9 +73,9 @@ class Builds:
         return [id for id in able if catalog.build_of(id) == preferred] or able
 
     def on_refusal(self, job: Job, worker: str) -> None:
-        """Note that a worker has refused or lost a flow's turn, so that other workers are tried first.
+        """Note that a worker has refused or lost a request to advance a flow, so that others are tried first.
 
-        Otherwise a build that takes no turns could hold up its flows.
+        Otherwise a flow could be stuck with a preferred build whose workers never advance it.
         """
         if self._uses_builds(job):
             self._refused_by.setdefault(job, set()).add(worker)
@@ -113,7 +113,11 @@ class Builds:
         )
 
     def scan(self, parked: list[Job]) -> list[Job]:
-        """Return the parked flows that a live build has yet to try, and remove departed builds from `tried_builds`."""
+        """Return the parked flows that some running build has not yet tried to replay.
+
+        This also removes the builds without workers from each flow's `tried_builds`. One call changes at most
+        `MAX_FLOWS_CHANGED_PER_SCAN` flows.
+        """
         found: dict[_Requirements, tuple[Job, set[str]]] = {}
         to_wake = []
         changed = 0

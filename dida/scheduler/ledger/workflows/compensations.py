@@ -23,8 +23,9 @@ class Compensations:
         self._apply_task_queue = apply_task_queue
         self._jobs, self._table, self._families = jobs, jobs.table, jobs.families
         self.pending: dict[str, dict[str, list[PendingCompensation]]] = {}
-        """The compensations that are not due yet, oldest first, by their owner's id and then by the call that
-        registered them.
+        """The compensations that are not due yet, oldest first.
+
+        They are keyed by the id of the run that owns them, and then by the id of the call that registered them.
         """
         self.failed: dict[str, dict[Job, None]] = {}
         """Maps a run's id to the failed compensations among its descendants."""
@@ -92,9 +93,9 @@ class Compensations:
             due = self._start(owner, origin, due)
 
     def _start(self, owner: Job, origin: str, after: float = 0.0) -> float:
-        """Queue the newest pending compensation of the call `origin`, to be due later than the time `after`.
+        """Queue the newest pending compensation that the call `origin` has registered.
 
-        Return when it is due, or 0 if it is due at once.
+        It becomes due later than the time `after`. Return the time when it is due, or 0 if it is due at once.
         """
         rows = self.pending[owner.id]
         self._table.remove(row := rows[origin].pop())
@@ -117,7 +118,10 @@ class Compensations:
         return job.not_before
 
     def _would_deadlock(self, owner: Job, queue: str, key: str) -> bool:
-        """Return True if a queue key is held by `owner`, by an ancestor, or by a run that waits for any of those."""
+        """Return True if a compensation of the run `owner` could wait forever for a queue's concurrency key.
+
+        That is the case if `owner` or one of its ancestors holds the key, or if a holder is waiting for one of them.
+        """
         backlogs = self._jobs.backlogs
         if backlogs[queue].settings.per_key_rate and not backlogs[queue].settings.per_key:
             return False  # no holder blocks it, and without its key it would escape the rate
@@ -143,7 +147,10 @@ class Compensations:
                 self.failed.setdefault(each.id, {})[job] = None
 
     def is_own_failure(self, job: Job) -> bool:
-        """Return True for a failed compensation that is reported by itself, as its outermost flow has not failed."""
+        """Return True for a failed compensation whose outermost flow has not failed.
+
+        Such a compensation is reported as a failure of its own.
+        """
         if not (job.undoing and job.phase == FAILED):
             return False
         root = self._jobs.all.get(self._families.root(job))

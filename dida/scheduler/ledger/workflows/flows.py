@@ -55,7 +55,10 @@ class Session(Struct, gc=False):
     events: int = 0
     commands: int = 0
     unfinished: dict[int, Command] = {}
-    """The open calls that the worker has replayed, by command number. After a retry, their runs have ended."""
+    """The replayed calls that have no outcome in the history yet, by command number.
+
+    If the flow is being retried, the runs of these calls may have ended already, and must then be retried too.
+    """
     outputs: list[Output] = []
     """The flow's outputs, such as stream items, that are held back until the replay has matched the history."""
     has_hidden_error: bool = False
@@ -110,7 +113,10 @@ class Flows:
         self.review(job)
 
     def review(self, job: Job) -> None:
-        """Work out whether a flow needs a turn, and whether it is running or waiting. Neither is stored."""
+        """Update a flow's phase (running or waiting), and mark the flow as runnable if it has new events.
+
+        Neither change is stored in the ledger.
+        """
         if job.flow and job.phase in ACTIVE:
             history = self.histories[job.id]
             if (history.inbox or history.overdue) and history.seen == len(history.events):
@@ -122,9 +128,9 @@ class Flows:
             job.phase = RUNNING if due or job.id in self._jobs.families.children else WAITING
 
     def _admit(self, job: Job, history: History) -> None:
-        """Move the oldest signal that a flow waits for from its inbox to its history.
+        """Move the oldest awaited signal from a flow's inbox to its history.
 
-        If there is none, set the timers of its overdue waits again, so that they can time out.
+        If the inbox has no such signal, set the timers of the flow's overdue waits again, so that they can time out.
         """
         if signal := history.inbox.take(each.name for each in history.open.values() if each.kind == "wait"):
             history.append(signal)
@@ -143,7 +149,8 @@ class Flows:
     def start(self, job: Job, input: Input | None = None, retry: bool = False) -> None:
         """Start a flow with a new history.
 
-        A restart passes its new `input`. After a `retry`, earlier calls stay visible.
+        `input` is given only when the flow restarts itself. With `retry`, the calls of the old history are retained for
+        display.
         """
         history = self.history(job)
         earlier = history.superseded() if retry or (history.start is None and input is None) else []
@@ -170,9 +177,10 @@ class Flows:
         self._jobs.table.put(job)
 
     def supersede(self, job: Job, after: int, event: int | None = None) -> None:
-        """Tell the readers of a flow's stream that items after the offset `after` no longer count.
+        """Tell the readers of a flow's stream to discard the items after the offset `after`.
 
-        With an `event`, this covers the flow's own items from that event on. Otherwise it covers its calls' items too.
+        By default this covers the items of the flow and of its calls. If `event` is given, it covers only the flow's
+        own items, from that event number on.
         """
 
         def is_void(chunk: Chunk) -> bool:
@@ -230,7 +238,10 @@ class Flows:
         return waits
 
     def on_unloaded(self, job: Job) -> None:
-        """Mark a flow as not begun if its first turn could not load its code, so that its deadline does not run yet."""
+        """Stop a flow's deadline, because a worker could not load the flow's code.
+
+        This applies only if the run has not executed anything yet. The run then counts as not begun.
+        """
         history = self.histories[job.id]
         has_executed = job.steps or history.commands or (history.start and history.start.name)
         if job.deadline and job.began and not has_executed:
@@ -319,7 +330,7 @@ class Flows:
     def force_cancellation(self, job: Job) -> None:
         """End a flow as cancelled, without running its code.
 
-        If the code has not seen the cancellation yet, a retry cuts it from the history.
+        If the flow has not seen the cancellation event yet, a later retry removes that event from the history.
         """
         history = self.histories[job.id]
         for number in range(history.seen, len(history.events)):

@@ -25,7 +25,7 @@ REMEMBERED_SIGNALS = 100
 """How many ids of read signals a flow's history retains across a restart."""
 
 IsHidden = Callable[[str, str], bool]
-"""Tells from the name and the run of a call whether its arguments must not be shown."""
+"""A function that tells whether a call's arguments must be hidden, given the call's name and run id."""
 
 _read_object = json.Decoder(dict[str, Raw]).decode
 
@@ -140,8 +140,9 @@ class History:
         self.commands: list[RecordedCommand] = []
         self.start: Event | None = None
         self.seen = 0
-        """The number of events whose resulting commands are all recorded. The flow is runnable exactly if it has more
-        events.
+        """How many events the flow has fully processed, with all resulting commands recorded.
+
+        The flow is runnable if and only if the history has more events than this.
         """
         self.reached = (0, 0)
         self.patches: dict[str, int] = {}
@@ -156,7 +157,9 @@ class History:
         self.overdue: tuple[int, ...] = ()
         """The waits whose time is over, but for which the inbox had a signal that came in time."""
         self.signals: dict[str, Event | str] = {}
-        """The state of each signal, by id: its event while unread, then the reason if it was rejected, or else an empty
+        """The state of each signal, by id.
+
+        An unread signal maps to its event, and a rejected signal to the reason. An accepted signal maps to an empty
         string.
         """
         self.names: dict[str, str] = {}
@@ -168,8 +171,9 @@ class History:
         """
         self.bytes = 0
         self.proposed: int | None = None
-        """The number of the first command that ran ahead and may still be withdrawn
-        (`dida.scheduler.ledger.replay.atomic`).
+        """The number of the first speculative command, which may still be withdrawn, or None.
+
+        See `dida.scheduler.ledger.replay.atomic`.
         """
         self.careful_until = 0
         """The number of commands that the history must have before speculation resumes (`on_wrong_guess`).
@@ -191,7 +195,10 @@ class History:
         self._note(entry)
 
     def propose(self, entries: list[Entry]) -> Segment:
-        """Append tentative entries in a segment of their own. Flush the table right before and after this."""
+        """Append speculative entries, which are confirmed or withdrawn later. Return the row that stores them.
+
+        Flush the table right before and right after this call, so that the entries get a row of their own.
+        """
         self.proposed = len(self.commands)
         for entry in entries:
             self.append(entry)
@@ -209,10 +216,10 @@ class History:
         self.overdue = overdue
 
     def on_wrong_guess(self) -> None:
-        """Suspend speculation for a flow that may have seen an unrecorded event, and so may have to be replayed.
+        """Turn off speculative execution for a while, because the flow may have to be replayed.
 
-        The pause lasts for a number of commands that grows with the history, so all such replays together cost a
-        bounded amount for each step.
+        The flow may have seen an event that was never recorded. The pause lasts for a number of commands that grows
+        with the history. This bounds the average cost of such replays per step.
         """
         length = len(self.commands)
         self.careful_until = length + min(length // 2, 50) + length // 20 + 1
@@ -231,8 +238,9 @@ class History:
         return Progress(self.reached, dict(self.patches))
 
     def mark_reached(self, reached: tuple[int, int], patches: Mapping[str, int]) -> None:
-        """Record that the flow's outputs are stored up to `reached`, and the event from which each of the `patches`
-        applies.
+        """Record that the flow's outputs are stored up to the point `reached`, and record its `patches`.
+
+        A patch is a named change of the flow's code. Each maps to the number of the event from which it applies.
         """
         self.reached = self._last().reached = max(self.reached, reached)
         self._last().patches.update(patches)
@@ -248,7 +256,10 @@ class History:
         self.bytes += len(defaults)
 
     def signal_id(self, key: str, name: str) -> str:
-        """Return the id of a signal with that idempotency key. Each name has its own keys."""
+        """Return the id for a signal, given its idempotency key and its name.
+
+        Signals with different names get different ids, even if they have the same key.
+        """
         scoped, first = f"{key}\n{name}", self.inbox.signals.get(key)
         is_taken = (first.name if first else self.names.get(key)) not in (None, "", name)
         return scoped if is_taken or self.has_signal(scoped) else key
@@ -301,7 +312,11 @@ class History:
             self.append(entry)
 
     def carried_over(self) -> list[Entry]:
-        """Return what survives a restart: unread signals, and the latest ids, so that no signal counts twice."""
+        """Return the entries to copy into the new history when the flow restarts.
+
+        They are the unread signals, and the ids of recently read signals, which are needed to detect duplicates. If
+        there are too many unread signals and the inbox is empty, they move to the inbox instead.
+        """
         read = [id for id, signal in self.signals.items() if not signal][-REMEMBERED_SIGNALS:]
         unread = [signal for signal in self.signals.values() if isinstance(signal, Event)]
         if len(unread) > MAX_CARRIED_SIGNALS and not self.inbox:
@@ -311,7 +326,10 @@ class History:
         return [*(Marker("signal", id, self.names.get(id, "")) for id in read), *unread]
 
     def calls(self, first: int = 0) -> Iterator[tuple[int, Marker]]:
-        """Yield the number and a `Marker` for each call from the command `first` on, to be retained for a retry."""
+        """Yield the command number and a `Marker` for each call, starting at command number `first`.
+
+        The markers preserve the calls' outcomes for a retry.
+        """
         results = {event.target: event.value for event in self.events if event.kind == "result"}
         for number, it in enumerate(self.commands[first:], first):
             if it.kind == "call":
@@ -331,7 +349,7 @@ class History:
     def rewind(self, events: int, commands: int, now: float, is_cleanup: Callable[[int], bool]) -> None:
         """Cut the history back to its first `events` events and `commands` commands, for a retry.
 
-        The outputs of the earlier events still count as stored, and patches keep applying.
+        Outputs from the remaining events still count as stored. Patches (named changes of the flow's code) still apply.
         """
         reached = min(self.reached, (events, 0)) if events < len(self.events) else self.reached
         patches = {name: min(number, events) for name, number in self.patches.items()}
@@ -339,9 +357,10 @@ class History:
         self.mark_reached(reached, patches)
 
     def _rewound(self, events: int, commands: int, now: float, is_cleanup: Callable[[int], bool]) -> Iterator[Entry]:
-        """Yield the entries that remain after `rewind`, which leave out the failure and what it caused.
+        """Yield the entries that remain after `rewind` has removed the failure and its consequences.
 
-        Signals stay, and so do the results of all calls but the cleanup, which would have to happen again.
+        Signals and the results of calls are retained. The exception is cleanup calls: their results cannot be reused,
+        because the cleanup would have to happen again.
         """
         cause = self.events[events].target if events < len(self.events) else -1
         notes = [entry for entry in self if isinstance(entry, Marker)]

@@ -13,14 +13,18 @@ WAS_READ = "read"
 
 
 def request_receipt(run: str, id: str) -> str:
-    """Return the id of the receipt for a request, whose own id is `?NAME`, a newline and its key."""
+    """Return the id of the receipt which records that a flow has read a request.
+
+    The request's `id` consists of `?NAME`, a newline, and its idempotency key.
+    """
     return receipt_id(is_generated(id.partition("\n")[2]), run, id)
 
 
 def signal_receipt(run: str, id: str, name: str) -> str:
-    """Return the id of the receipt for a signal, which may be a request.
+    """Return the id of the receipt which records that a flow has read a signal or request.
 
-    A signal's id ends with its name only if a signal of another name had the same key. The history may forget that.
+    A signal's `id` is its idempotency key, plus its name if a signal with another name had that key too. The history
+    may forget such a clash, so both forms get the same receipt.
     """
     if id.startswith(f"?{name}\n"):
         return request_receipt(run, id)
