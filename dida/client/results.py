@@ -54,10 +54,10 @@ class RunInfo(_Members):
     application: str | None
     queue: str | None
     stage: Literal["scheduled", "waiting"] | None
-    """Why a run is not executing.
+    """Why the run is not executing.
 
-    It is `scheduled` if a `queued` run is not due yet, and `waiting` if a `running` one lacks a worker, a process or a
-    thread.
+    `scheduled` means that a queued run is not due yet. `waiting` means that a run in the phase `running` still needs a
+    worker, a process or a thread.
     """
     waiting_for: str | None
     tags: dict[str, str] | None
@@ -90,12 +90,12 @@ class RunStatus(_Members):
     awaits: list[str] | None
     """The ids of the first few runs for which this run's task is waiting."""
     turn_holder: str | None
-    """If this run is queued for contended records, the id of the run that currently gets to use them."""
+    """The id of the run that currently has the right to use a contended record for which this run waits."""
     unique: str | None
     tags: dict[str, str] | None
     archived: bool | None
     cut: bool | None
-    """True if the archive has only the beginning of a long value."""
+    """True if a long value was truncated when the run was archived."""
 
 
 class RunPage(_Members):
@@ -111,7 +111,11 @@ class RunPage(_Members):
 
 
 class ChildPage(_Members):
-    """A flow's calls, waits and compensations, oldest first. `counts` are by phase; `next` starts the next page."""
+    """A flow's calls, waits and compensations, oldest first.
+
+    This is one page of that list, and `next` is where the following page begins. `counts` has the number of entries in
+    each phase.
+    """
 
     children: list[dict[str, Any]]
     total: int
@@ -143,7 +147,7 @@ class QueueInfo(_Members):
     delayed: int | None
     """The number of scheduled runs that have never started. `queued` includes them."""
     due: int | None
-    """The number of runs that are due but not executing, whether or not they hold a slot."""
+    """The number of runs that are due but not executing. Some may already hold one of the queue's slots."""
     executing: int | None
     late: float | None
     """The longest wait of a run that is due, in seconds."""
@@ -176,7 +180,10 @@ class ScheduleInfo(_Members):
     last_kept: bool | None
     """False once the scheduler no longer retains the run `last_run`."""
     last_outcome: Phase | None
-    """The final phase of the latest finished run. `last_outcome_run` is its id, and `last_end` its Unix end time."""
+    """The final phase of the schedule's latest finished run.
+
+    `last_outcome_run` is the id of that run, and `last_end` is the Unix time at which it finished.
+    """
     last_outcome_run: str | None
     last_end: float | None
     priority: int | None
@@ -222,7 +229,10 @@ class WorkerInfo(_Members):
 
 
 class OperatorInfo(_Members):
-    """An operator and the workers that have it. One that none can execute has a `problem` instead of a `file`."""
+    """An operator (a task), and the workers that have it.
+
+    If no worker can execute the operator, `problem` says why, and there is no `file`.
+    """
 
     operator: str
     workers: list[str]
@@ -235,11 +245,15 @@ class OperatorInfo(_Members):
     built_in: bool | None
     """True if the operator is part of a framework, and is not meant to be run by hand."""
     queues: list[str] | None
-    """The queues that the settings of the operator's framework, such as Celery, name."""
+    """The queues named in the settings of the operator's framework, such as Celery."""
 
 
 class DeploymentInfo(_Members):
-    """A version of the code. `version` is None for the workers' own folders; `deployed` is a Unix time."""
+    """One version of the application's code.
+
+    `version` is None for code that was not deployed, which workers load from their own folders. `deployed` is a Unix
+    time.
+    """
 
     version: str | None
     current: bool
@@ -248,13 +262,17 @@ class DeploymentInfo(_Members):
     bytes: int
     warning: str | None
     installers: dict[str, str] | None
-    """The tool, uv or pip, that installed the requirements on each worker. Set only by a deploy that has some."""
+    """The tool (uv or pip) that installed the requirements on each worker.
+
+    It is set only in the result of a deploy that has requirements.
+    """
 
 
 class UpgradeInfo(_Members):
     """The result of upgrading one flow to the current code, or of a dry run.
 
-    `to` and the key `from` are versions of the code, where None means no deployment.
+    `info["from"]` is the old version of the code, and `info.to` is the new one. None stands for code that was not
+    deployed.
     """
 
     run: str

@@ -72,9 +72,10 @@ class DirectConversation(Conversation):
         return (yield from self._ask(self._find(), request, may_repeat=True))
 
     def ask_once(self, given: Address, request: Request) -> Call[Ok]:
-        """Send a request to the scheduler at `given`, and return its `ok`.
+        """Send a request to the scheduler at the address `given`, and return its `ok` reply.
 
-        It is sent a second time, to the leader, only if a standby has refused it without forwarding it.
+        There are no retries, with one exception. If a standby refuses the request without forwarding it, the request is
+        sent again to the leader.
         """
         if request.is_repeatable_change and not (request.strict or call_id_of(request)):
             # Schedulers repeat what they pass on.
@@ -132,8 +133,8 @@ class SchedulerClient:
     """A Twisted client of one scheduler. `deadline` is the timeout for starting a run, in seconds.
 
     `find` is called before each request. It returns the scheduler's current address, or raises `Unreachable`.
-    `avoid` is called with an address that did not reply, or that knows of no leader.
-    `has_standby` says whether `find` could then return another.
+    `avoid` is called with the address of a scheduler that did not reply, or that knows of no leader.
+    `has_standby` returns True if there is another scheduler that `find` could switch to.
     """
 
     def __init__(

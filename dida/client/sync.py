@@ -78,9 +78,12 @@ class Storage(ListableStorage):
     ) -> Iterator[Change]:
         """Iterate forever over changes to a record, or with `P*` to all keys with the prefix P.
 
-        Each key's versions rise, and its last change is its current value or its deletion. `on_gap` is called with an
-        explanation before changes that skip versions, repeat records or go back. `on_disconnect` is called once per
-        outage, while the watch reconnects; it must not use this client.
+        The changes of each key arrive in version order. The last one is the key's current value or its deletion.
+
+        Sometimes the watch skips versions, repeats records or returns to an older version. `on_gap` is called with an
+        explanation before such changes.
+
+        `on_disconnect` is called once per outage, while the watch reconnects. It must not use this client.
         """
         watch = Watch(self._talk, key, on_disconnect)
         self._drive(watch.start())
@@ -100,8 +103,8 @@ class Run(BaseRun[R], driver.Blocking):
     def retry(self, fresh: bool = False, *, continue_: bool = False) -> Run[R]:
         """Continue a failed, cancelled or parked run, and return it.
 
-        `fresh` ignores what the earlier attempts recorded. `continue_` resumes a flow at its failed call even if it has
-        cleaned up.
+        With `fresh`, the results that earlier attempts recorded are ignored. With `continue_`, a flow resumes at its
+        failed call even if it has since made clean-up calls, such as a refund.
         """
         self._drive(calls.retry(self._talk, self._started, fresh, continue_, self))
         return self

@@ -99,7 +99,11 @@ class Connections(Driver, LinkListener):
             link.stop()
 
     async def _ask_on(self, link: ReconnectingClient, step: Ask) -> Reply:
-        """Send a request. If its connection stays silent until the timeout, retire it and all idle connections."""
+        """Send a request on `link`, and return the reply.
+
+        If the request times out and nothing at all has arrived on the connection, the connection is replaced. All idle
+        connections are then replaced too.
+        """
         client, sent_at = link.client, link.clock.seconds()
         try:
             return await link.ask(step.request, step.timeout)

@@ -14,7 +14,11 @@ EXAMPLE = '{"checks": {"a": "4.1", "b": null}, "writes": {"a": "1", "c": null}}'
 
 
 class NewTransaction(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """All `writes` (null deletes) are applied if every key of `checks` has that version (null: is absent)."""
+    """A transaction whose `writes` are applied only if all its `checks` hold.
+
+    `checks` maps each key to its required version, or to None if the key must be absent. `writes` maps each key to its
+    new value, or to None to delete it.
+    """
 
     checks: dict[str, Version | None] = {}
     writes: dict[str, str | None] = {}
@@ -27,7 +31,7 @@ def _version(kind: type, value: object) -> Version:
 
 
 def parse_transaction(text: str) -> NewTransaction:
-    """Parse JSON, or raise UserError."""
+    """Parse a transaction from JSON text. Raises UserError if it is invalid."""
     try:
         return decoding.decode(text, type=NewTransaction, dec_hook=_version)
     except (ValueError, RecursionError) as problem:

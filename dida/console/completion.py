@@ -31,7 +31,11 @@ class Completion:
 
 
 def expected(before: Sequence[str], usages: Iterable[str]) -> tuple[str, tuple[str, ...]]:
-    """Return the usage line's placeholder for the word after `before` ("" if none), and the unused flags."""
+    """Return what may follow the words `before`, according to their command's usage line.
+
+    The result is the next placeholder, such as `ID`, and the flags that have not been used yet. The placeholder is ""
+    if no further argument is expected.
+    """
     if not before:
         return COMMAND, ()
     for usage in usages:

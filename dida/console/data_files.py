@@ -17,7 +17,10 @@ MAX_SIZE = 2**24
 RAW = "--raw"
 CSV_SEPARATORS = {"--csv": ",", "--csv=;": ";", "--csv=tab": "\t"}
 _CSV_QUOTING = re.compile(r'"(?:[^"]|"")*"\s*,.*|[^,]*,\s*"[^"\\]*(?:""[^"]*)+"')
-"""A line with a quoted key, or with a quoted value that has doubled quotes and so is not JSON."""
+"""Matches a `key,value` line that uses CSV quoting.
+
+Either the key is quoted, or the value is quoted and contains doubled quotes, which rules out JSON.
+"""
 _SEPARATOR_HINT = re.compile(r'("?)sep=([^\w" ])\1(?:\2| )*', re.IGNORECASE)
 """The first line with which a file tells Excel its separator. A spreadsheet may have quoted or padded it."""
 
@@ -45,11 +48,15 @@ class Row(NamedTuple):
 def parse_data(
     data: bytes, name: str, form: str = "", warn: Callable[[str], None] = lambda text: None
 ) -> tuple[Row, ...]:
-    """Return the rows of a data file, skipping empty ones. Raises UserError, which names the file and line.
+    """Return the non-empty rows of a data file. Raises UserError, which names the file and line.
 
-    For CSV, `form` is a key of `CSV_SEPARATORS`. Otherwise each line is split at its first comma. Unless `form` is
-    `RAW`, CSV quotes are then refused, `warn` is called if the file looks like CSV, and a first line `sep=X` selects
-    CSV.
+    `form` selects the format:
+
+    - A key of `CSV_SEPARATORS` reads the file as CSV.
+    - `RAW` splits each line at its first comma.
+    - "" does the same, but refuses CSV quotes, and calls `warn` if the file looks like CSV.
+
+    Except with `RAW`, a first line `sep=X` also selects CSV.
     """
     lines, hint = [], None
     for number, text, problem in decoded_lines(data):
@@ -127,9 +134,9 @@ def _csv_rows(text: str, name: str, separator: str, first_line: int = 1) -> Iter
 
 
 def parse_inputs(data: bytes, name: str) -> tuple[tuple[int, str], ...]:
-    """Return the (line number, input) pairs of a file of inputs, one per line.
+    """Parse a file with one input per line, and return (line number, input) pairs.
 
-    Skip blanks around a line, and blank lines. UserError names file and line.
+    Lines are stripped, and blank lines are skipped. Raises UserError, whose message gives the file and any faulty line.
     """
     inputs: list[tuple[int, str]] = []
     for number, text, problem in decoded_lines(data):

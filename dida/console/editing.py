@@ -139,7 +139,7 @@ class EditedLine:
             self._go(self._place - 1)
 
     def newer(self) -> None:
-        """Show the next line of the history, or after the last one the new line."""
+        """Show the next line of the history. After the last one, return to the line that was being typed."""
         if self._place < len(self.history):
             self._go(self._place + 1)
 

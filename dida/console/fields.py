@@ -53,7 +53,10 @@ def data_format(word: str) -> str:
 
 
 def scheduler_mode(word: str) -> str:
-    """Accept the word after a scheduler's URL: `standby`, or an extra number, which some existing scripts have."""
+    """Validate the optional word after a scheduler's URL, which must be `standby` or a number.
+
+    A number is accepted only because some existing scripts have one.
+    """
     if word != "standby" and not (word.isascii() and word.isdigit()):
         raise UserError(f"unexpected {shown(word)} after the scheduler's URL: only a number may follow")
     return word

@@ -15,11 +15,11 @@ MAX_CHILDREN_PER_FLOW = 30
 MAX_FLOWS = 20
 """The maximum number of flows in one tree whose children are loaded."""
 NOTABLE_PHASES = ("parked", "failed", "compensating", "running", "waiting", "queued")
-"""The phases that are shown in preference to others."""
+"""When a flow has too many children to show, children in these phases are chosen first."""
 ENDED = ("done", "failed", "cancelled")
 
 Fetch = Callable[..., Mapping[str, Any]]
-"""Returns a page of children for `(run, limit=, phase=)`."""
+"""A function that returns one page of a flow's children. It takes a run id, `limit` and optionally `phase`."""
 
 
 def load_tree(run: str, fetch: Fetch) -> dict[str, Any]:

@@ -74,10 +74,11 @@ class LogReader:
         return lines
 
     def _forget_all_but(self, listed: set[str], used: set[str]) -> list[LogLine]:
-        """Forget the workers that are no longer `listed`, and return notices about the lines lost with them.
+        """Forget the workers that are no longer `listed`, and return notices about their lost log lines.
 
-        There is one notice for each vanished `dida worker` that the run has `used`. The cursor of a worker that had
-        lines stays, so that they are not repeated if it was only cut off.
+        A notice is made once for each vanished `dida worker` that the run has `used`. If lines were already read from a
+        worker, its read position is retained. The worker may only be cut off, and its lines must not be repeated when
+        it returns.
         """
         gone = {id for id in used - listed if id and is_transient(id)}
         news = sorted(gone - self._silent)

@@ -30,7 +30,10 @@ def alive_behind_links(nodes: Sequence[Node]) -> set[str]:
 
 
 def _broken_links(nodes: Sequence[Node]) -> dict[str, bool]:
-    """Map the description of each broken link to whether either end says that it delays work."""
+    """Return the broken links, as a dictionary from a link's description to whether it delays work.
+
+    A link delays work if the node at either end says so.
+    """
     dead = {node["id"] for node in nodes if node["state"] == "dead"}
     links: dict[str, bool] = {}
     for node in nodes:

@@ -35,7 +35,7 @@ def pcs_beside(nodes: Nodes, address: Address) -> list[Address]:
 
 
 class Deadline(Struct):
-    """When one call gives up, in seconds on the clock `now`."""
+    """The deadline of one call. All times are in seconds, as returned by the clock function `now`."""
 
     ends: float
     began: float
@@ -51,8 +51,9 @@ class Deadline(Struct):
 
     @staticmethod
     def of(talk: Discovery, patience: float) -> Deadline:
-        """Return the deadline for a call that begins now. Unless the user has set it, it is at least `patience`
-        seconds.
+        """Return the deadline for a call that begins now.
+
+        A timeout that the user has set is used as it is. A default timeout is raised to at least `patience` seconds.
         """
         seconds = talk.deadline if talk.has_explicit_deadline else max(talk.deadline, patience)
         return Deadline(talk.now() + seconds, talk.now(), talk.now, talk.has_explicit_deadline)
@@ -62,7 +63,10 @@ class Deadline(Struct):
         return self.ends - self.now()
 
     def renew(self, at: float) -> None:
-        """Restart a default deadline from the time `at`, if that extends it, up to `latest`. A user's never changes."""
+        """Extend the deadline as if the call had begun at the time `at`.
+
+        The deadline never moves earlier, or beyond `latest`. Nothing changes if the user has set the timeout.
+        """
         extra = min(at - self.began - self.excused, self.latest - self.ends)
         if extra > 0 and not self.is_explicit:
             self.excused += extra
@@ -71,7 +75,9 @@ class Deadline(Struct):
     def is_returning(self, problem: DidaError, find_pcs: Callable[[], Iterable[Address]]) -> Call[bool]:
         """Return True if a request has failed because the system is restarting.
 
-        A leader that is loading counts only if it has made progress, so one that is stuck or keeps dying delays nobody.
+        One sign is a new leader that has loaded more of its state than at the last check. Progress is required, so that
+        a stuck or crashing leader delays nobody. The other sign is a process manager (PCS) that says it is replacing
+        nodes.
         """
         timeout = min(PROBE_TIMEOUT, self.left()) if self.is_explicit else PROBE_TIMEOUT
         if timeout <= 0 or problem.code not in _TRANSIENT or problem.object.get("host_is_down"):

@@ -9,19 +9,25 @@ from msgspec import Struct
 from dida.base.addresses import Address
 
 AVOIDANCE_FACTOR = 20
-"""A scheduler that did not answer is avoided for this many times the seconds that the attempt has cost."""
+"""For each second spent waiting in vain for a scheduler, the client avoids it for this many seconds."""
 MAX_AVOIDANCE_SECONDS = 120.0
 INQUIRY_INTERVAL = 1.0
-"""The least seconds between two inquiries about who leads, since a busy leader may refuse many requests."""
+"""The minimum time, in seconds, between two searches for another leader.
+
+A refused request triggers such a search, and a busy leader may refuse many requests.
+"""
 
 
 class SchedulerChoice(Struct, eq=False):
-    """Records the leader and the schedulers that failed, which decides the order of `Nodes.schedulers`."""
+    """Remembers which scheduler is the leader, and which schedulers have recently failed to answer.
+
+    The client uses this to order `Nodes.schedulers`.
+    """
 
     leader: Address | None = None
     """The scheduler that has answered last, or the leader that its reply has named."""
     refuser: Address | None = None
-    """The scheduler whose last reply was an `unavailable` that named no leader."""
+    """The scheduler that refused the latest request as `unavailable` without naming a leader, if any."""
     refuser_knows_no_leader: bool = False
     """True if the last reply of `refuser` said that there is no leader."""
     inquired_at: float = -inf
@@ -37,21 +43,26 @@ class SchedulerChoice(Struct, eq=False):
         self._no_inquiry_until = _with_pause(self._no_inquiry_until, scheduler, seconds, now)
 
     def may_inquire_of(self, scheduler: Address, now: float) -> bool:
-        """Return True if the scheduler may be asked who leads, because no such inquiry has failed recently.
+        """Return True if the client may ask this scheduler who the leader is.
 
-        Even an avoided scheduler is asked, since it may be the only one that can serve.
+        The answer is False for a while after such a question has failed. Failures of ordinary requests do not count,
+        since this scheduler may be the only one that can serve.
         """
         return now >= self._no_inquiry_until.get(scheduler, -inf)
 
     def avoids(self, scheduler: Address, now: float) -> bool:
-        """Return True if requests should rather go through another scheduler, which passes them on."""
+        """Return True if this scheduler has recently failed to answer.
+
+        The client then prefers to have another scheduler forward its requests.
+        """
         return now < self._avoided_until.get(scheduler, -inf)
 
 
 def _with_pause(ends: dict[Address, float], scheduler: Address, lost: float, now: float) -> dict[Address, float]:
-    """Return the end time of each scheduler's unexpired pause, adding one for `scheduler`.
+    """Return a copy of `ends` in which `scheduler` is avoided for a while from `now`.
 
-    The new pause is proportional to the seconds `lost`, up to a cap.
+    `ends` maps each scheduler to the time until which it is avoided. Expired entries are dropped. The new period is
+    proportional to the seconds `lost` waiting, up to a maximum.
     """
     current = {each: end for each, end in ends.items() if end > now}
     return current | {scheduler: now + min(AVOIDANCE_FACTOR * lost, MAX_AVOIDANCE_SECONDS)}

@@ -18,9 +18,10 @@ from dida.protocols.wire.runs import EarlierEncoding, Input, Run
 
 
 def with_earlier_encoding(request: Run, target: object, input: Input) -> Run:
-    """Add to a keyed request the run ids that it would have had while its task had only one parameter.
+    """Return the request, extended by the run ids that it would have had when its task had a single parameter.
 
-    `input` is as it was before any of it went to the blob store.
+    This keeps the request's idempotency key valid. `input` must be the original input, before any part was moved to the
+    blob store.
     """
     if input.form != "named":
         return request

@@ -85,9 +85,10 @@ class StorageCalls(BlobCalls):
         replicas.on_groups(*(yield from self._storage(lambda ends: GroupsOperation(replicas, self.seen, ends))))
 
     def _ask_informant(self, informant: Address, seconds: float) -> Call[None]:
-        """Try to learn the replica groups from one storage node, so that updates go to the right group.
+        """Ask the storage node at `informant` for the replica groups, and ignore any failure.
 
-        A redirected update counts as a retry, which costs more.
+        Knowing the groups lets updates go straight to the right one. An update that is redirected counts as a retry,
+        which costs more.
         """
         from dida.client.storage.operations import groups_in
 
@@ -96,15 +97,19 @@ class StorageCalls(BlobCalls):
                 self.nodes.replicas.on_groups(*named)
 
     def poll_changes(self, request: WatchKey, group: int | None, seconds: float) -> Call[dict[str, Any]]:
-        """Send `watch-key` to a replica group, or with None to the key's own, and return the fields of the reply."""
+        """Poll a replica group for changed records, and return the fields of the reply.
+
+        If `group` is None, the request goes to the group that stores the watched key.
+        """
         from dida.client.storage.operations import WatchOperation
 
         return self._storage(lambda _: WatchOperation(self._group(group), self.seen, self._now() + seconds, request))
 
     def newest_records(self, prefix: str, group: int | None, after: Timestamp) -> Call[list[Change]]:
-        """Return the newest version of each of a group's records with a prefix, from a node that has reached `after`.
+        """Return the newest version of every record in a replica group whose key begins with `prefix`.
 
-        The node need not have the other updates that this client has seen. Raises lost-update.
+        The node that answers must have all updates up to the timestamp `after`. It need not have the other updates that
+        this client has seen. Raises LostUpdate if some of the required updates are lost.
         """
         from dida.client.storage.operations import ListOperation
         from dida.client.storage.sessions import CausalContext

@@ -26,7 +26,8 @@ def storage_link_problems(nodes: Sequence[Node]) -> Iterator[str]:
 def _broken_links(storage: Sequence[Node]) -> Iterator[tuple[Node, Node]]:
     """Yield the pairs of live storage nodes that cannot reach each other.
 
-    Two nodes that have long reported each other as unreached count, even if no third node can confirm it.
+    A pair is included if either node reports the link as broken. It is also included if both nodes have long failed to
+    reach each other, even when no third node can confirm that.
     """
     by_url = {str(Address.parse(node["url"])): node for node in storage}  # as the nodes spell it
     for own_url, node in by_url.items():
@@ -40,9 +41,10 @@ def _broken_links(storage: Sequence[Node]) -> Iterator[tuple[Node, Node]]:
 
 
 def _fatal_restarts(serving: Sequence[Node]) -> Iterator[str]:
-    """Warn against restarting a node that has no disk, while its view has fewer than three members.
+    """Yield a warning if restarting a storage node would stop the storage for good.
 
-    The node would return without its vote, which the other member would need.
+    This applies to a node without a disk, when fewer than three members of its group are alive. After a restart the
+    node would have no vote, and the other member could not form a majority.
     """
     needed = [node for node in serving if node.get("membership") == "majority" and len(node["alive"]) < 3]
     if ids := " or ".join(node["id"] for node in needed if "disk" not in node):
@@ -50,9 +52,10 @@ def _fatal_restarts(serving: Sequence[Node]) -> Iterator[str]:
 
 
 def _separate_views(serving: Sequence[Node]) -> Iterator[str]:
-    """Yield a message if nodes of one storage group disagree about its membership (view).
+    """Yield a message if the nodes of one storage group disagree about who its members are.
 
-    The nodes answer at different moments, so it does not count if an older view lacks a member of a later one.
+    Each node reports a numbered list of members, called a view. A member that is missing only from an older view is
+    ignored, because the nodes answer at different moments.
     """
     for one, other in permutations(serving, 2):
         is_same_group = all(one.get(name) == other.get(name) for name in ("group", "lineage"))

@@ -56,7 +56,11 @@ class Map:
     def submit(
         self, inputs: Iterable[object], start: Callable[[Call[Mapped]], T], size: int, waiting: deque[T]
     ) -> Iterator[T]:
-        """Yield the started calls in input order, keeping up to `size` of them in `waiting`."""
+        """Start a run for each input, and yield a handle for each run in input order.
+
+        `start` begins one call and returns its handle. Up to `size` handles are queued in `waiting` before the oldest
+        is yielded.
+        """
         if callable(inputs) and not hasattr(inputs, "__iter__"):
             raise BadRequest("map takes the inputs first, then a list of operators: write map(inputs, [operator])")
         try:
@@ -83,9 +87,10 @@ class Map:
             return problem
 
     def take(self, result: Mapped) -> list[Outcome]:
-        """Record the next call's result, and return the outcomes that can now be reported.
+        """Record the result for the next input, and return the outcomes that are ready to be reported.
 
-        Errors are held back until some run has an outcome.
+        An error is held back until a later input has an outcome, or until `finish`. It is then reported as a failed
+        outcome.
         """
         if not isinstance(result, Outcome):
             self._held.append(result)

@@ -26,9 +26,15 @@ MAX_REMEMBERED_KEYS = 100_000
 POLL_SECONDS = 10.0
 """The maximum duration of one poll. After half of this time, another storage node is tried."""
 GROUP_WAIT_SECONDS, GROUP_TIMEOUT_SECONDS = 0.1, 1.0
-"""In seconds, how long a poll waits for a change, and its timeout, when several storage groups take turns."""
+"""The timing of one poll, in seconds, when a watch polls several storage groups in rotation.
+
+The first value is how long the node waits for a change. The second is the poll's timeout.
+"""
 SKIP_FACTOR, MAX_SKIP_SECONDS = 4, 8.0
-"""A storage group that did not answer is skipped for this multiple of the time lost on it, up to the maximum."""
+"""How long a watch skips a storage group that did not answer.
+
+The pause is about `SKIP_FACTOR` times the duration of the failed poll, and at most `MAX_SKIP_SECONDS`.
+"""
 
 SKIPPED = "some versions were skipped"
 LISTED = "changes may have been missed or undone, so the current records follow"
@@ -93,15 +99,20 @@ class _Feed:
         return self._compare(self._listed.values()) if self._next_key is None else Batch([])
 
     def _list_at_older_node(self, changes: list[Change], has_gap: bool, position: Timestamp) -> Call[list[Change]]:
-        """List all watched records at a node of release 0.11, which reports a gap with only their first page."""
+        """List all watched records, when the storage node runs release 0.11.
+
+        After missed changes (a gap), such a node sends only the first page of the records. So a watched prefix is
+        listed with separate requests.
+        """
         if has_gap and not self._key.endswith("*"):
             return changes
         return (yield from self._talk.newest_records(self._key[:-1], self.group, position))
 
     def _compare(self, records: Iterable[Change]) -> Batch:
-        """Finish a full listing, and return how it differs from what was reported before.
+        """Compare a complete listing of the records with what the watch has reported, and return the changes.
 
-        A record that it lacks has been deleted, at a version that is no longer known.
+        A record that is missing from the listing is reported as deleted. The version of that deletion is no longer
+        known. This also clears the pages collected so far.
         """
         listed = {record.key: record for record in records}
         self._listed, self._next_key = {}, None
@@ -143,7 +154,7 @@ class Watch:
             yield from feed.poll(self._talk.deadline)
 
     def poll(self) -> Call[Batch]:
-        """Return the next changes, or none after a while."""
+        """Wait a limited time for changes, and return them. The batch is empty if there were none."""
         now, longest = self._talk.now, min(self._talk.deadline, POLL_SECONDS)
         feed = next((each for each in self._feeds if each.rests_until <= now()), None)
         if feed is None:

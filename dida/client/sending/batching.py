@@ -27,7 +27,7 @@ MAX_BATCH_SIZE = 192 * 1024
 _OVERHEAD = 250
 
 Connect = Callable[[], "AbstractContextManager[Client]"]
-"""A function that returns a context manager for a client, whose timeout covers one call."""
+"""A function that returns a context manager which yields a client. The client's timeout covers one call."""
 Start = Callable[["Client", Run], str]
 """A function that submits a single run outside a batch, and returns its id."""
 
@@ -62,10 +62,10 @@ class BatchSender:
         self._has_batches = True
 
     def store_first(self, sends: Iterable[Send], may_wait: bool = True) -> Stored:
-        """Store as many of the first sends as one request allows, and return their run ids.
+        """Submit one batch from the front of `sends`, and return the ids of the runs that were stored.
 
-        Raises an error only if the very first send fails. Unless `may_wait` is set, it stores none while the system is
-        unavailable or full.
+        Raises an error only if the very first run fails. If `may_wait` is False and the system is unavailable or full,
+        the result has no ids.
         """
         batch = _first_batch(sends)
         stored = self._try_batch(batch) if self._has_batches and (len(batch) > 1 or not may_wait) else Stored([])

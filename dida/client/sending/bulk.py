@@ -29,9 +29,11 @@ MAX_PENDING_SIZE = 8 * 2**20
 def bulk() -> Iterator[None]:
     """Return a context manager for sending many tasks. All of them are stored, in order, when its block ends.
 
-    In the block, `enqueue`, Celery's `delay` and Django's `enqueue` check their arguments and return at once. An
-    exception in the block still stores the earlier sends. If the system refuses a send, no later one is stored. The
-    error is raised by the next send or at the end of the block, and says how many are stored and how many in doubt.
+    In the block, `enqueue`, Celery's `delay` and Django's `enqueue` check their arguments and return at once. If the
+    block raises an exception, the tasks sent before it are still stored.
+
+    If the system refuses a task, no later task is stored. The error is raised by the next send, or at the end of the
+    block. It says how many tasks are stored, and how many more may be.
     """
     if outer := bulk_for_send():
         try:
@@ -120,7 +122,10 @@ class Bulk:
                 raise self._problem
 
     def finish(self) -> None:
-        """Flush at the end of the block. An interrupt gets a note that says how many sends are stored."""
+        """Wait until all queued tasks are stored, at the end of the block.
+
+        If a KeyboardInterrupt arrives meanwhile, a note is added to it that says how many are stored.
+        """
         try:
             self.flush()
         except KeyboardInterrupt as interrupt:
@@ -164,7 +169,7 @@ class Bulk:
 
 
 def _with_send_counts(problem: Exception, stored: int, in_doubt: int) -> Exception:
-    """Return a send's error, with a note on how many sends of the block are stored and how many in doubt."""
+    """Add to an error how many of the block's tasks are stored and how many may be, and return it."""
     doubt = f"the next {in_doubt:,} may be" if in_doubt else "none is in doubt"
     text = f"send {stored + 1:,} of the bulk has failed: the first {stored:,} are stored, {doubt}, and the rest are not"
     if isinstance(cause := own_error(problem), DidaError):

@@ -63,7 +63,10 @@ def enqueue(function: Function, options: _Options, args: Sequence[Any], kwargs: 
 
 
 def members_of(options: _Options) -> Mapping[str, Any]:
-    """Merge the defaults, any `task_options` block and the given options into a send's request fields."""
+    """Return the run options of one `enqueue` call, as fields for its request.
+
+    The given `options` override those of an enclosing `task_options` block, which override the defaults.
+    """
     return reduce(merged_options, options, {"durable": True, **current_options()})
 
 
@@ -256,7 +259,10 @@ def _drive_on_asyncio(talk: Conversation, driver: Driver) -> awaited.Drive:
 
 
 def _drive_in_thread(drive: Driver, call: Call[T]) -> Awaitable[T]:
-    """Execute a call in a thread. On asyncio it starts before it is awaited, as in `dida.aio`."""
+    """Execute a client call in a thread, and return an awaitable for its result.
+
+    Under asyncio, the call starts even before it is awaited, like the calls of `dida.aio`.
+    """
     work = off_loop(partial(drive, call))
     loop = _running_loop()
     begun: Awaitable[T] = loop.create_task(work) if loop else work

@@ -20,9 +20,9 @@ from dida.protocols.wire.runs import KEY_ORDER
 
 MAX_KEY = 190
 MAX_KEY_PREFIX_LENGTH = 160
-"""How many characters of a map's key are copied into the key of an item that `item_key` names.
+"""How many characters of a map's key are copied into each item's key, when `item_key` is used.
 
-The hash that follows them covers the whole key.
+The rest of the item's key is a hash that covers the map's whole key.
 """
 UNSUCCESSFUL = ("failed", "cancelled")
 ENDED_EARLIER = ("done", "dropped", *UNSUCCESSFUL)
@@ -44,9 +44,9 @@ TOO_OLD = "the scheduler is too old for retry_failed: upgrade it, or use dida re
 
 
 class Resumption:
-    """Decides, for one start of the map `name`, which earlier runs to reuse or retry.
+    """Decides which earlier runs to reuse or retry when a map is started again with the same key.
 
-    `members` are the map's run options. Without a `key` among them, nothing is resumed.
+    `name` is the map's name, and `members` are its run options. If they have no `key`, nothing is resumed.
     """
 
     def __init__(
@@ -94,9 +94,10 @@ class Resumption:
         return f"{self.key[:MAX_KEY_PREFIX_LENGTH]}/{digest}"  # a positional key ends with a colon and digits
 
     def should_retry(self, run: Started) -> bool:
-        """Return True if an item's run failed or was cancelled in an earlier start, and `retry_failed` is set.
+        """Return True if `retry_failed` is set and the item's earlier run failed or was cancelled.
 
-        Otherwise count the item for the summary. Raises BadRequest if the scheduler is too old for `retry_failed`.
+        An item that needs no retry is counted for the final log message. Raises BadRequest if the scheduler is too old
+        for `retry_failed`.
         """
         earlier = run.earlier
         if earlier is None and self._retries_failed:
@@ -111,9 +112,10 @@ class Resumption:
         return False
 
     def retry(self, talk: Conversation, runs: tuple[str, ...]) -> Call[list[str]]:
-        """Retry the first few of the `runs` that an earlier start left unsuccessful. Raises DidaError.
+        """Retry one batch from the front of `runs`, which failed or were cancelled when the map ran before.
 
-        For each run that was handled, return why it was not retried, or an empty string if it was.
+        Return one string for each run in the batch. It is empty if the run was retried, and otherwise says why not.
+        Raises DidaError.
         """
         if changed := (yield from self._changer.change_first(talk, RetryRuns(runs, self.start))):
             refusals = ["" if is_retried else EXPECTED for is_retried in changed]

@@ -50,14 +50,17 @@ if TYPE_CHECKING:
     from dida.client.sync import Client
 
 MAX_ITEMS_AHEAD = 10_000
-"""The most items that a map holds while its oldest item is unfinished, or twice the concurrency if that is more."""
+"""The maximum number of items that a map holds while its oldest item is unfinished.
+
+If twice the map's concurrency is larger, that is the limit instead.
+"""
 MAX_UNSENT_SIZE = 8 * 2**20
 SPOOL_THRESHOLD = 4 * 2**20
 """How many bytes of unread results stay in memory. Further results go to temporary files."""
 MAX_UNREAD_SIZE = 128 * 2**20
-"""The limit, in bytes, on unread results in memory when temporary files have no room.
+"""The limit, in bytes, on unread results in memory. It matters when temporary files have no room.
 
-Beyond it, unread items count towards the concurrency.
+Beyond the limit, finished but unread items count towards the map's concurrency, which slows the sending.
 """
 MAX_READING_SECONDS = 0.05
 """How many seconds a map reads a slow input before it sends the items so far and checks for results."""
@@ -89,7 +92,7 @@ class _Item(Struct, eq=False):
 class MapWindow:
     """The sliding window of a map: sends its items, awaits their runs, and hands out the results in order.
 
-    `members` are the run options. An error takes the position of its item, so the earlier results come first.
+    `members` are the run options. An item's error is reported only after the results of all earlier items.
     """
 
     def __init__(
@@ -125,8 +128,9 @@ class MapWindow:
         self._has_input = True
         self._read_at = self._reads_until = -inf
         self._is_input_slow = False
-        """True if reading the last input alone took `MAX_READING_SECONDS` or more. Ready results are then yielded
-        first.
+        """True if reading the last input took at least `MAX_READING_SECONDS`.
+
+        Results that are ready are then yielded before more inputs are read.
         """
         self._is_held_up = False
         """True while the system accepts no runs. Sending resumes after the next wait for unfinished runs."""
@@ -147,7 +151,8 @@ class MapWindow:
     def _room(self) -> int:
         """How many more inputs may be read now.
 
-        While the oldest item is unfinished, new items replace finished ones. A slow consumer holds the map up.
+        While the oldest item is unfinished, each later item that finishes normally makes room for a new one. Once the
+        oldest result is ready, unread results take up room too. So a slow consumer slows the map down.
         """
         if not self._has_input or self._unsent_size >= MAX_UNSENT_SIZE:
             return 0
@@ -157,9 +162,10 @@ class MapWindow:
         return min(self._concurrency - unfinished, max(MAX_ITEMS_AHEAD, 2 * self._concurrency) - len(self._items))
 
     def begin_reading(self) -> bool:
-        """Start a round of reading inputs and return True, unless none should be read now.
+        """Return True if inputs should be read now, and start timing that round of reading.
 
-        While results are ready, reading waits until there is room for enough items to be worth a request.
+        While a result is ready, reading is postponed until there is room for a worthwhile batch. It is also postponed
+        then if the input is slow.
         """
         if self.has_result and self._is_input_slow:
             return False
@@ -240,9 +246,10 @@ class MapWindow:
         return bool(self._unsent or self._to_retry) and not self._is_held_up
 
     def send(self) -> None:
-        """Submit the items that have been read, and any that need a retry. It blocks.
+        """Submit the items that have been read, and any that need a retry. This method blocks.
 
-        If the system is full or unavailable while this map has unfinished runs, it returns early to wait for those.
+        It returns early if the system is full or unavailable and this map has unfinished runs. The map then waits for
+        those runs first.
         """
         if bulk := open_bulk.get():
             bulk.flush()
@@ -299,9 +306,10 @@ class MapWindow:
             self._open[item.run] = item
 
     def _sends(self) -> list[Send]:
-        """Return a `Send` for each of the first unsent items, stopping at one that fails.
+        """Return a `Send` for each unsent item at the front of the queue, up to one batch.
 
-        That item's error is raised only if it is the very first.
+        The list stops before an item whose request cannot be built. If that is the very first item, its error is
+        raised.
         """
         sends: list[Send] = []
         for item in islice(self._unsent, MAX_RUNS):
@@ -464,7 +472,11 @@ class MapWindow:
         self._items.clear()
 
     def on_left(self) -> None:
-        """When iteration stops, log what was resumed, and warn of runs whose results nobody will read."""
+        """Log the map's final messages when the iteration stops.
+
+        They say how many earlier runs were reused or retried, and warn of unfinished runs whose results nobody will
+        read.
+        """
         self._resumption.log_summary()
         runs = {run.id: run for run in list(self._open) if run.earlier not in ENDED_EARLIER}
         if not runs:

@@ -152,13 +152,13 @@ class AsyncResults(_Map, Generic[R]):
 class _WithLength:
     """A mixin that adds `len()` to a map whose inputs all have a length.
 
-    Other maps must not be `Sized`, since libraries rely on `len()` working then.
+    Other maps must not define `__len__`, because libraries assume that `len()` works on any `Sized` object.
     """
 
     _iterables: Sequence[Any]
 
     def __len__(self) -> int:
-        """Return the number of all items."""
+        """Return the total number of items, which is the length of the shortest input."""
         return min(map(len, self._iterables))
 
 
@@ -189,8 +189,8 @@ def _is_progress_bar(items: object) -> bool:
 def _has_length(items: object) -> bool:
     """Return True if an input supports `len()`.
 
-    Only on a progress bar is `len()` actually tried, since one is `Sized` even around a generator. For other inputs,
-    counting might run a query or consume them.
+    A progress bar is `Sized` even when it wraps a generator, so it is tested by calling `len()`. Other inputs are not
+    called, because counting them might run a query or consume them.
     """
     if not isinstance(items, Sized):
         return False
@@ -233,7 +233,10 @@ class _Meanwhile:
         return is_reading
 
     def take(self, args: Sequence[Any] | None, problem: Exception | None = None) -> bool:
-        """Add an item's arguments to the window, or with None finish the input. Return True to read another."""
+        """Add one item's arguments to the map, and return True if another input should be read.
+
+        If `args` is None, the input has ended. `problem` is then the error that ended it, if any.
+        """
         with self.turn:
             if args is None:
                 self._window.end_input(problem)
@@ -275,9 +278,9 @@ def _values(window: MapWindow, inputs: Any, meanwhile: _Meanwhile) -> Generator[
 
 
 def _check_attempt() -> None:
-    """Raise Unavailable inside a task that was cancelled or has timed out.
+    """Raise Unavailable if the map is running inside a task that was cancelled or has timed out.
 
-    Unlike a coroutine, the task's thread cannot be cancelled.
+    The map must check this itself, because a thread cannot be cancelled as a coroutine can.
     """
     attempt = current_attempt.get()
     if attempt is not None and attempt.is_interrupted and not attempt.is_closed:

@@ -59,7 +59,10 @@ MAY_STILL_RUN = "the task may still run, so look at dida runs before you repeat 
 TIMEOUT = 15.0
 """The default timeout of one call in seconds, long enough for the election of a new leader."""
 TIMEOUT_IN_TASK = 600.0
-"""The default timeout inside a task, in seconds. A failure there would lose the task's result or Celery canvas."""
+"""The default timeout, in seconds, for a call that is made from inside a running task.
+
+It is long because a failed call would lose the task's result or its Celery canvas.
+"""
 SENDER_THREADS = 32
 
 
@@ -76,7 +79,7 @@ class Destination(msgspec.Struct, frozen=True):
     directory: str = ""
     """A directory in which to search for the project, besides the current one."""
     retry_connecting: bool = False
-    """True if the first connection is retried until the timeout. Otherwise only a slow node is tried again."""
+    """True to retry the first connection until the timeout. If False, only a slow node is tried again."""
     is_explicit: bool = False
     """True if the user has set the timeout, so that nothing extends it."""
 
@@ -91,7 +94,10 @@ class _Call(Deadline):
     is_refused_in_doubt: bool = False
     """True if a scheduler has said that it may have stored the run before it lost the lead."""
     is_refused: bool = False
-    """True once a node has replied `unavailable`. The success of other calls then no longer extends the deadline."""
+    """True once a node has replied `unavailable` to this call.
+
+    From then on, the deadline is no longer extended when other calls get their runs accepted.
+    """
 
     def limit(self, wanted: float) -> float:
         if (left := self.left()) <= 0:
@@ -117,24 +123,32 @@ _accepted_at: dict[tuple[str, ...], float] = {}
 def _time_without_extensions() -> float:
     """Return the monotonic time, minus the seconds by which the current call's deadline was extended.
 
-    This is the clock of the shared conversations, so all their deadlines are extended with it.
+    The shared `Conversation` objects use this as their clock. So extending a call's deadline extends their own
+    deadlines too.
     """
     call = _call.get(None)
     return monotonic() - (call.excused if call else 0.0)
 
 
 class _TimedDriver(Driver):
-    """A driver that aborts a call at the caller's overall deadline.
+    """Performs the shared client's I/O, and aborts a call at the caller's overall deadline.
 
-    A conversation's own deadline covers one attempt, and allows for late replies.
+    The deadline of the `Conversation` is not enough. It covers only one attempt, and allows extra time for late
+    replies.
     """
 
     find_pcs: Callable[[Address], list[Address]] = staticmethod(lambda address: [])
     """Returns the addresses of the process managers (PCS) that could be restarting a node."""
     stop_watcher: StopWatcher | None = None
-    """Detects that the project's `dida up` has stopped. None for `dida up --local` and any other system."""
+    """Detects when the system that the project's `dida up` started has stopped.
+
+    It is None for any other system, including that of `dida up --local`.
+    """
     search: Callable[[], Location] | None = None
-    """Returns the system's current location. Set only if `dida up` has chosen the ports, which may then change."""
+    """A function that looks up the system's current addresses.
+
+    It is set only if `dida up` chose the ports, because they may then change.
+    """
     restart_seen_at: float | None = None
     url: tuple[str, ...] = ()
     """The URLs of the `Destination` that this driver serves."""
@@ -193,9 +207,10 @@ class _TimedDriver(Driver):
 
 
 class _LazyClient:
-    """Stands for a `Client`, which is imported and built only when one of its public members is used.
+    """A lazy proxy for `Client`, which imports and builds the real client only when a public member is used.
 
-    `submit` and the functions of `dida.client.lowlevel` use none, so a process that only sends tasks stays small.
+    This keeps a process that only sends tasks small. `submit` and the functions of `dida.client.lowlevel` use no public
+    member.
     """
 
     def __init__(self, talk: Conversation, drive: Driver) -> None:
@@ -228,9 +243,11 @@ def test_client() -> Client | None:
 def shared_client(destination: Destination, ends: float, action: str, latest: float = inf) -> Iterator[Client]:
     """Yield the shared client, whose calls give up at the monotonic time `ends`.
 
-    `action` is for errors, as in "enqueue x". A default timeout is at least TIMEOUT_IN_TASK inside a task. It begins
-    again during a restart, and whenever this process has had a run accepted, since the call may have waited behind that
-    run. It never lasts beyond `latest`.
+    `action` describes the call in error messages, as in "enqueue x".
+
+    Unless the user has set the timeout, it can be extended. Inside a task it is at least TIMEOUT_IN_TASK. It starts
+    over while the system restarts. It also starts over when another run of this process is accepted, since the call may
+    have waited behind that run. Starting over never moves the deadline beyond `latest`.
 
     Raises Unavailable if the system does not answer, or UnknownOutcome if it may have stored a run nevertheless.
     """
@@ -271,16 +288,20 @@ def _threads(pid: int, settings: Hashable, is_in_task: bool) -> ThreadPoolExecut
 
 
 def follow_system(talk: Conversation, driver: Driver, call: Call[T]) -> Call[T]:
-    """Wrap a call that is made after `shared_client` has ended, so that it finds a system whose ports have changed."""
+    """Wrap a call so that it finds the system again if the system's ports have changed.
+
+    This is for calls that are made after the `shared_client` block has ended.
+    """
     if isinstance(driver, _TimedDriver) and driver.search is not None:
         return following(call, talk.nodes, driver.search)
     return call
 
 
 def submit(client: Client, request: Run) -> str:
-    """Store a durable run under the request's id, and return the id of that run or of the one that it has joined.
+    """Submit a durable run with the id in `request`, and return the run's id.
 
-    Its queue is created if the system lacks it. Raises DidaError.
+    If the request has a `unique` key that an unfinished run already has, that run's id is returned instead. A missing
+    queue is created. Raises DidaError.
     """
     queue = options_of(request)["queue"]
     started = None
@@ -407,9 +428,10 @@ def _find_nodes(talk: Conversation, drive: _TimedDriver, timeout: float, retry: 
 
 
 def _pcs_of_project(root: Path | None, address: Address) -> list[Address]:
-    """Return the address of the process manager (PCS) of the project's `dida up`, if the node belongs to it.
+    """Return the address of the process manager (PCS) that the project's `dida up` started, in a list.
 
-    No other node knows of that PCS.
+    The list is empty unless the node at `address` belongs to that system. The address is read from the project's files,
+    because no other node knows it.
     """
     try:
         state = recorded_system(root / FOLDER) if root else None

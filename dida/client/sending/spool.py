@@ -19,7 +19,10 @@ from attrs import frozen
 FILE_SIZE = 64 * 2**20
 """The size in bytes at which a spool file is full."""
 DISK_SHARE = 0.25
-"""The fraction of the free disk space that a spool may use, counting its own files as free."""
+"""The fraction of the available disk space that a map's temporary files may use.
+
+The available space is the free space plus the current size of those files.
+"""
 
 
 class _File:

@@ -22,7 +22,7 @@ from dida.protocols.wire.settings import Duration
 
 
 class TaskOptions(TypedDict, total=False):
-    """The run options that a framework's tasks cannot set in their own way."""
+    """The run options that `task_options` accepts. Celery and Django have no way of their own to set them."""
 
     queue_key: str | None
     tags: Mapping[str, str] | None
@@ -34,7 +34,10 @@ class TaskOptions(TypedDict, total=False):
 class _Block(NamedTuple):
     members: Mapping[str, Any]
     attempt: object
-    """Identifies the step that entered the block, if any. In a test, a task runs inside the block of its sender."""
+    """Identifies the task attempt that entered the `with` block, if any.
+
+    The options apply only to that attempt. This matters in tests, where a task executes inside its sender's block.
+    """
     outer: _Block | None
 
 
@@ -58,7 +61,7 @@ def task_options(**options: Unpack[TaskOptions]) -> AbstractContextManager[None]
 class _Options(AbstractContextManager[None]):
     """The context manager that `task_options` returns. It has no mutable state, so threads can share it.
 
-    It is not a decorator, which would miss the body of an `async def`.
+    It cannot be used as a decorator. On an `async def`, a decorator would exit before the body runs.
     """
 
     def __init__(self, options: Mapping[str, Any]) -> None:

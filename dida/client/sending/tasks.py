@@ -45,12 +45,14 @@ class Enqueuer(Generic[F_co]):
 
             send.options(queue="mail", delay="10m", key=f"welcome/{user}").enqueue(user)
 
-        ``queue``, ``priority`` and ``delay`` say where and when a run starts, and ``queue_key`` groups runs within
-        their queue. Repeating a ``key`` returns the same run. ``unique`` joins an open run, and ``debounce`` and
-        ``max_wait`` put its start off. ``deadline`` limits the whole run, and ``tags`` and ``application`` label it.
-        ``durable=False`` makes it a plain run, which is not stored. They override those of `dida.task_options`.
+        ``queue``, ``priority`` and ``delay`` say where and when a run starts. ``queue_key`` groups runs within their
+        queue. ``deadline`` limits the whole run, and ``tags`` and ``application`` label it. With ``durable=False``, the
+        run is not stored.
 
-        Raises `BadRequest` for an invalid value.
+        Repeating a ``key`` returns the same run. Repeating a ``unique`` key does so only while that run is unfinished,
+        and ``debounce`` and ``max_wait`` postpone its start.
+
+        These options override those of `dida.task_options`. Raises `BadRequest` for an invalid value.
         """
         to_members(options, RunOptions)  # a mistake is reported where it is written
         return Enqueuer(self._function, (*self._options, options))
@@ -198,8 +200,8 @@ def _with_methods(function: Callable[..., Any]) -> Any:
 class _OwnMethods(Enqueuer[Any]):
     """The `Enqueuer` whose methods are attached to the decorated function itself.
 
-    A class-based decorator may copy them to its instance with `functools.update_wrapper`, where they would hide that
-    class's own `map`. So `map` and `amap` defer to such a wrapper's methods.
+    A class-based decorator may wrap that function, and copy the methods with `functools.update_wrapper`. The copies
+    would hide the wrapper's own `map` and `amap`. So these two methods call the wrapper's versions, if it has any.
     """
 
     @wraps(vars(Enqueuer)["map"])

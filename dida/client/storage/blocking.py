@@ -87,7 +87,7 @@ class Client(BlockingStorage, ListableStorage):
         return super()._wait(getattr(self._storage_client, call.__name__), *arguments)
 
     def _reconnect(self) -> None:
-        """In a forked child, replace the parent's connections, whose reactor thread did not come along."""
+        """Open new connections in a forked child process, because the parent's reactor thread does not run there."""
         reactor = _running_reactor(self.deadline)
         with _starting.get():
             if self._pid != os.getpid():
@@ -152,7 +152,10 @@ def _running_reactor(seconds: float) -> Any:
 
 
 def _member(number: int, url: str) -> StorageAddress:
-    """Parse a storage node's address. Without a replica number it gets `number`, until the nodes send the real one."""
+    """Parse a storage node's address.
+
+    If `url` has no replica number, `number` is used until the storage nodes report the real one.
+    """
     if "@" in url:
         return StorageAddress.parse(url)
     address = Address.parse(url)

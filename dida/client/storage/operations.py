@@ -64,7 +64,10 @@ PERMANENT_ERROR_CODES = (errors.BAD_REQUEST, errors.FORBIDDEN, errors.LINE_TOO_L
 PAUSES = (0.01, 0.02, 0.05, 0.1, 0.2)
 """Pauses between rounds through all replicas, in seconds; the last one repeats."""
 WATCH_TIMEOUT_SECONDS = 5.0
-"""The timeout of one watch request in seconds. The watch then asks again, and leaves a node that was silent."""
+"""The timeout of one watch request, in seconds.
+
+The watch then sends a new request. If the node did not reply, it prefers another node.
+"""
 WATCH_SUSPICION_SECONDS = 60.0
 """For how many seconds a node that did not answer a watch is asked last, since each try would cost a timeout."""
 
@@ -182,9 +185,9 @@ class ClientOperation(ABC, Generic[_T]):
         return None
 
     def on_no_reply(self, member: StorageAddress, problem: DidaError, now: float, sent: bool = True) -> None:
-        """Record that an attempt timed out or lost its connection, or with `sent` False that it could not connect.
+        """Record that an attempt got no reply. Raises `problem` if no retry can succeed.
 
-        Raises the problem if no retry can succeed.
+        `sent` is True if the attempt timed out or lost its connection, and False if it could not connect.
         """
         if problem.code in PERMANENT_ERROR_CODES and not self._uncertain:
             raise problem
@@ -216,7 +219,7 @@ class ClientOperation(ABC, Generic[_T]):
         """Convert a replica's reply into the operation's result."""
 
     def _on_error(self, member: StorageAddress, problem: DidaError) -> Done[_T] | None:
-        """Handle an error reply that another replica would repeat."""
+        """Handle an error reply that trying another replica would not normally fix. By default, raise it."""
         raise problem
 
     def _on_round(self) -> None:
@@ -383,9 +386,10 @@ class WriteOperation(_Update[Version]):
 
 
 class SwapOperation(_Update["Version | None"]):
-    """A conditional update (`Swap`), whose result is the new version, or None if the condition failed.
+    """A conditional update (`Swap`). Its result is the new version, or None if the condition failed.
 
-    A gossip delay may hold back its first message to the other replicas.
+    Each attempt gets a long timeout, because the node may wait for its gossip delay before it contacts the other
+    replicas.
     """
 
     def __init__(
@@ -435,7 +439,7 @@ class CommitOperation(_Update[Committed]):
 
 
 def route_of(request: Request) -> str:
-    """Return the key by which to find the group of a request, and the node to ask first."""
+    """Return a request's routing key, which determines its replica group and the node to ask first."""
     if isinstance(request, Commit):
         return next(iter(request.writes or request.checks), "")
     if isinstance(request, ListRecords):
@@ -477,7 +481,11 @@ class WatchOperation(ClientOperation[dict[str, Any]]):
 
 
 class NoteOperation(_Update[None]):
-    """Stores a part of a run's journal: `note KEY`. Each attempt has a new id, since duplicates are harmless."""
+    """Stores a part of a run's journal, with the request `note KEY`.
+
+    The journal holds the results of the run's storage calls, for replay. Each attempt uses a new id, since duplicates
+    are harmless.
+    """
 
     def _request(self, deadline: float) -> Request:
         if self._arrived:
@@ -490,7 +498,10 @@ class NoteOperation(_Update[None]):
 
 
 class NamedGroups(NamedTuple):
-    """The replica groups as one storage node reports them: the replica numbers of each, and the known nodes."""
+    """A storage node's report of the replica groups.
+
+    `groups` has the replica numbers of each group. `nodes` are the storage nodes that the reporting node knows.
+    """
 
     groups: Sequence[Sequence[int]]
     nodes: list[StorageAddress]
@@ -527,7 +538,10 @@ class GroupsOperation(ClientOperation[NamedGroups]):
 
 
 class FenceOperation(ClientOperation[Fenced]):
-    """Fences a run against updates from lower epochs (`fence RUN`), and returns one page of the reply."""
+    """Makes a replica group reject updates from a run's older executions (lower epochs).
+
+    It sends `fence RUN`, and returns one page of the reply.
+    """
 
     changes = False
 
@@ -594,7 +608,10 @@ def epoch_of(problem: DidaError) -> Epoch:
 
 
 class LedgerOperation(ClientOperation[Ok | No]):
-    """Sends a repeatable request to the group that stores the scheduler's ledger, and returns the raw reply."""
+    """Sends a request to the replica group that stores the scheduler's state (the ledger).
+
+    The request must be safe to repeat. The result is the raw reply.
+    """
 
     coordinated = True
 

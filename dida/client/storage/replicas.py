@@ -19,7 +19,11 @@ SUSPICION_SECONDS = 5.0
 
 
 class ReplicaDirectory:
-    """The living storage nodes by replica number (suspected ones included), and the dead ones."""
+    """A client's record of which storage nodes are alive and which are dead.
+
+    Living nodes are indexed by replica number. A node that has failed to reply is "suspected": it still counts as
+    alive, but is asked last.
+    """
 
     def __init__(self, members: Iterable[StorageAddress] = ()) -> None:
         self.groups = Shards((), None)
@@ -73,7 +77,10 @@ class ReplicaDirectory:
 
     @property
     def number(self) -> int:
-        """The sum of all groups' view numbers, which grows with each change of membership."""
+        """A version number for the whole membership, which grows with each change.
+
+        It is the sum of the version (view) numbers of all groups.
+        """
         return max(self._hearsay_number, sum(self._numbers.values()))
 
     def on_view(
@@ -86,9 +93,10 @@ class ReplicaDirectory:
         elsewhere: Iterable[StorageAddress] = (),
         coordinator: int | None = None,
     ) -> None:
-        """Apply a group's membership view, in which `members` are alive and `dead` are dead.
+        """Update the directory from one replica group's membership list (its view).
 
-        For the nodes of other groups (`elsewhere`), only the addresses are known.
+        `members` are the group's living nodes, and `dead` are the ids of its dead ones. `elsewhere` has the addresses
+        of the other groups' nodes, which may or may not be alive.
         """
         self.groups, self.knows_groups = Shards.told(groups), True
         group = self.groups.of_replica(members[0].replica) if members else 0
@@ -124,9 +132,10 @@ class ReplicaDirectory:
             self._rebuild_ring()
 
     def on_hearsay(self, number: int, members: Sequence[StorageAddress], now: float) -> None:
-        """Apply a hint from a run's meta record: `members` were the living nodes in view `number`.
+        """Update the directory from the list of living storage nodes in a run's metadata.
 
-        The number is 0 if no view was known.
+        The list may be out of date, so it is only a hint. `number` is the membership version from which it was taken,
+        or 0 if none was known.
         """
         self.hearsay = tuple(members)
         if any(self.views.values()):
@@ -166,9 +175,10 @@ class ReplicaDirectory:
         return self.groups.of_replica(member.replica) == self.groups.of_key(key)
 
     def order(self, key: str, now: float, coordinated: bool = False) -> list[StorageAddress]:
-        """Return the nodes in the order in which to ask for `key`: its owner first, suspected nodes last.
+        """Return the living nodes in the order in which to ask them about `key`.
 
-        If `coordinated`, the group's coordinator comes first, which has the lowest number.
+        The key's owner on the hash ring comes first. With `coordinated`, the group's coordinator comes first instead,
+        which is its lowest-numbered node. Nodes that have recently failed to reply always come last.
         """
         order = list(self.living) if coordinated else [self._members[int(name)] for name in self._ring.order(key)]
         if len(self.groups) > 1:
@@ -179,7 +189,10 @@ class ReplicaDirectory:
         return order
 
     def apart(self) -> list[ReplicaDirectory]:
-        """Return one directory for each group, with its living nodes. They share their suspicions with this one."""
+        """Return a separate directory for each replica group, with that group's living nodes.
+
+        All of them share this directory's record of the nodes that have failed to reply.
+        """
         if len(self.groups) == 1:
             return [self]
         parts = [

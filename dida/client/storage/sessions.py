@@ -20,15 +20,18 @@ from dida.errors import DidaError
 from dida.protocols.wire.messages import Journal
 
 MAX_LOST_STREAMS = 1000
-"""How many lost update streams a client remembers. A stream is the updates of one storage node incarnation."""
+"""The maximum number of lost update streams that a client remembers.
+
+A stream is the sequence of updates that one storage node makes until it restarts or rejoins.
+"""
 MAX_RECORDS = 2000
 """The most accesses to records that one step reports."""
 
 
 class KnownValues(Struct, frozen=True):
-    """Limits, in characters, on the values that a run caches after reading or writing them.
+    """Size limits, in characters, for a run's cache of the values that it has read or written.
 
-    Its later steps can read those on any worker.
+    The run's later steps can read from that cache on any worker.
     """
 
     value: int = 4096
@@ -82,10 +85,16 @@ class RequestIds:
 
 
 class RunUpdate:
-    """Supplies the id and the journal for one update that a run makes. Each execution uses new numbers."""
+    """Supplies the id for one storage update of a run, and the journal data that is stored with it.
+
+    The journal records the results of storage calls, for replay. Each execution of the run uses new update numbers.
+    """
 
     lowest = 0
-    """The lowest number that may be retried. It is 0, since any update may be needed until the run finishes."""
+    """The lowest update number that may still be retried.
+
+    It is always 0, because the storage must remember all of a run's updates until the run finishes.
+    """
 
     def __init__(self, run: str, next_number: Callable[[], int], journal: Journal, last: bool = False) -> None:
         """`next_number` returns a number that the run has never used. `last` is True in the run's final step."""
@@ -105,24 +114,25 @@ class RunUpdate:
 class CausalContext(Struct):
     """Tracks which updates a client has seen, as the timestamp `after`, so that later reads see them too.
 
-    If `versions` is set, it pins the version of each key, which makes reads repeatable.
+    If `versions` is set, reads are also repeatable. Each key is then pinned to the version that the client has read or
+    written.
     """
 
     after: Timestamp = {}
     versions: dict[str, Version] | None = None
     found: dict[str, Record] = {}
-    """Cached records by key: those that a failed updateif returned, and others saved for later reads.
+    """The cached records, by key. Used only if `versions` is set.
 
-    Used only with `versions`.
+    It holds the records that failed conditional updates returned, and values saved for later reads.
     """
     records: dict[Access, None] = {}
-    """The reads and writes so far, in order, up to MAX_RECORDS. Used only with `versions`."""
+    """The reads and writes so far, in order, up to MAX_RECORDS. Filled only if `versions` is set."""
     lost: Timestamp = {}
-    """The updates that this client had seen and that the storage has lost. Used only with `versions`."""
+    """The updates that this client had seen and that the storage has lost. Filled only if `versions` is set."""
     on_gone: Callable[[Timestamp], None] = lambda lost: None
-    """Called with the entries that are dropped from `after` because their updates are lost.
+    """A callback for updates that this client had seen and that the storage has lost.
 
-    Used only without `versions`.
+    It gets the entries that were removed from `after`. It is called only if `versions` is None.
     """
     limits: KnownValues = KNOWN_VALUES
     keeps_trying: Callable[[], bool] | None = None
@@ -131,7 +141,7 @@ class CausalContext(Struct):
     """The size, key plus value, of each record in `found` that may be evicted."""
     _size: int = 0
     _gone: dict[str, None] = {}
-    """The update streams most recently dropped from `after` because they were lost."""
+    """The keys most recently removed from the timestamp `after`, because the storage lost their updates."""
 
     def wanted(self, key: str) -> Version | None:
         """Return the version to which reads of `key` are pinned, or None."""
@@ -150,9 +160,9 @@ class CausalContext(Struct):
             self.on_version("read", record.key, record.version)
 
     def on_found(self, record: Record) -> None:
-        """Cache the record that a failed updateif has returned.
+        """Cache the current record that a failed conditional update has returned.
 
-        It counts as read, even if the storage soon discards that version.
+        The record counts as read, even if the storage soon discards that version.
         """
         if self.versions is not None:
             self.on_version("refused", record.key, record.version)
@@ -161,7 +171,10 @@ class CausalContext(Struct):
             self.found[record.key] = record
 
     def unpin(self, key: str) -> Version | None:
-        """Forget a key's pinned version, which a refused update has shown to be stale. Return that version, if any."""
+        """Stop pinning reads of `key` to one version. Return that version, or None if there was none.
+
+        This is called when a refused update has shown that the version is stale.
+        """
         pinned = self.versions.pop(key, None) if self.versions is not None else None
         if pinned is not None:
             self.drop(key)
@@ -190,9 +203,10 @@ class CausalContext(Struct):
         self.found.pop(key, None)
 
     def on_version(self, how: str, key: str, version: Version) -> None:
-        """Record an access to a key, and pin its version, if `versions` is set. A read keeps an existing pin.
+        """Record an access to a key, and pin later reads of the key to this version.
 
-        See `Access.how` for the kinds of access.
+        A read does not replace an existing pin. Nothing happens if `versions` is None. See `Access.how` for the values
+        of `how`.
         """
         if self.versions is not None:
             if how != "read" or key not in self.versions:
@@ -212,9 +226,10 @@ class CausalContext(Struct):
                 del self.after[stream]
 
     def on_lost(self, members: Mapping[str, Any]) -> bool:
-        """Drop the lost updates that a reply names from `after`, so that only one operation fails because of them.
+        """Handle a reply that reports lost updates, by removing them from the timestamp `after`.
 
-        Return True if another operation of this client has already reported the loss.
+        Later operations then do not fail because of the same loss. Return True if another operation of this client has
+        already reported it.
         """
         lost = members.get("lost")
         lost = lost if isinstance(lost, dict) else {}

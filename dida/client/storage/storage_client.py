@@ -90,8 +90,10 @@ _T = TypeVar("_T")
 class StorageClient(AsyncListableStorage):
     """A Twisted client of the storage. `deadline` is the timeout for one operation, in seconds.
 
-    It connects on first use. `start` also begins to watch the nodes, and `stop` closes all connections. Creating it
-    gives the reactor a steady clock (`dida.protocols.clock.steady`), so a change of the time of day moves no deadline.
+    It connects on first use. `start` makes it track which nodes are alive, and `stop` closes all connections.
+
+    Creating a client gives the reactor a steady clock (`dida.protocols.clock.steady`). Setting the system time then
+    does not affect deadlines.
     """
 
     def __init__(
@@ -105,10 +107,11 @@ class StorageClient(AsyncListableStorage):
         on_gone: Callable[[Timestamp], None] = lambda lost: None,
         recorder: LinkRecorder | None = None,
     ) -> None:
-        """`on_change` is called when the set of living nodes changes.
+        """Create a client for the storage nodes in `storage`.
 
-        `on_gone` is called with the timestamp of updates that this client has seen and the storage has lost. A node
-        passes its `recorder`, so that its monitors see the requests.
+        `on_change` is called when the set of living nodes changes. `on_gone` is called when the storage has lost
+        updates that this client has seen, and gets their timestamp. If the client is part of a node, `recorder` shows
+        its requests to whoever monitors that node.
         """
         self._recorder = recorder
         self.reactor = steady(reactor)
@@ -161,7 +164,10 @@ class StorageClient(AsyncListableStorage):
         return page
 
     async def find_groups(self, seconds: float, keeps_trying: Callable[[], bool] | None = None) -> None:
-        """Ask a storage node for the replica groups, unless they are known. Raises unavailable."""
+        """Ask a storage node for the replica groups, unless they are already known.
+
+        Raises Unavailable if no node reports them in time.
+        """
         if not self.replicas.knows_groups:
             await self._ask_for_groups(self.replicas, self._ends(seconds), keeps_trying)
 
@@ -178,11 +184,17 @@ class StorageClient(AsyncListableStorage):
         return self.replicas.apart()
 
     def ask_ledger(self, request: Request) -> Deferred[Ok | No]:
-        """Send a repeatable request to the group that stores the ledger, and return the reply. Raises DidaError."""
+        """Send a request to the replica group that stores the scheduler's state (the ledger).
+
+        The request must be safe to repeat. Returns the reply, or raises DidaError.
+        """
         return self._carry_out(LedgerOperation(self.replicas.apart()[0], self._ends(request.deadline), request))
 
     async def confirm(self, after: Timestamp, seconds: float) -> None:
-        """Return once every group has the updates of a timestamp. Raises lost-update and unavailable."""
+        """Wait until every replica group has all updates up to the timestamp `after`.
+
+        Raises LostUpdate if some of them are lost, or Unavailable if a group does not reply within `seconds`.
+        """
         for each in await self._group_directories(self._ends(seconds)):
             seen = CausalContext(after)
             await self._carry_out(ListOperation(each, seen, self._ends(seconds), ListRecords(1, after=seen.after)))
@@ -204,9 +216,10 @@ class StorageClient(AsyncListableStorage):
         return found.stale.get(key)
 
     def drop_lost(self, seconds: float) -> Deferred[None]:
-        """Remove the updates that any group reports as lost from `after`, so that they fail no later operation.
+        """Ask every replica group which updates are lost, and remove those from the timestamp `after`.
 
-        Raises unavailable if a group does not reply within `seconds`.
+        Later operations then do not fail because of them. Raises Unavailable if a group does not reply within
+        `seconds`.
         """
         return Deferred.fromCoroutine(self._drop_lost(self._ends(seconds)))
 
@@ -260,14 +273,18 @@ class StorageClient(AsyncListableStorage):
         return self.call_as(seen, kind(key, *words), seconds, ids)
 
     async def note_as(self, seen: CausalContext, key: str, seconds: float, ids: RunUpdate) -> None:
-        """Send a part of a run's journal to the shard that holds `key`."""
+        """Store a part of a run's journal in the replica group that holds `key`.
+
+        The journal records the results of the run's storage calls, for replay.
+        """
         note = Note(key, id="", journal=ids.journal)
         await self._carry_out(NoteOperation(self.replicas, seen, self._ends(seconds), note, ids))
 
     async def fence(self, run: str, epoch: Epoch, seconds: float) -> list[Fenced]:
-        """Make all storage nodes reject the run's updates from lower epochs. Return what each shard knows of the run.
+        """Make all storage nodes reject updates from the run's older executions, whose epoch is below `epoch`.
 
-        Raises superseded if the run is fenced to a higher epoch, or session-expired if its updates are forgotten.
+        Return what each replica group knows about the run. Raises the error `superseded` if a higher epoch has already
+        been set. Raises `session-expired` if the storage has forgotten the run's updates.
         """
         ends = self._ends(seconds)
         return [await self._fence(each, run, epoch, ends) for each in await self._group_directories(ends)]
@@ -284,7 +301,10 @@ class StorageClient(AsyncListableStorage):
         return found
 
     async def secure(self, seen: CausalContext, key: str, by: int, seconds: float) -> None:
-        """Make a second replica, if there is one, hold the updates in `seen`. `by` is the replica that wrote `key`."""
+        """Wait until a second replica has all updates in `seen`.
+
+        `by` is the number of the replica that wrote `key`. If there is no other replica, it returns without waiting.
+        """
         with suppress(NoOther):
             await self._carry_out(SecureOperation(self.replicas, seen, key, self._ends(seconds), by))
 
@@ -374,9 +394,10 @@ class StorageClient(AsyncListableStorage):
         self._suspect_while_silent(member)
 
     def _suspect_while_silent(self, member: StorageAddress) -> None:
-        """Ping a node that has timed out, and keep it suspected for as long as the pings time out too.
+        """Ping a node that has timed out, and ask it last for as long as the pings time out too.
 
-        Behind a broken link a node stays in the view, so it would otherwise be tried again.
+        A node behind a broken link stays a member of its group. Without the pings, requests would soon be sent to it
+        again.
         """
 
         def take(came: Reply | DidaError) -> None:
@@ -391,9 +412,10 @@ class StorageClient(AsyncListableStorage):
             self.link(member).send(Ping(), SUSPICION_SECONDS / 2, take)
 
     def _replace_silent_connection(self, member: StorageAddress) -> None:
-        """Reconnect to a node that was silent for a whole ping, since a NAT may have forgotten the connection.
+        """Replace the connection to a node if nothing has arrived on it during a whole ping.
 
-        A connection that has never received anything is not replaced, so a paused node gets only one replacement.
+        A NAT may have forgotten the connection. A connection that has never received anything is left alone, so the
+        client reconnects to a paused node only once.
         """
         link = self._links.get(member)
         if link is None or link.client is None:
@@ -426,9 +448,10 @@ class StorageClient(AsyncListableStorage):
         self._changed(lambda: self.replicas.add(member))
 
     def follow_servers(self, settings: ClusterSettings) -> None:
-        """Forget the storage nodes of a cluster's former servers.
+        """Update the known storage nodes after a change to the cluster's list of servers.
 
-        The nodes of the listed servers are added only if they cannot be learned from a view.
+        Nodes on removed servers are forgotten. Nodes on the current servers are added only if the client cannot learn
+        them from the storage's own membership reports.
         """
         servers = settings.server_list
         for name in servers.former:
@@ -439,7 +462,10 @@ class StorageClient(AsyncListableStorage):
                 self.add(StorageAddress(servers.number_of(address.host), id, address))
 
     def learn(self, number: int, storage: tuple[str, ...]) -> None:
-        """Apply the list of storage nodes in a run's meta record, which is a hint from the view `number`."""
+        """Update the known storage nodes from the list in a run's metadata.
+
+        The list is only a hint. `number` is the membership version from which it was taken.
+        """
         if self._learnt == (number, storage):
             return
         self._learnt = (number, storage)
@@ -457,7 +483,7 @@ class StorageClient(AsyncListableStorage):
         return link
 
     def start(self) -> None:
-        """Begin to watch the view of every known group."""
+        """Start watching the membership of every known replica group."""
         self._stopped = False
         for group in range(len(self.replicas.groups)):
             if group not in self._watching:
@@ -488,9 +514,9 @@ class StorageClient(AsyncListableStorage):
             self._on_change()
 
     async def _watch(self, group: int) -> None:
-        """Follow a group's membership view until `stop`, by long-polling one of its living nodes.
+        """Track a replica group's membership until `stop` is called, by long-polling one of its living nodes.
 
-        If that node does not reply, another is asked, and finally those that are known only from a run's meta record.
+        If that node does not reply, the next is asked. Nodes that are known only from a run's metadata are asked last.
         """
         failed: set[StorageAddress] = set()
         while True:
@@ -540,7 +566,7 @@ class StorageClient(AsyncListableStorage):
 
 
 class _ReplicaListener(LinkListener):
-    """Suspects a storage node while there is no connection to it."""
+    """Listens to the connection to one storage node, and has the client ask that node last while it is down."""
 
     def __init__(self, client: StorageClient, member: StorageAddress) -> None:
         self._client = client

@@ -24,7 +24,10 @@ REPLY_TIME = 5.0
 async def refuse_aliases(
     cluster: Cluster, opposite: Mapping[Node, Sequence[Node]], links: Mapping[Node, Links]
 ) -> None:
-    """Raise UserError if a node has, or may be given, a different address for a node across the cut."""
+    """Raise UserError if a node could reach the other side of a network cut through a second address.
+
+    This covers the addresses that each node has, and those that a scheduler may give it later.
+    """
     # Schedulers pass addresses on to the workers.
     schedulers = [node for node in cluster.nodes.named("scheduler") if node.state == READY and not node.paused]
     await all_of(_check_directory(cluster, node, list(opposite)) for node in dict.fromkeys([*opposite, *schedulers]))
@@ -43,9 +46,10 @@ async def _check_directory(cluster: Cluster, node: Node, ends: Sequence[Node]) -
 
 
 async def _check_links(cluster: Cluster, node: Node, others: Sequence[Node], links: Links) -> None:
-    """Raise UserError if one of a node's connections reaches one of `others` at an unexpected address.
+    """Raise UserError if `node` connects to one of `others` at an unexpected address.
 
-    An address such as a worker's `--scheduler` comes without an id, so the node is asked who answers there.
+    Some addresses come without a node id, such as a worker's `--scheduler`. So `node` is asked to find out who answers
+    at each unknown address.
     """
     places = {place_of(each.address) for each in cluster.nodes}
     for url in links.urls:

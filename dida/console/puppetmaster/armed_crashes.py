@@ -40,7 +40,7 @@ class _Crash(LinkListener):
     answered: Event = field(factory=Event)
     disconnected: Event = field(factory=Event)
     settled: Event = field(factory=Event)
-    """An event that fires when the crash, or its absence, has been reported."""
+    """An event that fires once this crash is no longer awaited, whether or not it has happened."""
 
     def on_outcome(self, outcome: Reply | DidaError) -> None:
         self.outcome = outcome
@@ -100,7 +100,10 @@ class ArmedCrashes:
         await self._forget(crash)
 
     async def finish(self) -> None:
-        """Fail the lines whose crashes have not happened by the end of the script, and disarm those."""
+        """At the end of the script, wait briefly for the crashes that are still armed.
+
+        Each crash that has still not happened is disarmed, and its script line fails.
+        """
         ends = DeferredList([crash.settled.wait() for crash in self._crashes])
         with suppress(defer.TimeoutError):
             await copied(ends).addTimeout(FINAL_WAIT_SECONDS, self._cluster.reactor)

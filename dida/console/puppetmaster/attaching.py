@@ -151,7 +151,11 @@ class RunningSystem:
         return [*(member.address for member in storage), *_addresses(urls)]
 
     async def _status(self, address: Address) -> Mapping[str, Any]:
-        """Return the status at an address, or an empty one if nothing replies. Read the tables of a PCS, too."""
+        """Return the status reply from an address, or an empty mapping if nothing replies.
+
+        If a PCS replies, its lists of nodes are fetched too. Raises UserError if an address that the user named does
+        not reply.
+        """
         role = next((node.role for node in self.nodes.values() if node.address == address), "")
         tables = _Tables()
         try:
@@ -170,7 +174,10 @@ class RunningSystem:
         return status
 
     def _enter(self, address: Address, status: Mapping[str, Any]) -> list[Address]:
-        """Record the node that has replied with `status`, or for a PCS its nodes. Return the addresses a PCS knows."""
+        """Record the node that has replied with `status`, and return further addresses to ask.
+
+        If the reply came from a PCS, its nodes are recorded instead. Only a PCS yields further addresses.
+        """
         role = status.get("role")
         if role == "pcs":
             tables = self._tables[address]
@@ -209,9 +216,10 @@ class RunningSystem:
         return []
 
     def _further_addresses(self) -> list[Address]:
-        """Return the addresses of further nodes that belong to the system, from the tables of its PCSs.
+        """Return the addresses of more nodes of this system, taken from the node lists of its PCSs.
 
-        A node belongs to it if its PCS serves one puppetmaster alone, or if a node of the system considers it alive.
+        If a PCS is dedicated to one puppetmaster, all its nodes count. Otherwise a node counts only if a known node
+        considers it alive.
         """
         self._match_processes()
         known = []
@@ -231,7 +239,11 @@ class RunningSystem:
                     node.pcs, node.owner = address, entry.owner
 
     def _drop_unrelated(self) -> None:
-        """Drop PCSs that were not named and have started no node, and nodes that neither reply nor belong to a PCS."""
+        """Forget the PCSs and nodes that turned out not to belong to the system.
+
+        A PCS stays if the user named it, or if it started one of the nodes. A node stays if it replies, or if its PCS
+        is known.
+        """
         self._match_processes()
         used = {node.pcs for node in self.nodes.values()}
         self.pcs = {

@@ -24,7 +24,7 @@ from dida.protocols.wire.runs import Input
 
 CONCURRENCY = 100
 MAX_SHOWN = 40
-"""Longest part of an input that a failure shows, in characters."""
+"""The maximum number of characters of an input that a failure message shows."""
 MAX_FAILURES = 20
 """The maximum number of failures that are shown. Further ones are only counted."""
 PROGRESS_INTERVAL = 0.1

@@ -67,21 +67,27 @@ class ClientRuns:
         return run
 
     def expected(self, number: int) -> ClientRun:
-        """Return the run of the `client` command with that number, or for 0 the last. Raises UserError if none."""
+        """Return the run of the `client` command with this number. The number 0 means the latest command.
+
+        Raises UserError if there is no such run.
+        """
         run = self._runs.get(number or self._last)
         if run is None:
             raise no_client(number)
         return run
 
     async def require_nodes(self) -> None:
-        """Raise UserError unless a storage node and a worker are ready, then forget the storage's lost updates."""
+        """Prepare to start a run. Raises UserError unless a storage node and a worker are ready.
+
+        It also tries to make the console stop depending on updates that the storage has lost.
+        """
         self._cluster.nodes.ready("storage")
         self._cluster.nodes.ready("worker")
         await self._storage.drop_lost()
 
     @property
     def hopeless(self) -> bool:
-        """Whether no scheduler runs, and no command can start one."""
+        """True if waiting for a scheduler is pointless: none is running, and no more commands will come."""
         return self.finishing and self._cluster.nodes.scheduler is None
 
     async def result(self, run: str, scheduler: Node | None = None) -> RunResult:
@@ -89,10 +95,10 @@ class ClientRuns:
         return await self._requests.run(lambda: self._cluster.scheduler.drive(self.until_ended(run, scheduler)))
 
     def until_ended(self, run: str, began: Node | None = None) -> Call[RunResult]:
-        """Wait for a run to finish, and return its result. `began` is the scheduler that started it.
+        """Wait for a run to finish, and return its result. `began` is the scheduler that started the run.
 
-        If that scheduler exits, the wait moves to its successor, which learns of the run from the workers. Raises
-        DidaError if none takes over by the deadline.
+        If that scheduler exits, the next scheduler is asked, which learns of the run from the workers. Raises DidaError
+        if no scheduler takes over by the deadline.
         """
         scheduler = began = began or self._cluster.nodes.scheduler
         request, ends = Result(run, timeout=RESULT_POLL_SECONDS), 0.0

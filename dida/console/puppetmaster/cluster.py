@@ -40,7 +40,10 @@ from dida.protocols.wire.messages import Ok, Request, Slow, Status
 from dida.protocols.wire.whole import whole
 
 PROGRESS_TIMEOUT_SECONDS = 10.0
-"""Seconds in which a node that has missed its deadline must show progress."""
+"""How many seconds a starting node may go without progress, once its start deadline has passed.
+
+It also limits the wait for a PCS's status, and for a PCS to notice a crash.
+"""
 
 _log = Logger("dida.puppetmaster.cluster")
 
@@ -82,10 +85,13 @@ class Cluster:
         fresh: bool = False,
         private_pcs: bool = False,
     ) -> None:
-        """`name` is the puppetmaster's name. Nodes stop together with their `owner`, or keep running if it is empty.
+        """Create a cluster that has no nodes yet.
 
-        `debug_url` opens the debug port on an address of this machine. `who_listens` describes the node at an address,
-        or returns "" if there is none. With `fresh`, nodes start with empty data folders.
+        `name` is the puppetmaster's name. The nodes stop when their `owner` stops. If `owner` is empty, they keep
+        running. With `fresh`, they start with empty data folders.
+
+        The callback `debug_url` opens the debug port on an address of this machine. The callback `who_listens`
+        describes the node at an address, or returns "" if there is none.
         """
         self.reactor = reactor
         self.deadline = deadline
@@ -203,7 +209,7 @@ class Cluster:
     def _look(self, node: Node) -> None:
         """Start checking whether a node of another system already listens at this node's address.
 
-        Otherwise, nodes that start meanwhile would mistake it for the node that they were given.
+        Without this check, other starting nodes could be given the address, and would talk to the wrong node.
         """
         looking = Deferred.fromCoroutine(self._find_taken(node))
         looking.addErrback(lambda failure: _log.failure("cannot look for {id}", failure, id=node.id))
@@ -216,9 +222,10 @@ class Cluster:
             node.taken = f"{who} is at {node.address}, not started from here: {use}"
 
     async def _storage_request(self, node: Node, is_reused: bool, earlier: Deferred[None]) -> Start:
-        """Return the start request for a storage node, regrouping the storage if needed and no record would be lost.
+        """Return the request that starts a storage node.
 
-        Raises UserError.
+        If the node needs a new replica group and the storage is empty, the other storage nodes are first restarted to
+        form new groups. Raises UserError if the node cannot be added.
         """
         try:
             async with self._choosing_groups:
@@ -241,13 +248,20 @@ class Cluster:
         return [node for node in launched if node.replica and node.there]
 
     def _begins_new_storage(self, node: Node, is_reused: bool) -> bool:
-        """Return True if no storage node is running or restarting, and this node has no earlier records on disk."""
+        """Return True if starting this node creates a new, empty storage.
+
+        This is so if no storage node is running or restarting, and this node has no earlier records on disk.
+        """
         was_member = is_reused or self._groups.has_first_member(node.replica)
         has_records = was_member and node.pcs is not None and node.pcs.has_data
         return not (has_records or self._returning or self._launched_storage())
 
     async def _is_storage_empty(self) -> bool:
-        """Return True if every group says that it is empty, no run may write, and all its nodes were started here."""
+        """Return True if the storage is known to be empty, so that it can safely be restarted.
+
+        Every replica group must report that it has no data, and no run may be in progress. All storage nodes must also
+        have been started by this puppetmaster.
+        """
         members = self._launched_storage()
         if any(node.taken_up for node in members) or not self._groups.are_covered_by(n.replica for n in members):
             return False
@@ -316,9 +330,10 @@ class Cluster:
             self._listener.trouble(text)
 
     async def _limit_start(self, node: Node) -> None:
-        """Return when a node's start has timed out: after the deadline, or later while its PCS sees progress.
+        """Wait until a node's start counts as timed out.
 
-        Progress of any of that PCS's starting nodes counts, up to a limit.
+        This is normally at the deadline. The wait is extended, up to a limit, while the node's PCS sees any of its
+        starting nodes make progress.
         """
         await deferLater(self.reactor, self.deadline)
         seen = Activity()
@@ -511,12 +526,15 @@ class Cluster:
         return node.pcs
 
     def debug_on(self) -> list[Node]:
-        """Make workers that start later report their outputs. Return the existing workers, to pass to `debug`."""
+        """Turn on debug mode, in which workers that start from now on report their outputs.
+
+        Return the existing workers, which the caller must pass to `debug`.
+        """
         self._debugging = True
         return self.nodes.named("worker")
 
     async def debug(self, workers: Iterable[Node]) -> list[str]:
-        """Have these workers report their outputs; return the addresses to which they report."""
+        """Tell these workers to report their outputs to the debug port. Return the address that each reports to."""
         return [await self._debug(worker) for worker in workers]
 
     async def _debug(self, worker: Node) -> str:
@@ -531,9 +549,10 @@ class Cluster:
     # --- the end --------------------------------------------------------------------------------
 
     async def stop_nodes(self) -> list[Node]:
-        """Shut down all nodes started here; return those whose PCS does not answer.
+        """Stop all nodes that this puppetmaster has started. Return the nodes whose PCS did not confirm the stop.
 
-        Workers go first and storage nodes last, so that a step that finishes meanwhile can write and is recorded.
+        Workers are stopped first, and storage nodes last. So a step that finishes meanwhile can still write, and its
+        result is recorded.
         """
         living = [node for node in self.started_here() if node.pcs is not None]
         left: list[Node] = []
@@ -558,11 +577,14 @@ class Cluster:
         return [node for node in self.nodes.named() if node.there and node.pid and not node.taken_up]
 
     def left_running(self) -> list[Node]:
-        """Return the running nodes that were adopted, since they ran before the puppetmaster started."""
+        """Return the running nodes that the puppetmaster has attached to, and did not start itself."""
         return [node for node in self.nodes.named() if node.there and node.taken_up]
 
     async def debug_off(self, *, keep: bool = False) -> None:
-        """Turn off the debug reports of the workers that outlive the puppetmaster: with `keep`, also its own."""
+        """Turn off debug reports on the workers that will keep running after the puppetmaster exits.
+
+        These are the workers that it has attached to. With `keep`, they include the workers that it has started.
+        """
         outliving = self.left_running() + (self.started_here() if keep else [])
         workers = [node for node in outliving if node.role == "worker" and node.reports_to]
         off = WorkerDebug("off", deadline=FINAL_REQUEST_TIMEOUT_SECONDS)

@@ -19,22 +19,25 @@ Execution = Callable[[], Coroutine[Any, Any, None]]
 
 @frozen
 class Command(Syntax):
-    """One command: its syntax, help, completion and behaviour. Its methods raise DidaError to fail the line."""
+    """The base class of a console command, which defines its syntax, help, completion and behaviour.
+
+    If one of its methods raises DidaError, the command's line in the script fails.
+    """
 
     requires: ClassVar[tuple[str, ...]] = ()
     """The node roles that must be running for this command."""
     holds: ClassVar[bool] = False
-    """Whether all later commands, even those that start nodes, wait until it has been executed."""
+    """True if all later commands wait until this one has finished, even commands that start nodes."""
     holds_starts: ClassVar[bool] = False
-    """Whether later commands, even those that start nodes, wait for this one.
+    """True if later commands wait for this one, even commands that start nodes.
 
-    Unlike with `holds`, the command itself goes through the queue like any other.
+    It differs from `holds` in that this command is queued normally. So it may first wait for earlier nodes to be ready.
     """
     starts_runs: ClassVar[bool] = False
     may_lead: ClassVar[bool] = False
-    """Whether the command may appear among those that start a script's initial nodes.
+    """True if the command may appear in a script's opening block, which starts the initial nodes.
 
-    Those nodes know each other from their start.
+    The nodes of that block know each other from the start.
     """
 
     @classmethod
@@ -45,7 +48,7 @@ class Command(Syntax):
         return usable_files(place, prefix, context.folders)
 
     def at_once(self, context: Context) -> bool:
-        """Return True if the command does not wait for those before it."""
+        """Return True if the command runs immediately, without waiting for earlier commands."""
         return False
 
     def needs_nodes(self, context: Context) -> bool:

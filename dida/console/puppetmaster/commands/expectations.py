@@ -31,7 +31,10 @@ POLL_INTERVAL = 0.1
 
 
 class _Expectation(Command):
-    """A command whose last argument is free text, which keeps its quotes if it is JSON or has unbalanced ones."""
+    """Base class of the `expect` commands, whose last argument is free text.
+
+    Quotes in that text are taken literally if the text is JSON, or if they are unbalanced.
+    """
 
     @classmethod
     def split(cls, text: str) -> list[Word]:

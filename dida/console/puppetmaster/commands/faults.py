@@ -180,9 +180,9 @@ class RestartCommand(Command):
         state.restart(self.id)
 
     def needs_nodes(self, context: Context) -> bool:
-        """Return whether to wait for other nodes to be ready first, which is skipped if this node is down.
+        """Return True if the restart should first wait for the other nodes to be ready.
 
-        After all nodes have crashed, the others may be waiting for this one.
+        It does not wait if this node is down. After all nodes have crashed, the others may be waiting for this one.
         """
         node = context.cluster.nodes.get(self.id)
         return node is None or node.there

@@ -67,7 +67,10 @@ class SchedulerCommand(NodeCommand):
     details = "A system has one. Client commands wait for it."
     examples = ("scheduler sc1 http://localhost:2000",)
     mode: Annotated[str, fields.scheduler_mode] = ""
-    """`standby` if the scheduler may run beside another. A number, which some scripts have here, is ignored."""
+    """The optional word after the URL. `standby` lets this scheduler run alongside another one.
+
+    Some scripts have a number here, which is ignored.
+    """
 
 
 @frozen

@@ -53,7 +53,7 @@ class UpdateCommand(Command):
 
     requires = ("storage",)
     request: ClassVar[Callable[..., messages.Request]]
-    """The request to send, which has the same fields as the command."""
+    """The class of the storage request that the command sends. It takes the command's fields as arguments."""
     done: ClassVar[str]
     """The word that is printed when the update succeeds, such as `written`."""
 
