@@ -75,10 +75,12 @@ def run_report(
     submitted: float | None = None,
     age: float | None = None,
 ) -> list[str]:
-    """Return the report of a run; `text` is its output, or the reason of the failure, if it has ended.
+    """Return the lines of a run's report.
 
-    `tree` is what `load_tree` has returned, if the run has a flow, and `published` are that flow's values.
-    `submitted` is the Unix time to show for the run, if any, and `age` the seconds since its submission.
+    For a run that has ended, `text` is its output or the reason for its failure. If the run has a flow, `tree` is the
+    result of `load_tree`, and `published` holds the values that the flow has published.
+
+    `submitted` is the Unix time of the submission, and `age` is the seconds since then. Each is shown only if given.
     """
     ended = state != "going on"
     label = outcome.phase if outcome.queue or outcome.phase == "cancelled" else state if ended else "running"

@@ -47,7 +47,7 @@ class ConsoleListener:
 
 
 class Console(Protocol):
-    """The base class of all consoles, which prints lines and handles closed streams. Not all have a prompt."""
+    """The base class of all consoles. It prints lines and handles closed streams, and subclasses may add a prompt."""
 
     def __init__(self, listener: ConsoleListener) -> None:
         self.listener = listener

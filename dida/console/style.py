@@ -41,7 +41,10 @@ PLAIN = Style()
 
 
 class Page(Struct):
-    """The width and colour style of an output. A terminal's width may change, and other outputs have neither."""
+    """The width and colour style of the console's output.
+
+    Only a terminal has a width or colours, and its width may change.
+    """
 
     width: int | None = None
     paint: Style = PLAIN

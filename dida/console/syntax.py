@@ -1,5 +1,7 @@
-"""How a console command is written and documented. The commands themselves are in
-`dida.console.puppetmaster.commands`."""
+"""How a console command is written and documented.
+
+The commands themselves are in `dida.console.puppetmaster.commands`.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +41,11 @@ class Syntax:
 
     @classmethod
     def split(cls, text: str) -> list[Word]:
-        """Split a line into words. Quotes are kept as written where they cannot be delimiting a word."""
+        """Split a line into words.
+
+        If a quoted word is invalid, the rest of the line is split at blanks, with quotes as ordinary characters. That
+        is done only if the invalid word has no backslash, and the quotes in each resulting word are balanced.
+        """
         words = words_of(text)
         if words and words[-1].problem:
             literal = literal_words(text, words[-1].start)
@@ -73,6 +79,9 @@ class Line:
     file: str = SCRIPT
 
     def __str__(self) -> str:
-        """Return the line for an error message: shortened, escaped, and after its file and number, if any."""
+        """Return the line as an error message quotes it: shortened, and with control characters escaped.
+
+        A line from a script is prefixed with its file and line number.
+        """
         text = self.text if len(self.text) <= MAX_QUOTED_CHARACTERS else self.text[:MAX_QUOTED_CHARACTERS] + "…"
         return escape_controls(f"{self.file} line {self.number}: {text}" if self.number else text)

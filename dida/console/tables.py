@@ -143,7 +143,10 @@ class Held:
 
 
 def held_versions(nodes: Mapping[str, Records], groups: Mapping[str, int]) -> list[Held]:
-    """Return every record version that any node has, by key and newest first. `groups` has each node's group."""
+    """Return every record version that any node holds, sorted by key and then newest first.
+
+    `groups` maps each node's id to its storage group.
+    """
     sizes = Counter(groups.get(id, 1) for id in nodes)
     holders: dict[str, dict[tuple[Version, str], list[str]]] = {}
     for id, records in nodes.items():
@@ -235,8 +238,8 @@ def runs_table(
 ) -> list[str]:
     """Return a table with a row for each run, in the order given.
 
-    `dated` adds the time of submission, and `now` the age. Names and queues are never truncated. Where they leave no
-    room for a run's details, those get a line of their own.
+    `dated` adds a column for the time of submission, and `now` adds a column for the age. Names and queues are never
+    truncated. If the rows have no room for details such as tags and reasons, the details go on separate lines.
     """
     cells = {
         "run": [short_id(run["run"]) for run in runs],
@@ -281,7 +284,10 @@ def _table_width(cells: Mapping[str, Sequence[str]]) -> int:
 
 
 def _call_cells(runs: Sequence[Mapping[str, Any]], room: int | None) -> dict[str, list[str]]:
-    """Return the columns with the runs' names and arguments. Only the arguments are cut to fit the `room`."""
+    """Return the table columns for the runs' operator names and arguments.
+
+    Only the arguments are truncated to fit the width `room`.
+    """
     names = [printable(" ".join(run["operators"])) for run in runs]
     if not any("arguments" in run for run in runs):
         longest = max(map(columns, names), default=0)
@@ -305,7 +311,7 @@ def _reason(run: Mapping[str, Any]) -> str:
 
 
 def _detail_cells(runs: Sequence[Mapping[str, Any]], with_task_ids: bool) -> dict[str, list[str]]:
-    """Return those of the optional columns in which some run has a value."""
+    """Return the columns "waiting for", "tags" and "reason", omitting any that is empty for all runs."""
     tags = [{key: it for key, it in run.get("tags", {}).items() if with_task_ids or key != "task_id"} for run in runs]
     cells = {
         "waiting for": [run.get("waiting_for", "") for run in runs],
@@ -343,10 +349,12 @@ def status_lines(
     groups: bool = False,
     verbose: bool = True,
 ) -> list[str]:
-    """Return the status table, with a row for each node: state, view, living and known peers, lag, and counters.
+    """Return the lines of the status table, which has a row for each node.
 
-    Lines below it say which nodes consider others dead. The counters of a node are wrapped, and move to separate lines
-    if the row has no room for them. Without `verbose`, a row has only the state and what is worth noting.
+    A row shows the node's state, view, living and known peers, lag and counters. The counters are wrapped, and move to
+    separate lines if they do not fit. Without `verbose`, a row shows only the state and notable conditions.
+
+    Below the table, further lines say which nodes are presumed dead, and by whom.
     """
     hosts = {node.address.rpartition(":")[0] for node in nodes}
     host = hosts.pop() if len(hosts) == 1 else ""
@@ -371,7 +379,7 @@ def status_lines(
 
 
 def _trailing(text: str, beside: str) -> int:
-    """Return the number of spaces at the end of `text`, or 0 if `beside`, the text that follows it, is empty."""
+    """Return the number of trailing spaces in `text`, or 0 if no text `beside` follows it."""
     return len(text) - len(text.rstrip()) if beside else 0
 
 
@@ -448,7 +456,10 @@ def _status_field_text(name: str, value: object) -> str:
 
 
 def _scheduler_notes(nodes: Sequence[NodeState]) -> list[str]:
-    """Return the schedulers' current problems. The notes of storage nodes are a log of past events."""
+    """Return a line for each current problem that a scheduler reports in its `notes`.
+
+    The `notes` of storage nodes are left out, since they describe past events.
+    """
     schedulers = (node for node in nodes if node.role == "scheduler")
     return [printable(f"{node.id}: {note}") for node in schedulers for note in node.members.get("notes", ())]
 

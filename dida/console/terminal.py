@@ -64,7 +64,7 @@ KEYS: dict[_Key, str] = {
 
 
 class _Keys(TerminalProtocol):
-    """Passes on all keys, also unknown ones."""
+    """Reports every key to `on_key`, including escape sequences that Twisted does not recognize."""
 
     def __init__(self, on_key: Callable[[bytes, bytes | None], None]) -> None:
         self._on_key = on_key
@@ -148,7 +148,7 @@ class EditedConsole(Console):
         self._write(f"\r{self.page.paint(STRONG, prompt)}{shown}\x1b[K" + (f"\x1b[{back}D" if back else ""))
 
     def _finish(self, behind: str = "") -> None:
-        """Leave the whole line on the terminal, and go below it."""
+        """Print the prompt and the whole typed line, followed by `behind`, and move to the next row."""
         self._write(f"{CLEAR_LINE}{self.page.paint(STRONG, PROMPT)}{self.line.text}{behind}\n")
 
     def _write(self, text: str) -> None:

@@ -45,7 +45,7 @@ def event_as_text(event: WorkEvent, is_narrow: bool = False) -> str:
 
 
 def event_as_json(event: WorkEvent, node: str) -> str:
-    """Return one line with a JSON object."""
+    """Return an event as one line of JSON."""
     level = _LEVELS.get(event.level, event.level.lower()) or _LEVELS_OF_EVENTS.get(event.event, "info")
     members = to_builtins(event) | {"time": _timestamp(event.time), "level": level, "node": node}
     members.pop("logged_traceback", None)

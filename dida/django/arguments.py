@@ -20,12 +20,15 @@ if TYPE_CHECKING:
 
 
 class TaskCall(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
-    """One call of a Django task. Only the arguments are set, unless it was enqueued through Django."""
+    """One call of a Django task. A call that does not come from Django's `enqueue` has only `args` and `kwargs`."""
 
     args: list[Any]
     kwargs: dict[str, Any]
     django_task: str = ""
-    """The dotted path of the task that the caller enqueued. It is only compared, and never imported."""
+    """The dotted path of the task that the caller enqueued.
+
+    The path is only compared with the paths of known tasks, and is never imported.
+    """
     backend: str = ""
     queue_name: str = ""
     priority: int = 0

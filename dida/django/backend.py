@@ -86,7 +86,7 @@ class Backend(api.DEFAULT.BaseTaskBackend):  # type: ignore[misc,name-defined]
     async def aenqueue(self, task: Any, args: Iterable[Any], kwargs: Mapping[str, Any]) -> Any:
         """The asynchronous version of `enqueue`.
 
-        It waits for DIDA in a separate thread, so it does not block the one that Django reserves for synchronous code.
+        It waits for DIDA in a separate thread, so that Django's thread for synchronous code is not blocked.
         """
         _refuse_in_flow(task)
         if self._uses_outbox():  # that thread has the transaction, and an insert does not hold it for long
@@ -171,7 +171,8 @@ class Backend(api.DEFAULT.BaseTaskBackend):  # type: ignore[misc,name-defined]
     def _result_in_outbox(self, id: str) -> Any | None:
         """Return the result of a task whose row is still unsent in the outbox, or None.
 
-        Check this before asking DIDA: rows only move from the outbox to DIDA, so the other order could miss one.
+        Call this before asking DIDA. If DIDA were asked first, the row could be sent in between, and both lookups would
+        miss the task.
         """
         run = own_run(str(id))
         if not is_outbox_run(run):

@@ -19,7 +19,7 @@ from dida.base.platforms import after_fork
 
 _borrowed: ContextVar[SimpleNamespace | None] = ContextVar("caches", default=None)
 _spare: list[SimpleNamespace] = []
-"""The idle sets of cache backends. Their number is bounded by the most steps that have run at once."""
+"""The sets of cache backends that no step is using. There are never more sets than steps have run at once."""
 _of_thread = local()
 """The backends of code that runs outside of any step."""
 
@@ -27,7 +27,10 @@ after_fork(_spare.clear)
 
 
 class _Backends:
-    """Replaces the `Local` in which Django stores its cache backends, and uses the set that the step has borrowed."""
+    """Gives Django the cache backends that the current step has borrowed.
+
+    It replaces the `Local` in which Django stores its backends. Outside of a step, each thread has its own backends.
+    """
 
     def __getattr__(self, alias: str) -> Any:
         return getattr(_borrowed.get() or _of_thread, alias)

@@ -36,7 +36,7 @@ class Options(msgspec.Struct, frozen=True):
     None, the default, is like False, but warns about such tasks.
     """
     outbox: str = ""
-    """The alias of the database through whose outbox tasks are sent."""
+    """The alias of the database that holds the outbox table, if tasks are to be sent through that table."""
     has_timeout: bool = False
 
 

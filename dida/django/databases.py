@@ -1,5 +1,6 @@
-"""Manages Django's database connections around each step as around a request, so that it starts with working
-connections and an empty query log.
+"""Manages Django's database connections around each step, as Django does around a request.
+
+Each step then starts with working connections and an empty query log.
 
 Django's connections belong to threads, so this covers every thread in which a step's queries may run: its own, the one
 for `sync_to_async`, and those of the event loop's default executor.

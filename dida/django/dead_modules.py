@@ -35,8 +35,8 @@ def is_dead(name: str, problem: BaseException) -> bool:
 def _may_declare_tasks(text: str) -> bool:
     """Return True if a module's source looks as if it declares Django or DIDA tasks.
 
-    It uses regular expressions, since the source may not parse. A bare decorator counts, since a project may import it
-    from a module of its own.
+    The check uses regular expressions, since the source may not parse. A decorator such as `@task` counts even without
+    an import of Django or DIDA, since the project may re-export that decorator.
     """
     if _DECLARATION.search(text):
         return True

@@ -33,10 +33,10 @@ from dida.protocols.wire.defaults import Defaults
 
 
 class TaskDefinition(Definition):
-    """The operator definition for a Django task.
+    """The operator definition for a Django task. `worker` is this worker's id.
 
-    If the function also has `@dida.operator` beneath `@task`, this replaces that definition and inherits its options.
-    `worker` is this worker's id.
+    The task's function may also have `@dida.operator` beneath `@task`. This definition then replaces the operator's
+    definition, and inherits its options.
     """
 
     is_task = True
@@ -173,7 +173,10 @@ class _Signals:
         self._signature = signature
 
     def around(self, context: BaseContext) -> Iterator[None]:
-        """Send `task_finished` after an attempt at a `def` task. This is its innermost middleware."""
+        """Middleware that sends `task_finished` after an attempt at a `def` task.
+
+        It runs inside all other middleware.
+        """
         _running.set(running := _Running())
         try:
             yield
@@ -184,7 +187,10 @@ class _Signals:
         _finished(running, None)
 
     async def around_async(self, context: BaseContext) -> AsyncIterator[None]:
-        """Send `task_finished` after an attempt at an `async def` task. This is its innermost middleware."""
+        """Middleware that sends `task_finished` after an attempt at an `async def` task.
+
+        It runs inside all other middleware.
+        """
         _running.set(running := _Running())
         try:
             yield
@@ -195,7 +201,11 @@ class _Signals:
         await sync_to_async(_finished)(running, None)
 
     def on_abort(self, context: BaseContext, error: Exception) -> None:
-        """Send `task_finished` for an attempt that hangs or has lost its process, unless its SQL may have committed."""
+        """Send `task_finished` for an attempt that hangs or has lost its process.
+
+        Nothing is sent if the task's SQL transaction may have committed. A later attempt finds that out, and reports
+        it.
+        """
         link = link_of_context(context)
         if link.is_unsettled:  # the attempt that settles the step reports its ending
             return
@@ -208,9 +218,10 @@ class _Signals:
 
 
 def _is_reported_later(context: BaseContext) -> bool:
-    """Return True if this attempt must not report its own failure.
+    """Return True if this attempt must leave it to other code to send `task_finished` for its failure.
 
-    The abort hook reports it instead, or a later attempt that checks whether the task's SQL has committed.
+    If the worker has given up on the attempt, `on_abort` sends the signal. If the task's SQL transaction may have
+    committed, a later attempt checks that and sends the signal.
     """
     link = link_of_context(context)
     sql = link.sql_attempt

@@ -17,9 +17,10 @@ __all__ = ["handle_for", "joined_run", "own_run"]
 
 
 def joined_run(client: Client, id: str) -> str | None:
-    """Return the id of the existing run that a result's task was merged into, or None. Raises DidaError.
+    """Return the id of the existing run that a `unique` task was merged into, or None. Raises DidaError.
 
-    It looks the run up by its idempotency key, in the way that a scheduler of release 0.6 supports.
+    `id` is the task's result id, which stands for an idempotency key. The run is found by listing the runs with that
+    key, which works even with a scheduler of release 0.6.
     """
     key = key_of_handle(id)
     runs = client.runs(key=key).runs if key else []

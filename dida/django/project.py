@@ -50,7 +50,10 @@ class Project(Integration):
         raise UserError(f'{task.name} is a Django task: give its name, "{task.name}", or call its enqueue method')
 
     def destinations(self) -> list[tuple[str, list[str], str]]:
-        """Return each `url` option in `TASKS` as (the setting's name, its URLs, advice on making it local)."""
+        """Return the cluster URLs that the backends in `TASKS` send tasks to.
+
+        Each item is (name of the setting, its URLs, advice on how to use the local cluster instead).
+        """
         return [
             (f"the url of TASKS[{alias!r}]", [value] if isinstance(value, str) else list(value), "leave it empty")
             for alias, given in getattr(settings, "TASKS", {}).items()
@@ -119,8 +122,10 @@ class Project(Integration):
     def with_tasks(self, found: list[object]) -> list[object]:
         """Return the declarations in `found`, plus an operator for each Django task.
 
-        A task's operator replaces a `@dida.operator` on the same function. This also records hints for the names that
-        several tasks share and, except in tests, prepares the database and cache connections.
+        If a task's function also has `@dida.operator`, the task's operator replaces that declaration.
+
+        This also fills `hints`, which gives the operator names of tasks that share a function name. Except in tests, it
+        prepares the database and cache connections.
         """
         if not self._testing:
             databases.enable_health_checks()
@@ -195,7 +200,10 @@ def _like_a_step() -> Iterator[None]:
 
 
 def _run_in_test(step: Coroutine[Any, Any, Any]) -> Any:
-    """Run an async step as Django runs an async test: its queries come back to the test's thread and transaction."""
+    """Run an async step in the way that Django runs an async test.
+
+    The step's queries are executed in the test's thread, and so inside the test's transaction.
+    """
     from asgiref.sync import _restore_context
 
     from dida.testing.loops import run_for_framework  # a worker does without

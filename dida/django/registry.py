@@ -86,9 +86,10 @@ def operator_name(task: Any) -> str:
 
 
 def full_name(task: Any) -> str:
-    """Return a task's dotted path with underscores, which is its operator name if its function name is ambiguous.
+    """Return a task's dotted path, with underscores in place of the dots.
 
-    Returns an empty string if `@dida.operator(name=...)` has named the task.
+    This is the task's operator name if its function name is ambiguous. The result is empty if
+    `@dida.operator(name=...)` has named the task.
     """
     return "" if given_name(task) else str(task.module_path.replace(".", "_"))
 

@@ -17,7 +17,7 @@ from dida.django import api
 from dida.django.arguments import TaskCall
 
 UNKNOWN_WORKER = "unknown"
-"""The placeholder in `TaskResult.worker_ids` for an unknown worker, such as that of any attempt before the last."""
+"""The placeholder for an unknown worker in `TaskResult.worker_ids`. Only the last attempt's worker can be known."""
 
 
 def new_result(task: Any, call: TaskCall, id: str, workers: list[str]) -> Any:
@@ -50,7 +50,10 @@ def update(result: Any, **members: Any) -> None:
 
 
 def worker_ids(last: str, attempts: int) -> list[str]:
-    """Return one worker id for each attempt, since Django counts attempts that way. Only the last id is known."""
+    """Return a list with one worker id for each attempt, since Django counts attempts by its length.
+
+    Only the last id is known. The others are `UNKNOWN_WORKER`.
+    """
     return [UNKNOWN_WORKER] * (attempts - 1) + [last or UNKNOWN_WORKER]
 
 

@@ -80,8 +80,8 @@ class OutboxSubmission:
 class Submission:
     """A call of a Django task that is sent directly to DIDA, and not through an outbox.
 
-    Creating it validates the arguments, and stores them in the blob store if they are large. `began` is the time on the
-    monotonic clock from which the timeout in `options` counts.
+    Creating it validates the arguments, and stores them in the blob store if they are large. The timeout in `options`
+    counts from `began`, a time on the monotonic clock.
     """
 
     def __init__(self, task: Any, args: Any, kwargs: Any, backend: str, options: Options, began: float) -> None:
@@ -101,10 +101,10 @@ class Submission:
         self.result = new_result(task, self._call, computed(self._request_id, self._input, [self._operator], ""), [])
 
     def on_deferred(self) -> None:
-        """Prepare for sending to be postponed until a transaction commits.
+        """Give the result a lasting id, now that the call will be sent only after a transaction commits.
 
-        The caller may store the result's id meanwhile. A `unique` task's run is not known yet, so its result gets an id
-        that is resolved to the run later.
+        The caller may store that id before the commit. Only a `unique` task needs a new id, because it may be merged
+        into a run that is not known yet. The new id is resolved to that run later.
         """
         if "unique" in self._task_options:
             from dida.sql.sender import new_key
@@ -114,7 +114,10 @@ class Submission:
             update(self.result, id=handle_for(self._request_id))
 
     def send(self, began: float) -> None:
-        """Submit the run, or add it to the caller's open bulk send. A missing queue is created. Raises DidaError."""
+        """Submit the run, or add it to the enclosing `dida.bulk` block.
+
+        A missing queue is created. Raises DidaError.
+        """
         bulk = bulk_for_send()
         if bulk is not None and "unique" in self._task_options:  # only the scheduler knows the result's id
             bulk.flush()

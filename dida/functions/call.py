@@ -29,7 +29,10 @@ from dida.functions.storage import Storage
 from dida.functions.transactions import AsyncTransaction, Caller, StepCommit, transact
 
 MAX_ATOMIC_OUTPUT = 128 * 1024
-"""The most bytes in an atomic step's output, which must fit into one protocol message with the step's writes."""
+"""The maximum size of an atomic step's output, in bytes.
+
+The output must fit into one protocol message together with the step's writes.
+"""
 NOT_ATOMIC = "only an atomic step can raise dida.Wait: add atomic=True"
 PLAIN_WRAPPER = (
     "the task is an async def inside a plain def, so it did not run:"
@@ -101,8 +104,8 @@ class FunctionCall:
     async def _encoded(self, result: object, limit: int = MAX_INLINE) -> str:
         """Encode the function's result.
 
-        Large bytes are hashed off the event loop. Other values are encoded on it, so that no other task mutates them
-        meanwhile.
+        A large `bytes` result must be hashed, which is done off the event loop. Other results are encoded on the loop,
+        so that no other task can change them meanwhile.
         """
         encode = partial(self._signature.result.encode_large, result, "result", limit)
         return await self._blocking(encode) if type(result) is bytes and len(result) > MAX_INLINE else encode()

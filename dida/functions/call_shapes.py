@@ -45,9 +45,9 @@ class Shape(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     positional: int
     keywords: tuple[str, ...] = ()
     unset: str = ""
-    """Which fields of the Pydantic models in the arguments are unset, as `describe_unset` encodes that.
+    """The unset fields of the Pydantic models among the arguments, encoded by `describe_unset`.
 
-    The arguments are in the order in which they were written.
+    The encoding lists the arguments in the order in which the caller wrote them.
     """
 
 
@@ -55,7 +55,7 @@ class CallRule(NamedTuple):
     """Tells a worker how to pass one input's arguments to the function: as they were written, or all by position."""
 
     shape: str
-    """The encoded shape. It is empty unless the input comes from a Python call in release 0.8 or later."""
+    """The call's `Shape` as JSON. It is empty unless the input comes from a Python call in release 0.8 or later."""
     as_written: bool
     """Whether the arguments are passed as the caller wrote them.
 
@@ -74,7 +74,7 @@ _decode = msgspec.json.Decoder(Shape).decode
 
 
 def shape_of(args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
-    """Return the encoded shape of a call, or an empty string if it is too long, as with thousands of keywords."""
+    """Return a call's `Shape` as JSON, or "" if that JSON is too long, as with thousands of keywords."""
     shape = Shape(len(args), tuple(map(str.__str__, kwargs)), describe_unset([*args, *kwargs.values()]))
     encoded = msgspec.json.encode(shape)
     return encoded.decode() if len(encoded) <= MAX_SHAPE else ""

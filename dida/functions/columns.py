@@ -1,8 +1,8 @@
-"""Fast checks of large values that let the encoder skip its slower, item-by-item walk. They work on columns, such as
-one field of all records in a list.
+"""Fast checks of large values, which let the encoder skip its slower item-by-item walk.
 
-A column is examined in C, whereas a walk runs Python for each part. In case of doubt a check returns False, and leaves
-the decision to that walk. Both checks expect a value that has been written as JSON, and so does not contain itself.
+The checks work on columns, such as one field of all records in a list. A column is examined in C, whereas a walk runs
+Python for each part. In case of doubt a check returns False, and leaves the decision to that walk. Both checks expect a
+value that has been written as JSON, and so does not contain itself.
 """
 
 from __future__ import annotations

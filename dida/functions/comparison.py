@@ -15,15 +15,22 @@ from dida.functions.json_text import SCALARS, builtin, dump, is_plain
 from dida.functions.leaves import JSON_LEAVES, is_leaf
 
 MIN_ITEMS_FOR_COLUMNS = 10
-"""The container length from which the fast column-wise comparison is tried before the item-by-item one."""
+"""The minimum length of a container for which the fast comparison `are_identical` is tried first."""
 _SEQUENCES = (list, tuple, deque)
 _BINARY = (bytes, bytearray, memoryview)
 _JSON_TYPES = (str, int, float, list, dict)
 _MISSING = object()
 _Place = tuple[Any, str]
-"""Identifies the annotation of a part of a value: (record class, field name), or (the top-level annotation, "")."""
+"""Says where to find the type annotation for a part of a value.
+
+For a field, this is (record class, field name). Outside of any record, it is (the whole value's annotation, "").
+"""
 _Path = tuple[Any, Any, Any] | None
-"""The location of a part in a value, as a linked list: (parent's path, parent as received, field, key or index)."""
+"""The location of a part within a value, as a linked list. None stands for the whole value.
+
+Each entry is (parent's path, parent as received, key). The key is a field name, or a list that holds a dict key or an
+index.
+"""
 _Parts = Iterable[tuple[Any, Any, Any]]
 _Pair = tuple[_Path, _Place, Any, Any]
 """One part of a value to compare: (its path, where it is annotated, the part as sent, the part as received)."""
@@ -42,7 +49,10 @@ class Difference(NamedTuple):
 
     @property
     def is_adjustment(self) -> bool:
-        """True if a single value would arrive as another value of its type, as after rounding."""
+        """True if the part would keep its type but change its value, as by rounding.
+
+        Containers and omitted fields do not count.
+        """
         is_container = isinstance(self.sent, (Mapping, *_SEQUENCES, set, frozenset))
         return type(self.sent) is type(self.received) and not (is_container or self.is_omitted)
 
@@ -120,10 +130,10 @@ def _is_unchanged(sent: Any, received: Any) -> bool:
 
 
 def _parts(sent: Any, received: Any, place: _Place, classes: Container[type]) -> _Parts | None:
-    """Pair up the parts of two containers or records, or return None if they must be compared as a whole.
+    """Pair up the parts of two containers or records, as (key, sent part, received part).
 
-    Each item is (key, sent part, received part). The key is a field's name, or else a list that holds the dict key or
-    index.
+    The key is a field name, or a list that holds a dict key or an index. Return None if the two values must be compared
+    as a whole.
     """
     if fields_of(type(sent)) is not None:
         if fields_of(type(received)) is None:
@@ -173,7 +183,7 @@ def _declared_at(owner: Any, name: str) -> list[Any]:
 
 
 def _is_other_member(place: _Place, sent: Any, received: Any) -> bool:
-    """Return True if a value is sent as one type of a union, but would arrive as an unequal value of another."""
+    """Return True if a value would arrive as a different type of its union annotation, and would not be equal."""
     for union in _declared(place):
         if get_origin(union) in (Union, UnionType):
             members = [get_origin(base) or base for base, _ in map(unwrap, get_args(union))]

@@ -1,5 +1,7 @@
-"""The context object, `ctx`, which an operator can take as its first parameter to access its step, its run and the
-storage."""
+"""The context object `ctx`, which gives an operator access to its step, its run and the storage.
+
+An operator can take it as its first parameter.
+"""
 
 from __future__ import annotations
 
@@ -137,18 +139,23 @@ class Context(BaseContext):
         return Blobs(self._link.blobs, self.idempotency_key, self._live.check_not_atomic)
 
     def emit(self, value: object) -> None:
-        """Add an item to the stream of the outermost run, without waiting. It needs a durable run.
+        """Send an item to the run's stream, which clients read with `run.stream()`.
+
+        The call does not wait, and needs a durable run. If a flow has called this step, the item goes to the stream of
+        the outermost run.
 
         :raises InvalidValue: if the value has no JSON form or exceeds 64 KiB, or the step is atomic.
         """
         self._live.emit(value)
 
     def once(self, name: str, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
-        """Call a function and record its result, which later attempts and retries of this step get instead.
+        """Call a function and record its result, so that later attempts and retries of this step reuse the result.
 
-        A crash before the result is stored repeats the call. The result is decoded by the function's return annotation.
-        The function must not use `state` or `storage`. It needs a durable run. The name must identify the call, as
-        ``f"charge-{customer}"`` does: if its record was made for other arguments, the run gets a warning.
+        The run must be durable, and the function must not use `state` or `storage`. A crash before the result is stored
+        repeats the call. The result is decoded by the function's return annotation.
+
+        The name must identify the call, as ``f"charge-{customer}"`` does. If the name was recorded with other
+        arguments, the run gets a warning.
 
         :raises InvalidValue: if the name was used before in this attempt, or the result cannot be recorded.
         """
@@ -164,7 +171,7 @@ class Context(BaseContext):
 
 
 class AsyncContext(BaseContext):
-    """The optional first parameter of an `async def` operator, which awaits the calls of `state` and `storage`."""
+    """The optional first parameter of an `async def` operator. Calls on `state` and `storage` must be awaited."""
 
     storage: AsyncStorage
 
@@ -179,7 +186,7 @@ class AsyncContext(BaseContext):
         return AsyncBlobs(self._link.blobs, self.idempotency_key, self._live.check_not_atomic, self.state)
 
     def emit(self, value: object) -> Emitted:
-        """Add an item to the stream of the outermost run, like `Context.emit`. It need not be awaited."""
+        """Send an item to the stream that clients read, like `Context.emit`. The call need not be awaited."""
         self._live.emit(value)
         return Emitted()
 

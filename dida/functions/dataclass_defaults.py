@@ -19,7 +19,8 @@ _MISSING = object()
 def with_defaults(root: Any) -> Any:
     """Copy the class-level defaults of every dataclass in a value onto the instance, and return the value.
 
-    It works on columns, such as one field of all records in a list, and so examines a class once for all its instances.
+    Instances of the same class, such as the items of a list, are handled together. The class is then examined only once
+    for all of them.
     """
     columns = [[root]]
     seen: dict[int, Any] = {}  # a __post_init__ may have linked records in a cycle

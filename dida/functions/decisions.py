@@ -26,9 +26,10 @@ from dida.protocols.wire.live import BEGUN, DECISION, DELIVERED
 from dida.protocols.wire.messages import FIRST
 
 MAX_TRIES = 360
-"""How many times a step tries to reach the leading scheduler with a record, for up to one storage deadline each.
+"""How many times a step tries to read or write its start or outcome at the leading scheduler.
 
-It is high because a step that gives up fails if its record was stored after all.
+Each try may last as long as the timeout of a storage call. The number is high because a write may be stored without a
+reply. A step that gave up on such a write would fail.
 """
 
 
@@ -36,15 +37,19 @@ class Decision(NamedTuple):
     """The outcome of a step, which is recorded before the step acts on it."""
 
     summary: str
-    """A short one-line description of the outcome, which is always stored. It must differ between attempts."""
+    """A short one-line description of the outcome. It is stored even if `details` does not fit.
+
+    Each attempt must use a different text, because `decide` recognizes its own record by that text.
+    """
     details: str = ""
     """Further data about the outcome. It is read back as empty if there was no room to store it."""
 
 
 def begin(context: Context, timeout: float | None, is_repeatable: bool) -> bool:
-    """Announce that the step's real work is about to start. Return False if it started before and is not repeatable.
+    """Announce that the step's real work is about to start, and return True if it may.
 
-    From here on, if this attempt is lost, the worker tells the next one how (`StepLink.ending`). Raises DidaError.
+    Return False if `is_repeatable` is false and an earlier attempt has recorded its start. If this attempt is lost
+    after the call, the worker passes the cause to its next attempt in `StepLink.ending`. Raises DidaError.
     """
     link = link_of_context(context)
     if not is_repeatable and link.durability == Durability.LIVE:
@@ -58,7 +63,7 @@ def begin(context: Context, timeout: float | None, is_repeatable: bool) -> bool:
 def earlier_decision(context: Context) -> Decision | None:
     """Return the outcome that an earlier attempt has recorded, or None. Raises DidaError.
 
-    After a result of None, no earlier attempt can record one any more.
+    Once this has returned None, earlier attempts can no longer record an outcome.
     """
     link = link_of_context(context)
     identity = link.identity
@@ -95,7 +100,10 @@ def mark_delivered(context: Context) -> None:
 
 
 def is_delivered(context: Context) -> bool:
-    """Return True if an attempt has called `mark_delivered`. Raises DidaError."""
+    """Return True if some attempt has carried out the step's recorded outcome and called `mark_delivered`.
+
+    Raises DidaError.
+    """
     return _record(context, DELIVERED) is not None
 
 

@@ -34,7 +34,10 @@ class KeepDefaults(Request, frozen=True):
 
 
 Generated = list[tuple[Path, Any]]
-"""The generated defaults of a value, as pairs of a path that its JSON text lacks and the JSON data to put there."""
+"""The defaults that factories have generated for a value, as (JSON path, JSON data) pairs.
+
+Each path is missing from the value's JSON text, and the data is what to insert there.
+"""
 
 
 class _Missing(NamedTuple):
@@ -56,11 +59,12 @@ class _Missing(NamedTuple):
 def stabilized(
     value: Any, text: str, recorded: Generated | None, decode: Callable[[str], Any]
 ) -> tuple[Any, Generated]:
-    """Make a decoded value's generated defaults repeatable, and return the value and those defaults.
+    """Return a decoded value and its factory-generated defaults, reusing the defaults of an earlier attempt.
 
-    If defaults were `recorded` earlier, `text` is decoded again with them. Otherwise the value is unchanged, and its
-    defaults are returned for recording. Only those that survive JSON exactly are recorded. The others, such as secrets,
-    come from their factories.
+    If defaults were `recorded`, `text` is decoded again with them. Otherwise the value is unchanged, and its own
+    defaults are returned for the caller to record.
+
+    A default that JSON would change, such as a secret, is left out. Its factory generates it anew in each attempt.
     """
     data = read_exactly(text)
     if recorded:
@@ -86,7 +90,10 @@ def stabilized(
 
 
 def _recordable(fields: list[_Missing], text: str, decode: Callable[[str], Any]) -> Generated | None:
-    """Return the paths and JSON data of generated fields, or None unless all survive a JSON round trip unchanged."""
+    """Return the path and JSON data of each generated default, ready to be recorded.
+
+    Return None if a JSON round trip would change any of these defaults.
+    """
     fields = [each for each in fields if each.value is not None and not _is_empty(each.value)]
     generated = [(each.path, _to_data(each)) for each in fields]
     with suppress(InvalidValue):  # a default need not be valid

@@ -236,19 +236,20 @@ class Definition:
     is_checked_at_import = True
     """Whether the definition is validated when the application is loaded.
 
-    False for a framework's task that accepts any type hints and has no DIDA options, since it cannot be invalid.
+    It is False for a Celery task, and for a Django task without `@dida.operator`. Such a task accepts any type hints
+    and has no DIDA options, so it cannot be invalid.
     """
     reads_ending = False
-    """True if the operator itself handles earlier failures and cancellations, as a framework adapter's does.
+    """True if the operator itself reacts when an earlier attempt has failed or was cancelled.
 
-    It reads them from `StepLink.ending`.
+    Celery tasks do so. They read the cause from `StepLink.ending`.
     """
     on_failure: Callable[..., Any] | None = None
     """The operator or flow that is queued when a step has failed for good."""
     tolerates_invalid_hook = False
-    """Whether an invalid `on_failure` hook is accepted when the definition is checked.
+    """Whether `checked` accepts an invalid `on_failure` hook.
 
-    True if another decorator wraps the function, because release 0.7 ran such tasks without checking the hook.
+    It is True for a function that another decorator wraps, because release 0.7 did not check the hooks of such tasks.
     """
     expected: tuple[type[BaseException], ...] = ()
     """The exceptions that mark a failure as expected."""
@@ -289,8 +290,10 @@ class Definition:
                 raise TypeError(f"on_failure of {self.name} must be a function with a name, not {hook!r}")
             self.on_failure = hook if hasattr(hook, "__dida__") else operator(hook)
         self.spec = self._take_spec()
-        """The options that the cluster needs to know, such as queue and rate. `dida.worker.runner.code.specs` validates
-        them."""
+        """The options that the cluster needs to know, such as queue and rate.
+
+        `dida.worker.runner.code.specs` validates them.
+        """
 
     def _take_spec(self) -> TaskSpec:
         """Move the options that only the cluster needs from `options` into a new `TaskSpec`. Raises TypeError."""
@@ -325,9 +328,10 @@ class Definition:
 
     @cached_property
     def may_run_ahead(self) -> bool:
-        """True if the function is atomic, and can be executed directly in the process of the flow that calls it.
+        """True if a flow may execute this function directly, in the flow's own process.
 
-        A rate or a queue rules that out, since only the leading scheduler enforces limits.
+        The function must be atomic, and must not need a worker label, an engine or a separate process. It must also
+        have no rate or queue, since only the leading scheduler enforces those limits.
         """
         elsewhere = self.spec.label or self.options.get("engine") or self.options.get("isolation", "thread") != "thread"
         return self.atomic and not elsewhere and not self.spec.rate and not self.spec.queue
@@ -437,7 +441,7 @@ def definition_of(function: object) -> Definition:
 
 
 def may_run_ahead(target: object) -> bool:
-    """Return True if an atomic function, or its definition, can be executed directly in the calling flow's process."""
+    """Return True if a flow may execute this operator in the flow's own process. Only atomic operators qualify."""
     found = getattr(target, "__dida__", target)
     return isinstance(found, Definition) and found.may_run_ahead
 

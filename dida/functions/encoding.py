@@ -1,5 +1,6 @@
-"""Encodes typed values as text and decodes them. A `str` is unchanged, and other types are JSON that msgspec validates.
-Pickle is never used.
+"""Encodes typed values as text and decodes them.
+
+A `str` is unchanged, and other types are JSON that msgspec validates. Pickle is never used.
 
 The sender decodes what it has encoded, and refuses a value that would not arrive equal. A value that its own class
 changes only once, as by rounding, gets a warning instead.
@@ -65,8 +66,8 @@ def _is_mapping(kind: Any) -> bool:
 class Codec:
     """Encodes and decodes the values of one annotation. Raises TypeError if the annotation is not supported.
 
-    A `legacy` codec works as in release 0.2, for the flows whose history began there. With `is_result` it rejects fewer
-    values, because the work that has produced them is already done.
+    A `legacy` codec behaves as in release 0.2, for flows that were started under that release. A codec with `is_result`
+    rejects fewer values, because the work that has produced a result is already done.
     """
 
     def __init__(self, annotation: Any, legacy: bool = False, is_result: bool = False) -> None:
@@ -186,9 +187,10 @@ class Codec:
         return value
 
     def stabilize(self, value: Any, text: str, recorded: Generated | None) -> tuple[Any, Generated]:
-        """Make a decoded value's factory-generated defaults repeatable. Return the value and those defaults.
+        """Return a decoded value and its factory-generated defaults, reusing the defaults of an earlier attempt.
 
-        Defaults that were `recorded` earlier are applied. Otherwise the value's own are returned for recording.
+        If defaults were `recorded`, `text` is decoded again with them. Otherwise the value's own defaults are returned
+        for the caller to record.
         """
         if self.has_factories and not self._legacy:
             with suppress(InvalidValue, msgspec.DecodeError):  # a text need not be JSON
@@ -221,9 +223,9 @@ class Codec:
         return self.encode_json(value, what)
 
     def encode_large(self, value: Any, what: str, limit: int = MAX_INLINE) -> str:
-        """Encode an argument or a result like `encode`, except that bytes over `limit` become a blob reference.
+        """Encode an argument or a result like `encode`, but turn a `bytes` value over `limit` into a blob reference.
 
-        Their content stays attached to the reference (`Packed`).
+        The reference is a `Packed` string, which still carries the bytes.
         """
         return (self.is_bytes and pack_bytes(value, what, limit)) or self.encode(value, what)
 
@@ -248,9 +250,10 @@ class Codec:
         return to_json(value, what) if self._to_data is None else self._dump_with_pydantic(self._to_data, value, what)
 
     def _dump_with_pydantic(self, to_data: Callable[[Any], Any], value: Any, what: str) -> str:
-        """Return a value's JSON, preferably from `to_json`, which sorts sets.
+        """Return a value as JSON, with pydantic's serializer `to_data` as a fallback.
 
-        If that would not be read back correctly, pydantic's serializer is tried.
+        Plain `to_json` is preferred, since it sorts sets. The fallback is tried if `to_json` does not support the type,
+        or if its JSON would not decode to the same value.
         """
         try:
             text = to_json(value, what)
@@ -299,7 +302,10 @@ class Codec:
             raise InvalidValue(f"invalid {what}: {_described(refused)}")
 
     def _refused(self, changes: list[Difference], received: Any, what: str) -> Difference | None:
-        """Return the round-trip change that makes a value unacceptable. If there is none, warn about the changes."""
+        """Return the difference for which a value must be rejected, or None.
+
+        `changes` are the differences that encoding and decoding cause. If all are acceptable, this warns about them.
+        """
         sent_fields = [each for each in changes if not each.is_computed]
         for found in sent_fields:
             if not (self._is_result or found.is_adjustment):
@@ -360,9 +366,9 @@ def _note_time_zone(where: str, zone: str) -> None:
 
 
 def _first_change(value: Any, what: str, write: Writer) -> str:
-    """Describe the first dataclass-like instance or mapping in a value that a round trip would change, or return "".
+    """Describe the first unacceptable change that a JSON round trip would make to an untyped value, or return "".
 
-    Each instance is decoded as its own class.
+    Only dataclass-like instances and the keys of mappings are checked. Each instance is decoded as its own class.
     """
     for record in records_in(value):
         if isinstance(record, Mapping):
@@ -384,7 +390,7 @@ def _own_codec(kind: Any) -> Codec | None:
 
 
 def codec(annotation: Any, legacy: bool = False, is_result: bool = False) -> Codec:
-    """Return the codec of a type that is named at run time. Raises InvalidValue if it is not supported."""
+    """Return the cached `Codec` for an annotation. Raises InvalidValue if the annotation is not supported."""
     try:
         return _cached_codec(annotation, legacy, is_result)
     except TypeError as problem:

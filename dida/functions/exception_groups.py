@@ -20,9 +20,10 @@ def leaves(problem: BaseException) -> list[BaseException]:
 
 
 def drop_tracebacks(problem: BaseException | None) -> None:
-    """Remove the tracebacks of an exception and of those linked to it, to free the failed code's local variables.
+    """Remove the tracebacks from an exception, its causes and contexts, and the exceptions in its groups.
 
-    They may be large, and would otherwise wait for the garbage collector.
+    This frees the local variables of the failed code at once. They may be large, and would otherwise wait for the
+    garbage collector.
     """
     waiting = [problem]
     while waiting:

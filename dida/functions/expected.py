@@ -10,15 +10,18 @@ Kinds = tuple[type[BaseException], ...]
 
 
 def is_expected(problem: BaseException, expected: Kinds) -> bool:
-    """Return True for an exception of an expected class, or a group that has no others."""
+    """Return True if an exception matches one of the `expected` classes.
+
+    For an exception group, every exception in the group must match.
+    """
     return all(any(_counts_as(each, kind) for kind in expected) for each in leaves(problem))
 
 
 def _counts_as(problem: BaseException, kind: type[BaseException]) -> bool:
-    """Return True if an exception matches an expected class. `Wait` never does.
+    """Return True if an exception matches the expected class `kind`.
 
-    InvalidValue does not match a broader class, which would hide that the step's arguments or result do not fit their
-    types.
+    `Wait` never matches. InvalidValue does not match its base classes, such as `Exception`. Otherwise a step's invalid
+    arguments or result would pass as an expected error.
     """
     if isinstance(problem, InvalidValue) and not issubclass(kind, InvalidValue):
         return False
@@ -28,6 +31,6 @@ def _counts_as(problem: BaseException, kind: type[BaseException]) -> bool:
 def wants_retry(problem: BaseException, expected: Kinds, retry_on: Kinds) -> bool:
     """Return True if an expected error should still be retried, because `retry_on` names it.
 
-    Only a `retry_on` class that is an `expected` class, or a subclass of one, counts.
+    A class in `retry_on` counts only if it is in `expected`, or is a subclass of a class in `expected`.
     """
     return is_expected(problem, tuple(kind for kind in retry_on if issubclass(kind, expected)))

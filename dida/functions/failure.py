@@ -7,9 +7,9 @@ from dataclasses import asdict, dataclass
 import msgspec
 
 FAILURE_FORM = "json:dida.Failure"
-"""The encoding tag ("form") of an `on_failure` hook's input.
+"""The tag which tells a worker that an input is an encoded `Failure`, for an `on_failure` hook.
 
-It makes a parameter without an annotation receive a `Failure` instead of a dictionary.
+With this tag, a parameter without an annotation receives a `Failure` instead of a dictionary.
 """
 
 

@@ -21,9 +21,9 @@ from dida.protocols.wire.live import COMMITTED, IN_DOUBT, ROLLED_BACK
 from dida.protocols.wire.results import AttemptId
 
 NO_RANK = "0/0/0/"
-"""The placeholder rank of an attempt that the scheduler's ledger does not know. Ranks order a step's attempts.
+"""The placeholder rank of an attempt that has no id from the scheduler. Ranks put a step's attempts in order.
 
-Such a step still stores its result in the database, but the outcome of its earlier attempts is never settled.
+Such an attempt still stores its result in the database. But it never blocks earlier attempts from committing.
 """
 
 Record = Callable[[str, str], Awaitable[str | None]]
@@ -32,9 +32,10 @@ Record = Callable[[str, str], Awaitable[str | None]]
 It raises DidaError.
 """
 Fence = Callable[[str], Awaitable[str | None]]
-"""A function that returns the step's committed result or, if there is none, blocks commits by lower-ranked attempts.
+"""A function that returns the step's committed result from the database, or None if no attempt has committed.
 
-It reads the result from the step's receipt, or else makes sure that there is a fence of at least the given rank.
+Before it returns None, it makes sure that the database has a fence of at least the given rank. A fence is a row that
+blocks commits by attempts of a lower rank, which are the earlier ones.
 """
 
 
@@ -43,7 +44,10 @@ class Interrupted(NonRetryable):
 
 
 def rank_of(attempt: AttemptId) -> str:
-    """Return an attempt's rank, a text that orders it among the step's attempts by generation, epoch and number."""
+    """Return an attempt's rank: a text that says which of a step's attempts is the later one.
+
+    `is_below` compares ranks by the attempt's generation, then by its epoch, and then by its number.
+    """
     generation = attempt.execution.rpartition("~")[2].partition(".")[0]
     return f"{generation}/{attempt.epoch.number}/{attempt.number}/{attempt.epoch.by}"
 
@@ -59,9 +63,9 @@ def _sort_key(rank: str) -> tuple[int, int, str, int]:
 
 
 class SqlAttempt:
-    """Guards the transaction of one attempt at an SQL step, and finds out whether an earlier attempt has committed.
+    """Guards the transaction of one attempt at an SQL step.
 
-    `new_token` returns a different text at each call.
+    It also finds out whether an earlier attempt has committed. `new_token` must return a different text at each call.
     """
 
     def __init__(self, link: StepLink, record: Record, new_token: Callable[[], str]) -> None:
@@ -70,9 +74,9 @@ class SqlAttempt:
         self._record = record
         self._new_token = new_token
         self._doubt: str | None = None
-        """The token with which the ledger has marked the step as possibly committed ("in doubt").
+        """The token with which the scheduler has flagged the step as possibly committed.
 
-        It is None until the outcome of earlier attempts is known, and again after a rollback.
+        The token is None until the outcome of earlier attempts is known, and again after a rollback.
         """
         self._result: str | None = None
         self.may_have_committed = False
@@ -81,8 +85,9 @@ class SqlAttempt:
     async def settle(self, fence: Fence) -> bool:
         """Return True if an earlier attempt has committed. If none has, make sure that none ever will.
 
-        Raises Interrupted if the step was launched only to find that out, and none has. Also raises Unsettled and
-        DidaError.
+        A step may be launched only for this check, after a failure or cancellation. In that case, Interrupted is raised
+        if nothing has committed. Raises Unsettled if the database cannot be checked, and DidaError if the scheduler's
+        record fails.
         """
         if self._doubt is None and self._rank != NO_RANK:
             token = self._new_token()
@@ -98,10 +103,10 @@ class SqlAttempt:
         return self._result is not None
 
     async def run(self, transact: Callable[[], Awaitable[str]], fence: Fence) -> str:
-        """Settle the earlier attempts, run the step's transaction, and return its result.
+        """Run the step's transaction and return its result, after checking whether an earlier attempt has committed.
 
-        `transact` commits the body together with a receipt that holds the result, or returns the result of an existing
-        receipt.
+        `transact` commits the step's SQL together with a receipt, which is a row that holds the result. If a receipt
+        already exists, `transact` returns the result in that receipt.
         """
         await self.settle(fence)
         try:
@@ -117,10 +122,11 @@ class SqlAttempt:
         return self._result
 
     def check_fence(self, rank: str) -> None:
-        """Raise Unsettled if a later attempt has left a fence of that `rank`, which forbids this attempt to commit.
+        """Raise Unsettled if a later attempt has forbidden this attempt to commit.
 
-        Normally the error is ignored, because this attempt is superseded. But a ledger that was restored from a backup
-        may be behind the database. Its step then tries again, with a higher rank each time.
+        `rank` is read from a fence, the row with which an attempt blocks all earlier ones. The error is normally
+        ignored, because the later attempt has taken over. But a scheduler that was restored from a backup may not know
+        that attempt. The step is then retried, with a higher rank each time.
         """
         if self._rank != NO_RANK and is_below(self._rank, rank):
             raise Unsettled("a later attempt has left a fence")

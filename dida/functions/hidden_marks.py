@@ -34,7 +34,7 @@ def mark_of(function: Any) -> Any:
 def refuse_hidden_mark(function: Any) -> None:
     """Raise TypeError if a function without the `@db.transaction` marker wraps a function that has it.
 
-    The inner one would run without the receipt that keeps it from committing twice.
+    The wrapped function would not record its commit in the database, so a retry could commit its SQL twice.
     """
     outer = inspect.unwrap(function)
     held = _callables_in(outer)
@@ -47,7 +47,10 @@ def refuse_hidden_mark(function: Any) -> None:
 
 
 def refuse_unmarked_task(function: Any) -> None:
-    """Raise NonRetryable if the decorators above a function's `@db.transaction` have made it an ordinary task."""
+    """Raise NonRetryable if a decorator has hidden the function's `@db.transaction` marker from its task.
+
+    Such a task runs as an ordinary step, without protection against committing twice.
+    """
     bound = _bound_to_name_of(function)
     if (definition := getattr(bound, "__dida__", None)) is not None:
         is_hidden = definition.sql is None
@@ -96,7 +99,7 @@ def _held_by(holder: Any) -> Iterator[Any]:
 def _may_wrap(value: Any) -> bool:
     """Return True if a value is a callable that could be, or wrap, a `@db.transaction` function.
 
-    Another task or operator does not count, since calling it is a direct call and not wrapping.
+    Tasks and operators are excluded, since a function that refers to a task is its caller and not its wrapper.
     """
     kind = type(value)
     if kind is FunctionType:

@@ -31,7 +31,7 @@ MASK = "**********"
 SCALARS = frozenset({str, int, bool, type(None)})
 """The types whose values always survive a JSON round trip."""
 MIN_CHARACTERS_FOR_COLUMNS = 1000
-"""The JSON length, in characters, from which `is_written_as_is` is tried before the slower item-by-item check."""
+"""The minimum length of a JSON text for which the fast check `is_written_as_is` is tried first."""
 
 Writer = Callable[[Any], bytes]
 
@@ -51,9 +51,9 @@ read_exactly = msgspec.json.Decoder(float_hook=Number).decode
 
 
 def with_floats(settings: Any, but: str) -> Any:
-    """Return a copy of a dict in which each top-level `Number` is a plain float, except under the key `but`.
+    """Return a copy of a dict with each top-level `Number` converted to a plain float, as typed fields require.
 
-    Typed fields need plain floats. Anything but a dict is returned unchanged.
+    The value under the key `but` is not converted. If `settings` is not a dict, it is returned unchanged.
     """
     if not isinstance(settings, dict):
         return settings

@@ -52,9 +52,10 @@ def has_store() -> bool:
 
 
 def any_deleted(location: str, references: Iterable[str]) -> bool:
-    """Return True if any of these kept blobs has been deleted from the store at `location`.
+    """Return True if any of these blobs, which were stored with `keep=True`, has been deleted.
 
-    It blocks, and returns False if the store cannot be reached. This answers a step's `AnyDeleted` request.
+    `location` identifies the blob store. The call blocks, and returns False if the store cannot be reached. It answers
+    a step's `AnyDeleted` request.
     """
     from dida.blobs import store  # slow to import, and few steps need it
 
@@ -81,19 +82,23 @@ async def in_thread(work: Callable[[], T], executor: Executor | None = None) -> 
 
 
 async def at_once(work: Callable[[], T]) -> T:
-    """Call a blocking function in this thread, as a `def` operator may."""
+    """Call a blocking function in the current thread. `def` operators use this in place of `in_thread`."""
     return work()
 
 
 def no_members(text: str) -> Iterable[Reference]:
-    """Return no blob references. This is the default `members` for a text that has no separate arguments inside."""
+    """Return no blob references for a text.
+
+    This is the default for the `members` parameter of `loaded`, which finds the references among a call's arguments.
+    """
     return ()
 
 
 def loaded(location: str, text: str, members: Members = no_members) -> str:
-    """Fetch the blobs that a text refers to, and return the text with their contents attached (`Packed`).
+    """Fetch the blobs that a text refers to, and return the text with their contents attached.
 
-    A text without references is returned unchanged. It blocks, and raises DidaError.
+    The result is a `Packed` string, or the unchanged text if it has no references. The call blocks, and may raise
+    DidaError.
     """
     if PREFIX in text and (value_reference(text) or any(members(text))):
         return store_at(location).load(text, members)

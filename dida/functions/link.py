@@ -17,15 +17,20 @@ LinkArguments = tuple[int, float, float, str, int, str, str, int]
 """The arguments of `StepLink`, as a worker sends them."""
 
 key_suffix: ContextVar[str] = ContextVar("key_suffix", default="")
-"""A suffix for `ctx.idempotency_key`. `dida debug` sets it, so that no outside service mistakes its calls for the real
-run's."""
+"""A suffix for `ctx.idempotency_key`, which `dida debug` sets.
+
+It keeps outside services from mistaking a debugged step's calls for those of the real run.
+"""
 on_task_error: ContextVar[Callable[[BaseException], None] | None] = ContextVar("on_task_error", default=None)
 """A callback with which `dida.testing` receives a task's exception before the task's framework swallows it."""
 _entered: WeakValueDictionary[int, StepLink] = WeakValueDictionary()
 
 
 def running_steps() -> list[StepLink]:
-    """Return the links of all attempts running in this process, for a thread that cannot tell which is its own."""
+    """Return the `StepLink` of every attempt that is running in this process.
+
+    This is for threads that cannot tell which attempt they belong to.
+    """
     return [link for reference in _entered.valuerefs() if (link := reference()) is not None and not link.ended]
 
 
@@ -38,11 +43,14 @@ def separate_decimal_context() -> None:
 
 
 class Durability(IntEnum):
-    """The kind of a step's run: not durable, durable, or durable with `ctx.emit`, `ctx.once` and `Wait` (`LIVE`)."""
+    """Whether a step's run is durable, and which features the step may use.
+
+    Only `LIVE` allows `ctx.emit`, `ctx.once` and `Wait`. A `PLAIN` run is not durable.
+    """
 
     PLAIN = 0
     DURABLE = 1
-    """A durable run whose leading scheduler is too old for the features in `dida.functions.live`."""
+    """A durable run whose leading scheduler is too old to support `ctx.emit`, `ctx.once` and `Wait`."""
     LIVE = 2
 
 
@@ -62,8 +70,10 @@ class StepLink:
         shape: str = "",
     ) -> None:
         self.room = room
-        """The bytes that are left for the step's output in its run's protocol message. 0 if no output may go to the
-        blob store."""
+        """The bytes that are left for the step's output in its run's protocol message.
+
+        It is 0 if the output must not go to the blob store.
+        """
         self.blobs = blobs
         """The location of the blob store; empty if there is none."""
         self.durability = durability
@@ -79,8 +89,10 @@ class StepLink:
         self.form = form
         """How the step's input was encoded (`dida.functions.signature`)."""
         self.shape = shape
-        """Which arguments were given by position or by keyword, and which fields were unset
-        (`dida.functions.call_shapes`)."""
+        """Which arguments were given by position or by keyword, and which fields were unset.
+
+        See `dida.functions.call_shapes`.
+        """
         self.operator = ""
         self.key_suffix = ""
         self.previous_output = ""
@@ -110,26 +122,33 @@ class StepLink:
         how that run ended. Otherwise it is None.
         """
         self.identity: AttemptId | None = None
-        """This attempt's id in the scheduler's ledger. None unless the step may record its outcome
-        (`dida.functions.decisions`)."""
+        """This attempt's id in the scheduler's ledger.
+
+        It is None unless the step may record its outcome there (`dida.functions.decisions`).
+        """
         self.is_sensitive = False
         """True if the run's arguments and results must not be shown."""
         self.retry_id = ""
         """Identifies the latest `dida retry` of the run. It is empty if there was none."""
         self.result: PutResult | None = None
-        """The task result for a framework such as Celery, stored only together with this attempt's success. It needs
-        `identity`."""
+        """The task result for a framework such as Celery.
+
+        It is stored only together with this attempt's success, and requires `identity` to be set.
+        """
         self.sql_attempt: Any = None
-        """The `SqlAttempt` that guards this attempt's transaction, once `dida.functions.decisions.sql_attempt` has
-        created it."""
+        """The `SqlAttempt` that guards this attempt's transaction.
+
+        It is None until `dida.functions.decisions.sql_attempt` creates it.
+        """
         self.awaited_mark: object = None
         """The `@db.transaction` marker of the function that this SQL step has yet to call, or else None."""
 
     @property
     def is_settling(self) -> bool:
-        """True if the step was launched after a failure or cancellation, only to settle its outcome.
+        """True if this attempt runs only to determine the final outcome of a failed or cancelled step.
 
-        An SQL step then finds out whether it has committed. See `dida.scheduler.ledger.steps.settlement`.
+        An SQL step, for example, checks whether an earlier attempt has committed. See
+        `dida.scheduler.ledger.steps.settlement`.
         """
         return self.ending is not None and self.ending[0] in ("cancelled", "failed")
 

@@ -25,7 +25,10 @@ from dida.protocols.wire.live import MAX_ONCE_BYTES, MAX_VALUE, NEEDS_DURABLE, N
 from dida.protocols.wire.messages import Request
 
 LEADER_TRIES = 6
-"""How many times `ctx.once` tries to reach the leading scheduler, for up to one storage deadline each."""
+"""How many times `ctx.once` tries to reach the leading scheduler.
+
+Each try may last as long as the timeout of a storage call.
+"""
 _KNOWN_TYPES = {each.__name__: each for each in (UUID, datetime, date, time, timedelta, Decimal, bytes)}
 """The non-JSON result types that `ctx.once` can record and restore without a return annotation, by name."""
 
@@ -33,14 +36,18 @@ _inside: ContextVar[tuple[str, ...]] = ContextVar("inside_once", default=())
 
 
 class Wait(Exception):
-    """Raise it in an atomic step to commit nothing, and run again when a record that the step has read has changed."""
+    """Raise this in an atomic step to wait until a record that the step has read changes.
+
+    The step commits nothing, and runs again after the change.
+    """
 
 
 class RecordOnce(Request, frozen=True):
-    """A request to record a value under a name, unless one is already recorded. The reply is the first value, or None.
+    """A request to record a value under a name, where the first write wins.
 
-    Without a value it only reads. Like `AwaitChange`, it is never sent to a node: a step gives it to its worker in
-    place of a storage call.
+    The reply is the recorded value, or None if there is none. A request without a value only reads.
+
+    Like `AwaitChange`, this is not a message between nodes. A step gives it to its worker in place of a storage call.
     """
 
     name: str
@@ -112,7 +119,7 @@ class LiveStep:
         """The names of the `ctx.once` calls whose functions have emitted an item."""
 
     def check_not_atomic(self, feature: str) -> None:
-        """Raise InvalidValue in an atomic step, whose transaction could not take back what the feature does."""
+        """Raise InvalidValue if the step is atomic, because a rollback could not undo the effects of `feature`."""
         if self._atomic:
             raise InvalidValue(f"an atomic step may run several times, so it has no {feature}: use another step")
 

@@ -22,11 +22,13 @@ MARKS = {"__dida_middleware__": "@dida.middleware", "__dida_on_abort__": "@dida.
 
 
 def middleware(function: M, /) -> M:
-    """Wrap each attempt of every step in a generator, which yields once. It needs ``[app]`` in ``dida.toml``.
+    """Register a generator function that wraps each attempt of every step.
 
-    The generator runs in the step's thread or task, and may take the step's context as its only parameter. An
-    exception of the step is raised at the ``yield``; catching it does not make the step succeed. A step that returns
-    after its timeout raises ``TimeoutError`` there.
+    The generator must yield once, and the step runs at that ``yield``. It runs in the step's thread or task, and may
+    take the step's context as its only parameter. Middleware needs ``[app]`` in ``dida.toml``.
+
+    If the step raises an exception, the ``yield`` raises it too. Catching it does not make the step succeed. If the
+    step returns after its timeout, the ``yield`` raises ``TimeoutError``.
 
     :raises TypeError: for anything but a generator function with at most one parameter.
     """
@@ -56,10 +58,10 @@ class Middleware:
 
 
 def on_abort(function: A, /) -> A:
-    """Register a function to be called with ``(ctx, error)`` for each attempt whose outcome middleware cannot see.
+    """Register a function to be called when an attempt hangs past its timeout or loses its process.
 
-    That is an attempt which hangs past its timeout or loses its process. The function is called in a healthy runner of
-    the same worker, and needs ``[app]`` in ``dida.toml``.
+    Middleware cannot see the outcome of such an attempt. The function is called with ``(ctx, error)`` in a healthy
+    runner process of the same worker. It needs ``[app]`` in ``dida.toml``.
 
     :raises TypeError: for anything but a function that takes these two arguments.
     """
@@ -83,7 +85,7 @@ class AbortHook:
 
 
 def run_inside(chain: Sequence[Middleware], context: Context, step: Callable[[], Any]) -> Any:
-    """Return the result of a `def` step that runs inside the middleware, the first outermost."""
+    """Run a `def` step inside the middleware, and return its result. The first middleware is the outermost."""
     with _Result() as result, ExitStack() as stack:
         for each in chain:
             manager = each.around(context)
@@ -96,7 +98,7 @@ def run_inside(chain: Sequence[Middleware], context: Context, step: Callable[[],
 async def run_inside_async(
     chain: Sequence[Middleware], context: AsyncContext, step: Callable[[], Awaitable[Any]]
 ) -> Any:
-    """Return the result of an `async def` step that runs inside the middleware, the first outermost."""
+    """Run an `async def` step inside the middleware, and return its result. The first middleware is the outermost."""
     with _Result() as result:
         async with AsyncExitStack() as stack:
             for each in chain:

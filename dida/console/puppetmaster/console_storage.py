@@ -37,9 +37,10 @@ _T = TypeVar("_T")
 
 
 async def going_on(call: Callable[[], Awaitable[_T]]) -> _T:
-    """Make a storage call, and retry it once if it fails because an update that was seen earlier is lost.
+    """Make a storage call, and retry it once if it fails with `LOST_UPDATE`.
 
-    The loss is reported to the user, and the call does not need that update.
+    That error means that the storage has lost an update which the console saw earlier. The user is told of the loss,
+    and the retry goes ahead without that update.
     """
     try:
         return await call()
@@ -76,7 +77,7 @@ class ConsoleStorage:
         return self._client
 
     def _conversation(self) -> Conversation:
-        """Return a read-only conversation that sees what the commands have written."""
+        """Return a client session (`Conversation`) for reads, which sees what the commands have written."""
         client = self.client()
         talk = Conversation(None, "", client.reactor.seconds, client.deadline)
         talk.nodes.replicas, talk.seen = ReplicaDirectory(client.replicas.living), client.seen
@@ -124,18 +125,22 @@ class ConsoleStorage:
 
     @property
     def after(self) -> Timestamp:
-        """The timestamp that covers all updates which the console has seen. A run that starts now depends on them."""
+        """The vector timestamp of the storage updates that the console has seen.
+
+        A run that starts now must see these updates too.
+        """
         return dict(self._client.after) if self._client is not None else {}
 
     def on_result(self, result: RunResult) -> None:
-        """Stop depending on the updates that a run's result reports as lost."""
+        """Forget the storage updates that a run's result reports as lost, so that later runs do not require them."""
         if self._client is not None:
             self._client.seen.on_lost(result.members)
 
     async def drop_lost(self) -> None:
-        """Ask the storage which of the seen updates are lost, and stop depending on them.
+        """Forget the updates that the console has seen but the storage has lost, so that runs do not require them.
 
-        Does nothing if the storage nodes and their views are unchanged since the last successful check.
+        This asks the storage, unless its nodes and their membership views are unchanged since the last successful
+        check. A failed check is only logged.
         """
         client = self._client
         if client is None or not client.after:

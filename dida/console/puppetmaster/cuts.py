@@ -37,9 +37,10 @@ _log = Logger("dida.puppetmaster.cuts")
 
 
 class _End(LinkListener):
-    """One node's side of the cuts, with the connection on which they are renewed.
+    """The console's connection to one node that is cut off from other nodes.
 
-    `on_forgotten` is called if the node is alive, but has dropped its cut.
+    A cut expires unless it is renewed over this connection. `on_forgotten` is called if the node is alive, but has
+    dropped its cut.
     """
 
     def __init__(self, reactor: Any, node: Node, on_forgotten: Callable[[_End], None]) -> None:
@@ -61,14 +62,14 @@ class _End(LinkListener):
         return grammar.structure(reply.object, Links)
 
     def renew(self) -> None:
-        """Send the cut again, without waiting for the reply."""
+        """Repeat the request that cuts the node off, so that the cut does not expire. The reply is not awaited."""
         if self._link.client is not None and not self._was_lost:
             self._link.send(self._request(), REPLY_TIMEOUT_SECONDS, lambda outcome: None)
 
     async def close(self) -> None:
         """Lift the node's cut, and close the connection.
 
-        A node that does not answer now finds the connection closed when it resumes.
+        A paused or unresponsive node lifts the cut later, when it notices that the connection is closed.
         """
         was_cut, self.others = bool(self.others), frozenset()
         if was_cut and self._link.client is not None and not self.node.paused:

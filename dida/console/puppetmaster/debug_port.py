@@ -39,7 +39,7 @@ class DebugCommands(NodeCommands):
         return ok(id="puppetmaster", role="puppetmaster", pid=os.getpid(), ready=True)
 
     def cmd_debug(self, request: Request) -> Answer:
-        """Acknowledge a `debug` request without doing anything, since the console has nothing more to report."""
+        """Reply `ok` to a `debug` request and do nothing else, since the console has no step outputs to report."""
         return ok()
 
     def cmd_output(self, request: Output) -> Answer:

@@ -1,8 +1,8 @@
-"""Chooses the `--storage` list of each storage node that the puppetmaster starts, so that all nodes agree on the
-replica groups.
+"""Chooses each new storage node's `--storage` list, so that all nodes agree on the replica groups.
 
 With a replication factor, a node computes its group, and the group of every key, from that list. Groups exchange no
 messages, so a node with a different list is never corrected: it founds an empty group, and denies that records exist.
+
 The groups are therefore fixed by the first node's list, and a node is started only with a list that yields the same
 groups. They are reset only when that cannot lose a record: after all nodes have exited, or while the storage is empty.
 """
@@ -48,10 +48,10 @@ class StorageGroups:
     def members_for(
         self, node: StorageAddress, running: Sequence[StorageAddress], factor: int | None
     ) -> list[StorageAddress]:
-        """Return the `--storage` list to start a node with. Raises UserError if no list would preserve the groups.
+        """Return the `--storage` list for a new node. Raises UserError if no list would preserve the groups.
 
-        `running` includes the node. `factor` is the replication factor that its PCS (process creation service) will
-        give it: 0 for none, and None if unknown.
+        `running` must include the new node. `factor` is the replication factor that the node will be started with. It
+        is 0 if there is none, and None if it is unknown.
         """
         if not self._has_begun:
             self._has_begun = True
@@ -81,9 +81,9 @@ class StorageGroups:
 
 
 def _yields_groups(groups: Shards, members: Iterable[StorageAddress], factor: int | None) -> bool:
-    """Return True if a node started with `members` would compute `groups`.
+    """Return True if a node with the `--storage` list `members` would compute the same replica groups as `groups`.
 
-    That takes the same number of groups, with each initial member in the same group.
+    The number of groups must be equal, and each initial member must stay in its group.
     """
     computed = Shards((member.replica for member in members), factor)
     if len(computed) != len(groups):

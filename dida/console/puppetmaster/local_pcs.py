@@ -1,8 +1,8 @@
-"""Runs a private PCS (process creation service, which starts nodes) when the puppetmaster finds none to use on its
-machine.
+"""Runs a private PCS (process creation service, which starts nodes) for the puppetmaster.
 
-The PCS serves this puppetmaster alone, and exits with it unless `--keep` is given. If its port is taken, usually by the
-PCS of another puppetmaster, it gets a free one.
+This happens when the puppetmaster finds no PCS to use on its machine. The private PCS serves this puppetmaster alone,
+and exits with it unless `--keep` is given. If its port is taken, usually by the PCS of another puppetmaster, it gets a
+free one.
 """
 
 from __future__ import annotations
@@ -35,14 +35,17 @@ PROBE_INTERVAL = 0.03
 PROBE_TIMEOUT = 2.0
 """The timeout of one attempt to connect to the PCS, in seconds."""
 STOP_DEADLINE = DRAIN + 8.0
-"""The seconds that the PCS gets to stop its nodes and exit before it is killed, unless they are making progress."""
+"""The seconds that the PCS gets to stop its nodes and exit before it is killed.
+
+The time is extended, up to a limit, while the processes are making progress.
+"""
 
 
 class LocalPcs:
     """Starts the private PCS of the puppetmaster `name`, and restarts it if it exits.
 
-    `say` prints what happens. `wanted` has the options `operators`, `data`, `metrics` and `logs` as the user gave them,
-    with None for a default.
+    `say` prints status messages. `wanted` holds the values of the options `--operators`, `--data`, `--metrics` and
+    `--logs`. A value is None if the user did not give that option.
     """
 
     def __init__(
@@ -128,7 +131,10 @@ class LocalPcs:
         return address
 
     def found(self, address: Address, status: Mapping[str, Any]) -> None:
-        """Warn about the user's options that have no effect because an existing PCS, with its own settings, is used."""
+        """Warn about the user's options that have no effect on a PCS that was already running.
+
+        Such a PCS has its own settings, which `status` reports.
+        """
         for option, given in self._wanted.items():
             own = status.get(option)
             if given is not None and os.path.abspath(given) != own:
@@ -136,7 +142,10 @@ class LocalPcs:
                 self._say(f"note: --{option} has no effect: the PCS at {address} has {has}")
 
     def _ended(self, how: str) -> None:
-        """Replace a PCS process that has exited, unless the session is stopping. The new one takes over its nodes."""
+        """Start a new PCS after the old process has exited, unless the session is stopping.
+
+        The new PCS takes over the nodes of the old one.
+        """
         if not self._stopping and self._process is not None:
             self._say(f"pcs      has ended ({how}): another one is started")
             again = Deferred.fromCoroutine(self._start_at(self._process.address, ""))

@@ -1,5 +1,8 @@
-"""Sends the puppetmaster's requests to nodes: through the PCS (process creation service) that started a node, or
-directly if none is known."""
+"""Sends the puppetmaster's requests to nodes.
+
+A request goes through the PCS (process creation service) that started the node. If no PCS is known, it goes directly to
+the node.
+"""
 
 from __future__ import annotations
 
@@ -67,7 +70,7 @@ class NodeCalls:
         return records
 
     async def seen_from(self, node: Node) -> str:
-        """Return the address of this machine as a node reaches it."""
+        """Return the host address under which a node can reach this machine."""
         if node.pcs is not None:
             return node.pcs.seen_from
         await self.tell(node, Ping())

@@ -8,7 +8,10 @@ from dida.base.addresses import Address
 
 
 class NodeSpec(Protocol):
-    """A command that starts a node, or a node that was found running. Some roles add `gossip_delay` or `mode`."""
+    """The id, role and address of a node. For some roles, it also has `gossip_delay` or `mode`.
+
+    It is either the command that starts the node, or the description of a node that was found running.
+    """
 
     @property
     def id(self) -> str: ...

@@ -28,9 +28,11 @@ PING_TIMEOUT = 3.0
 class PcsDirectory:
     """The connections to the PCSs, by host. `listener` receives their events.
 
-    `name` is the puppetmaster's name: the PCSs that it starts serve that name for as long as it sends them `own`.
-    `owner` is the owner whose exit stops the nodes, or empty if they are left running. With `private`, a shared PCS on
-    this machine is never used.
+    `name` identifies this puppetmaster. A PCS that it starts serves only that name, for as long as keep-alive requests
+    (`own`) arrive.
+
+    `owner` names the puppetmaster whose exit stops the nodes, and is empty if they are to be left running. With
+    `private`, a shared PCS on this machine is never used.
     """
 
     def __init__(

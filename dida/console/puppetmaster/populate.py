@@ -16,9 +16,9 @@ from dida.errors import TIMED_OUT, UNAVAILABLE, UNKNOWN_OUTCOME, DidaError, User
 MAX_CONCURRENT_WRITES = 256
 """The most records that are written concurrently."""
 MAX_ERRORS_SHOWN = 20
-"""The most failed lines of the file whose error is shown. For the rest, only the line numbers are listed."""
+"""How many failed lines of the file are shown with their errors. For the rest, only the line numbers are listed."""
 MAX_LINE_LIST_CHARACTERS = 500
-"""The most characters in the error message's list of further line numbers that were not written."""
+"""The maximum length of the list of failed line numbers in the error message."""
 GIVE_UP_CODES = (UNAVAILABLE, UNKNOWN_OUTCOME, TIMED_OUT)
 """The error codes after which loading is abandoned: the write has timed out, and further ones would too."""
 

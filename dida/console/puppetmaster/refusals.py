@@ -107,7 +107,10 @@ def check_cut(nodes: Iterable[NodeSpec], is_allowed: bool) -> None:
 
 
 def check_not_cut(command: NodeSpec, cut: Iterable[NodeSpec]) -> None:
-    """Raise UserError if a new node would have the id or the address of a node on either side of a network cut."""
+    """Raise UserError if a new node would reuse the id or the address of a node in `cut`.
+
+    `cut` holds the nodes on both sides of the current network partitions.
+    """
     for node in cut:
         if node.id == command.id or place_of(node.address) == place_of(command.address):
             raise UserError(f"{node.id} is cut, which a new process would forget: heal first")

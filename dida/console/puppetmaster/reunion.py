@@ -21,7 +21,7 @@ POLL_INTERVAL = 0.1
 
 @frozen
 class _Report:
-    """The fields of a storage node's status that show whom it sees alive and whether it has discarded updates."""
+    """Part of a storage node's status: which peers it considers alive, and whether it has discarded updates."""
 
     id: str
     alive: tuple[str, ...] = ()

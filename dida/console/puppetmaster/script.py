@@ -75,7 +75,10 @@ def leading_block(lines: Iterable[Line]) -> list[Line]:
 
 
 def in_order(lines: Sequence[Line]) -> tuple[Line, ...]:
-    """Return the lines in the order of execution: a scheduler named after the first run moves before it."""
+    """Return a script's lines in the order in which they are executed.
+
+    If the first `scheduler` line comes after the first command that starts a run, it is moved before that command.
+    """
     first = next((at for at, line in enumerate(lines) if command_of(line).starts_runs), len(lines))
     late = next((at for at, line in enumerate(lines) if isinstance(line.command, SchedulerCommand)), 0)
     if late < first or first == len(lines):

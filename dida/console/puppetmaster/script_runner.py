@@ -37,7 +37,7 @@ class ScriptRunner:
     """Executes script lines on a cluster and prints their results. It also listens to the cluster's node events."""
 
     def __init__(self, make_cluster: Callable[[ScriptRunner], Cluster], folders: Sequence[str], output: Output) -> None:
-        """`make_cluster` makes the cluster, given its listener."""
+        """`make_cluster` is called with this runner as the listener for node events, and returns the cluster."""
         self.cluster = make_cluster(self)
         self.output = output
         self.folders = folders
@@ -88,7 +88,10 @@ class ScriptRunner:
             raise CancelledError
 
     def begin_drawing(self, line: Line) -> None:
-        """Queue the start of the sequence diagram before a line. It waits for the nodes that were started so far."""
+        """Queue a command that starts the sequence diagram, to run before `line`.
+
+        The diagram starts once all nodes that were launched so far are ready or have failed.
+        """
         self._queue(line, self.monitors.begin_drawing, lambda: True)
 
     def _queue(self, line: Line, execute: Execution, needs_nodes: Callable[[], bool]) -> Deferred[None]:

@@ -33,7 +33,10 @@ class ScriptState:
     gone: dict[str, str] = field(factory=dict)
     """How each stopped or crashed node has ended, by id."""
     ran: dict[str, NodeSpec] = field(factory=dict)
-    """The nodes that were running before the script and still are. A command that starts one again is no error."""
+    """The nodes that were running before the script began, and still are.
+
+    The script may have a command that starts such a node. That is not an error.
+    """
     doomed: set[str] = field(factory=set)
     """The ids of the nodes with a pending `crash … at`, which may or may not have died yet."""
     clients: int = 0

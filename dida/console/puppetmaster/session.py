@@ -52,8 +52,10 @@ _log = Logger("dida.puppetmaster.session")
 class Session(ConsoleListener):
     """The console and the system that it controls.
 
-    `options` are those of the command line; `folders` hold the files that commands name; `operators` returns the class
-    names in the operators folder, or None if only the workers know them, or raises DidaError.
+    `options` are the command-line options. `folders` are searched for the files that commands name.
+
+    `operators` returns the class names in the operators folder, or None if only the workers know them. It may raise
+    DidaError.
     """
 
     def __init__(
@@ -148,9 +150,9 @@ class Session(ConsoleListener):
                 self.reactor.stop()
 
     def stop(self) -> Deferred[None]:
-        """Shut the session down, and stop the nodes that it has started, unless `--keep` was given.
+        """Shut the session down. The nodes that it has started are stopped too, unless `--keep` was given.
 
-        The Deferred fires when the output has been written, or that has timed out.
+        The Deferred fires once the remaining output has been written, or the wait for its reader has timed out.
         """
         self._stopping = True
         return Deferred.fromCoroutine(self._stop())

@@ -29,7 +29,7 @@ OUTPUT_DEADLINE = 2.0
 PAGER_DEADLINE = 600.0
 """The seconds to wait for the remaining output to be read at a normal exit, when a person may be using a pager."""
 MAX_UNREAD_BYTES = 2**20
-"""The bytes of unread output above which the messages that `monitor` shows are skipped."""
+"""The limit on unread console output, in bytes. Above it, `monitor` skips events instead of printing them."""
 PROGRESS_INTERVAL = 0.2
 """Time between two updates of the progress line, in seconds."""
 
@@ -37,8 +37,8 @@ PROGRESS_INTERVAL = 0.2
 class SessionConsole:
     """A session's input and output, adapted to whether they are a terminal, a pipe or a file.
 
-    Commands print here (`dida.console.puppetmaster.line_work.Output`). `listener` receives the input, and `history` is
-    the file of typed lines.
+    Commands print through this object, which implements `dida.console.puppetmaster.line_work.Output`. `listener`
+    receives the input. `history` is the path of the command history file.
     """
 
     def __init__(self, reactor: Any, listener: ConsoleListener, history: str) -> None:
@@ -68,7 +68,8 @@ class SessionConsole:
     def open(self, stays: bool = False) -> None:
         """Start reading standard input and writing standard output.
 
-        With `stays`, the session survives the loss of its terminal until it next prints something.
+        With `stays`, closing the terminal does not end the session at once. The session ends when it next prints
+        something.
         """
         if self._terminal is not None:
             self._handle_terminal_signals()

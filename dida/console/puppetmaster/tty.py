@@ -45,7 +45,7 @@ def width_of(output: int) -> int:
 
 
 class TerminalMode:
-    """Switches a terminal to raw mode for line editing, and restores its modes at the latest when the process exits."""
+    """Switches a terminal to raw mode for line editing, and back. The old modes are also restored at exit."""
 
     def __init__(self, terminal: int) -> None:
         self._terminal = terminal

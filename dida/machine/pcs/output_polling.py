@@ -15,14 +15,14 @@ from dida.protocols.clock import until_multiple
 BUSY_INTERVAL = 0.05
 """The seconds between two reads while more output is expected."""
 BUSY_PERIOD_SECONDS = 1.0
-"""The seconds after the last output for which more is expected."""
+"""How long reading stays frequent after a node's last output."""
 IDLE_INTERVAL = 1.0
 CONSOLE_INTERVAL = 0.25
 """The seconds between two reads of idle nodes if their output goes to a console, where somebody may be watching."""
 
 
 class OutputPolling:
-    """The timer that calls `read`, which returns True if more output is expected."""
+    """A timer that calls `read` repeatedly. When `read` returns True, the calls become more frequent for a while."""
 
     def __init__(self, reactor: Any, read: Callable[[], bool], has_console: bool) -> None:
         self._reactor = reactor

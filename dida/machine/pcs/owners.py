@@ -17,13 +17,16 @@ from dida.errors import Unavailable
 from dida.machine.pcs.messages import Elsewhere
 
 MAX_OWNERS = 100
-"""The most `own` (keep-alive) requests that may be open, and the most owners that may report nodes at other PCSs."""
+"""The maximum number of open keep-alive (`own`) requests.
+
+It also limits how many owners may report their nodes at other PCSs.
+"""
 
 
 class Owners:
     """Tracks which owners of nodes are alive, by their open `own` (keep-alive) requests.
 
-    `on_gone` is called for an owner that has had none for `orphaned` seconds.
+    `on_gone` is called when an owner has had no open request for `orphaned` seconds.
     """
 
     def __init__(self, reactor: Any, on_gone: Callable[[str], None], orphaned: float) -> None:
@@ -43,7 +46,10 @@ class Owners:
         return [node for nodes in self._elsewhere.values() for node in nodes]
 
     def own(self, owner: str, deadline: float) -> Deferred[None]:
-        """Count an owner as alive until the returned Deferred fires, in `deadline` seconds or when it is cancelled."""
+        """Handle a keep-alive request: count the owner as alive until the returned Deferred fires.
+
+        The Deferred fires after `deadline` seconds, or when it is cancelled.
+        """
         if self._held.total() >= MAX_OWNERS:
             raise Unavailable(f"too many owners (limit {MAX_OWNERS})")
         self._held[owner] += 1

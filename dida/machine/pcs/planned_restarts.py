@@ -10,10 +10,10 @@ from attrs import define
 from dida.machine.pcs.messages import NodeEntry
 
 MAX_RESTART_GAP_SECONDS = 10.0
-"""How many seconds a node other than a worker still counts as restarting while no new process has been started.
+"""How long after its exit a node counts as restarting, if no new process has been started.
 
-They count from the old process's exit. The limit is short because senders wait for such a node, and the command that
-restarts it may have died.
+Workers are exempt from this limit. It is short because senders wait for a restarting node, and the command that was to
+restart it may have died.
 """
 
 
@@ -25,14 +25,20 @@ class _Restart:
 
 
 class PlannedRestarts:
-    """Tracks deliberate restarts. Each lasts until the new process is ready or has failed, or its time is up."""
+    """Tracks the nodes that are being restarted on purpose.
+
+    A restart ends when the new process is ready or has failed, or when its time limit has passed.
+    """
 
     def __init__(self, now: Callable[[], float]) -> None:
         self._now = now
         self._restarts: dict[str, _Restart] = {}
 
     def on_stop(self, entry: NodeEntry, back_within: float | None) -> None:
-        """Record that a node is stopped and should be back within `back_within` seconds. None cancels its restart."""
+        """Record that a node is being stopped, and should be running again within `back_within` seconds.
+
+        None means that the node is not coming back, and cancels any planned restart.
+        """
         if back_within is None:
             self._restarts.pop(entry.id, None)
         else:

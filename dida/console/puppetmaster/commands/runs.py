@@ -36,7 +36,7 @@ from dida.protocols.wire.records import short_id
 
 @frozen
 class _OneRun(Command):
-    """A command that starts one run; the commands after it wait until the run has an id, not until it ends."""
+    """A command that starts one run. Later commands wait until the run has an id, but not until it ends."""
 
     starts_runs = True
     input: str
@@ -74,7 +74,10 @@ class _OneRun(Command):
         context.work.begin(run.line, self._follow(context, run, name, request))
 
     async def _follow(self, context: Context, run: ClientRun, name: str, request: wire.Run) -> None:
-        """Wait for the end of the run, and show it. If the reply with its id was lost, ask for that first."""
+        """Wait for the run to end, and print its result.
+
+        If the reply with the run's id was lost, the start request is first repeated to get the id.
+        """
         if not run.run:
             try:
                 run.run = await context.cluster.scheduler.start(

@@ -29,7 +29,7 @@ def check_path(path: str) -> None:
 
 
 class Diagram:
-    """The events for the diagram at `path`."""
+    """Collects the events of a sequence diagram, and writes the diagram to the file `path`."""
 
     def __init__(self, path: str) -> None:
         self.path = path

@@ -20,7 +20,10 @@ from dida.protocols.wire.monitor import CRASH, NOTE, VIEWS, Event, Events, Monit
 LONG_POLL_SECONDS = 20.0
 """The seconds for which a node holds a long-polling `monitor` request open if it has no events."""
 REPLY_TIMEOUT = 3600.0
-"""The seconds to wait for a reply. A paused node sends it once it is resumed, and a late reply would be lost."""
+"""The seconds to wait for a node's reply to a `monitor` request.
+
+The timeout is long because a paused node replies only once it is resumed. A reply after the timeout would be lost.
+"""
 
 
 class Feed(LinkListener):
@@ -49,7 +52,10 @@ class Feed(LinkListener):
         """The time at which the connection broke, or None if it has not, or has been re-established."""
 
     def start(self) -> Deferred[None]:
-        """Connect. The result fires once the node is recording, or has failed to."""
+        """Connect to the node.
+
+        The Deferred fires once the node is recording its messages, or the request has failed.
+        """
         return self._fetch()
 
     def fetch(self) -> Deferred[None]:

@@ -37,7 +37,10 @@ _log = Logger("dida.puppetmaster.monitors")
 
 
 class Monitors:
-    """Collects the events of all nodes. It is connected to them while events are printed or a diagram needs them."""
+    """Collects the events of all nodes, to print them or to draw them in a diagram.
+
+    It is connected to the nodes only while their events are needed.
+    """
 
     def __init__(self, cluster: Cluster, output: Output) -> None:
         self.diagram: Diagram | None = None
@@ -131,9 +134,10 @@ class Monitors:
             self._add("", [Event(time_of_day(), VIEWS, kind, "the network", "", text)])
 
     def _may_be_held(self, node: Node, event: Event) -> bool:
-        """Return True if the event is a sender's report of a message across a network cut, which may have blocked it.
+        """Return True if the event is a message that `node` has sent across a network cut.
 
-        The message may have been in flight when the cut began, so only its receiver knows whether it has arrived.
+        The cut may have blocked the message, or the message may have arrived just before the cut began. Only the
+        receiver knows which, so the sender's report is dropped.
         """
         is_sent = event.sender == node.id and event.kind in (REQUEST, REPLY)
         return is_sent and (event.sender, event.receiver) in self._separated

@@ -24,7 +24,10 @@ class Repeats:
         self._since_change: dict[_Key, int] = {}
         self._since_news: dict[_Key, int] = {}
         self._requests: dict[_Key, str] = {}
-        """The latest request's text by topic, sender and receiver. It distinguishes identical `ok` replies."""
+        """The text of the latest request, by topic, sender and receiver.
+
+        It is used to tell apart identical `ok` replies to different requests.
+        """
 
     def row_for(self, event: Event, next_row: int) -> int:
         """Return the number of the row that an event repeats, or else `next_row`."""

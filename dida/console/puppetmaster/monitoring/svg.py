@@ -37,7 +37,7 @@ ROW_HEIGHT = 25
 HEADER_EVERY = 60
 """The number of rows after which the names of the nodes are repeated."""
 PAGE_WIDTH = 830
-"""Labels wrap at this width, so that a page need not shrink a diagram of a few nodes."""
+"""The width in pixels at which labels wrap. A diagram of a few nodes then fits on a web page without scaling."""
 LINE_HEIGHT = 14
 MIN_WRAP_CHARACTERS = 40
 """The minimum width at which a label wraps, in characters, however far to the right it starts."""
@@ -48,10 +48,10 @@ MAX_NAME = 24
 def draw(
     title: str, roles: Mapping[str, str], events: Sequence[Event], left_out: int, counts: Mapping[int, int]
 ) -> str:
-    """Return the diagram.
+    """Return a sequence diagram of the events, as SVG text.
 
-    `roles` has the nodes by id, and `left_out` counts the events after the last one. `counts` says how often each
-    event has happened, by its index.
+    `roles` maps each node's id to its role. `left_out` is the number of later events that are not drawn. `counts` maps
+    each event's index to how often that event has happened.
     """
     at_nodes = [event for event in events if event.kind not in (CUT, HEALED)]
     named = dict.fromkeys(name for event in at_nodes for name in (event.sender, event.receiver) if name)
@@ -223,7 +223,10 @@ class _Drawing:
             self._alive_since.setdefault(name, y)
 
     def _label(self, row: Element, x: float, y: int, text: str, repeats: str = "", **style: object) -> None:
-        """Write a text on a background that hides the lifelines. A long one makes the row higher, and has a tooltip."""
+        """Draw a text on an opaque background, which hides the lifelines behind it.
+
+        A long text is wrapped, which makes the row higher, and gets a tooltip.
+        """
         room = max(MIN_WRAP_CHARACTERS, int((self._page_width - x) / CHARACTER_WIDTH))
         lines = wrap(cut(text, MAX_LABEL) + repeats, room, break_on_hyphens=False) or [""]
         for number, line in enumerate(lines):

@@ -40,9 +40,10 @@ class Timeline:
         return {reporter: len(events) for reporter, events in self._waiting.items() if events}
 
     def take(self, due: dict[str, int]) -> Iterator[Event]:
-        """Remove and yield events in time order, until each node's count in `due` has been removed.
+        """Remove and yield events in time order, until all events that `due` counts have been removed.
 
-        `due` is an earlier result of `waiting`. The second report of a message is dropped.
+        `due` is an earlier result of `waiting`, with a number of events for each node. If two nodes report the same
+        message, the second report is dropped.
         """
         due = dict(due)
         heads = [(events[0].time, reporter) for reporter, events in self._waiting.items() if events]
