@@ -1,9 +1,8 @@
-"""Simulates a network partition (a *cut*): blocks one node's outgoing connections to some addresses, as a firewall that
-drops packets would.
+"""Simulates a network partition (a *cut*) by blocking one node's outgoing connections to some addresses.
 
-Every connection between two nodes is opened by one of them. So if both stop writing and reading on the connections that
-they opened, nothing passes in either direction, and clients are not affected. Nothing is ever refused, since that would
-suggest that the node has died.
+It acts like a firewall that drops packets. Every connection between two nodes is opened by one of them. So if both stop
+writing and reading on the connections that they opened, nothing passes in either direction, and clients are not
+affected. Nothing is ever refused, since that would suggest that the node has died.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ MAX_HELD_BYTES = 16 * 2**20
 
 
 class Holdable(Protocol):
-    """What a barrier needs of a `LineClient`."""
+    """The interface of a connection that a `Barrier` can block and unblock. `LineClient` implements it."""
 
     def hold(self) -> None: ...
 
@@ -48,7 +47,10 @@ def place_of(address: Address) -> Address:
 
 
 class Barrier:
-    """The nodes from which one node is cut off, and all the connections that it has made."""
+    """Blocks one node's outgoing connections to the nodes from which it is cut off.
+
+    It tracks all of the node's outgoing connections, so that it can block them later.
+    """
 
     def __init__(self) -> None:
         self.ids: frozenset[str] = frozenset()

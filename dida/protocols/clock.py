@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 _MONOTONIC_CLOCK_ID: int | None = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", None))
 """The id of the monotonic system clock, preferably one that also counts while the machine is suspended.
 
-A node that wakes up must not use a lease that has expired.
+Otherwise a storage node could wake up and use a lease that expired during the suspension.
 """
 _Reactor = TypeVar("_Reactor")
 

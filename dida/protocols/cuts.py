@@ -28,9 +28,10 @@ _log = Logger("dida.cuts")
 class _Lease:
     nodes: list[NodeAddress]
     seconds_left: int = CUT_LIFETIME_SECONDS
-    """The seconds until the cut expires.
+    """The seconds until the simulated partition expires, unless it is renewed.
 
-    They are counted in timer ticks, not by the clock, because a node that was paused has yet to read the renewals.
+    They are counted in timer ticks, not by the clock. Otherwise a node that was paused would end the partition before
+    it has read the waiting renewals.
     """
 
 
@@ -45,9 +46,9 @@ class Cuts:
         self._ticking.clock = clock
 
     def serve(self, request: Cut, connection: LineServer) -> Ok:
-        """Answer `cut`: block the nodes that it lists, instead of those that the connection listed before.
+        """Answer a `cut` request: block all traffic to the nodes that it lists. Raises BadRequest.
 
-        Raises BadRequest.
+        The list replaces any earlier list from the same connection.
         """
         try:
             nodes = [NodeAddress.parse(text) for text in request.node]
@@ -66,14 +67,19 @@ class Cuts:
         return Ok((), asdict(Links(tuple(urls))))
 
     def problems(self) -> list[str]:
-        """Return a message for the node's status while it is cut off, which makes the status `degraded`."""
+        """Return a warning for the node's status if a simulated partition is active, or else an empty list.
+
+        The warning makes the status `degraded`.
+        """
         if not self._barrier.ids:
             return []
         return [f"a console has cut {self._id} from {_listed(self._barrier.ids)}: type heal there, or end it"]
 
     def stop(self) -> None:
-        """Stop the expiry timer at shutdown, but leave the nodes blocked, so that buffered bytes are never
-        delivered."""
+        """Stop the expiry timer when the node shuts down.
+
+        The other nodes stay blocked, so that the bytes buffered for them are never delivered.
+        """
         self._leases.clear()
         if self._ticking.running:
             self._ticking.stop()

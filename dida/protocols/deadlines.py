@@ -12,7 +12,10 @@ from itertools import count
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 
 SLACK = 64
-"""The heap is rebuilt when its cancelled deadlines exceed twice the active ones by more than this number."""
+"""The number of extra cancelled deadlines that the heap tolerates.
+
+The heap is rebuilt when `cancelled > 2 * active + SLACK`.
+"""
 
 Deadline = tuple[float, int]
 """A handle for a scheduled call: its due time and a sequence number."""

@@ -28,6 +28,9 @@ def prefers_ipv4(address: Address) -> bool:
 
 
 def set_option(connection: Any, level: int, option: int, value: int) -> None:
-    """Set a socket option if that is possible. macOS refuses once the peer has reset, which the next read reports."""
+    """Set a socket option, and ignore any OSError.
+
+    macOS refuses to set options after the peer has reset the connection. The next read reports that reset.
+    """
     with suppress(OSError):
         connection.setsockopt(level, option, value)

@@ -20,10 +20,13 @@ Identity = tuple[int, int]
 def leave_nothing_to_children(
     reactor: Any, others: Callable[[], Iterable[int]], in_child: Callable[[], None], spared: Container[int] = ()
 ) -> None:
-    """Have each forked child close the node's descriptors, reset the signal handlers, and call `in_child`.
+    """Make each forked child close the node's file descriptors, reset the signal handlers, and call `in_child`.
 
-    The node's descriptors are those that are open now and not files, those of the reactor, and `others`. Call this in a
-    node's own process, once its reactor runs. The `spared` descriptors are open now, but belong to users' code.
+    Call this in the node's own process, once its reactor runs. A child closes these descriptors:
+
+    - The sockets, pipes and the like that are open now, except those in `spared`, which belong to users' code.
+    - The descriptors of the reactor.
+    - The descriptors that `others` returns.
     """
     nothing = os.open(os.devnull, os.O_RDWR | os.O_CLOEXEC)
     early = {number: identity for number, identity in open_descriptors().items() if number not in spared}

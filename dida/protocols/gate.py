@@ -141,9 +141,9 @@ class Visit:
             self._grant(EVERYTHING if self._is_own_machine(self.identity) else self.identity.permissions)
 
     def _is_own_machine(self, identity: Identity) -> bool:
-        """Return True if the client has the machine certificate with this node's own key.
+        """Return True if the client's certificate is that of the machine on which this node runs.
 
-        A worker machine may administer its own nodes, which share its key, and no others.
+        A machine and its nodes share one key. A worker machine may administer its own nodes, but no others.
         """
         from dida.protocols.security.authority import key_hash
 
@@ -155,8 +155,10 @@ class Visit:
         self.leave()
 
     def leave(self) -> None:
-        """Stop counting the connection as unauthenticated, and cancel its timeout. It has been admitted, or is
-        closing."""
+        """Stop counting the connection as unauthenticated, and cancel its authentication timeout.
+
+        This is called when the client has been admitted, or when the connection is closing.
+        """
         if self._patience is not None:
             if self._patience.active():
                 self._patience.cancel()

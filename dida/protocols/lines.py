@@ -83,7 +83,10 @@ MAX_OUTPUT = 2**16
 TIME_SLICE_SECONDS = 0.005
 """The time slice for serving one connection's lines, in seconds, so that a flood cannot stall other connections."""
 LINES_PER_CLOCK_CHECK = 64
-"""How many fast-path lines are served between two checks of the clock. It is also checked after any other line."""
+"""How many lines may be served between two checks of the clock.
+
+This applies only to lines that are answered without decoding. After a decoded line, the clock is always checked.
+"""
 LINGER = 5.0
 """The seconds that a client has to read the last reply and close its side, before its connection is aborted."""
 HALF_CLOSED_TIMEOUT = 9.0
@@ -103,7 +106,10 @@ _log = Logger()
 
 _PLAIN = Ok()
 _UNDECODED = Write("", "")
-"""A placeholder for a fast-path request, which is not decoded. The node itself enforces its deadline."""
+"""A placeholder for a request that the node answers without decoding it (`fast_reply`).
+
+The node itself enforces the deadline of such a request.
+"""
 
 
 class LateReply:
@@ -429,9 +435,10 @@ class LineServer(Protocol):
             return reply_to(Failure())
 
     def _serve_several(self, several: Several) -> Ok:
-        """Execute a batch of requests that share one line.
+        """Execute a batch of requests that arrived in one line, and return the reply to the batch.
 
-        A request whose answer is not a plain `ok` gets a reply of its own, and the batch's reply lists its number.
+        That reply stands for every request whose answer is a plain `ok`. Each other request gets a separate reply, and
+        the batch's reply lists its number.
         """
         apart = []
         recorder = self.node.recorder
@@ -454,9 +461,9 @@ class LineServer(Protocol):
         return Ok((), {"apart": apart}) if apart else _PLAIN
 
     def admit(self, limit: int) -> None:
-        """Treat a client as authenticated by other means than a certificate or token, and allow lines of `limit` bytes.
+        """Lift the limits that apply to an unauthenticated client, and allow lines of `limit` bytes.
 
-        This lifts the limits on unauthenticated connections, but grants no permissions.
+        This is for a client that has authenticated without a certificate or token. It grants no permissions.
         """
         if self.visit is not None:
             self.visit.leave()
@@ -493,9 +500,10 @@ class LineServer(Protocol):
     def _await(
         self, tag: str | None, request: Request, answer: Deferred[Reply] | LateReply, ignored: Sequence[str]
     ) -> None:
-        """Send the reply when `answer` fires, and cancel `answer` if it is still pending `GRACE` after the deadline.
+        """Send the reply when `answer` fires.
 
-        A fast-path request has no such timeout here, since the node enforces its deadline.
+        If `answer` is still pending `GRACE` seconds after the request's deadline, cancel it. An undecoded request
+        (`fast_reply`) has no such timeout here, since the node enforces its deadline.
         """
         self._waiting[answer] = request.held
         if tag is None:
@@ -602,7 +610,11 @@ class LineServer(Protocol):
         return grammar.as_meant(bytes(self._buffer.unfinished)).strip()
 
     def _refuse_unfinished_line(self) -> None:
-        """Refuse a last line without a newline: `write a 10` may be from a client that died in `write a 1000`."""
+        """Reply with an error if the client's last line has no newline.
+
+        The line may be truncated. For example, `write a 10` may come from a client that died while sending `write a
+        1000`.
+        """
         line = self._unfinished_line()
         if not line or self._given_up:
             return
@@ -615,8 +627,10 @@ class LineServer(Protocol):
             self._write_output()
 
     def _hang_up(self) -> None:
-        """Close the connection. If the client may still send, half-close it first, since a reset could lose the last
-        reply."""
+        """Close the connection.
+
+        If the client may still send, half-close the connection first. Otherwise a TCP reset could lose the last reply.
+        """
         transport = cast(Any, self.transport)
         if not self._hung_up:
             self._hung_up = True
@@ -749,8 +763,9 @@ class LineServerFactory(Factory):
         self.stopped: dict[LineServer, None] = {}
         """The connections whose reading is paused. They are polled, since the reactor would not notice their close."""
         self.crowd: set[LineServer] = set()
-        """The connections that have used up their time slice (`TIME_SLICE_SECONDS`) and have lines left. They share one
-        slice.
+        """The connections that have used up their time slice and still have lines to serve.
+
+        Together they get only one slice (`TIME_SLICE_SECONDS`) at a time.
         """
         self._replies: dict[tuple[type[Request], str], int] = {}
         self._waits: dict[type[Request], Durations] = {}
@@ -857,7 +872,7 @@ class NodeCommands:
         return None
 
     def fast_counts(self) -> Mapping[str, int]:
-        """Return how many replies the fast path has given at once, by verb."""
+        """Return the number of immediate replies that `fast_reply` has given, by verb."""
         return {}
 
     def on_visit(self, visit: Visit) -> None:

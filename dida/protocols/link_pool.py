@@ -40,8 +40,10 @@ class ConnectionPool(LinkListener):
         self._link((host, port)).send(request, timeout, take)
 
     def kind_at(self, host: str, port: int) -> str | None:
-        """Return the kind of node at an address, according to its certificate, or None without a TLS connection to
-        it."""
+        """Return the kind of node at an address, according to its certificate.
+
+        Return None if the pool has no TLS connection to that address.
+        """
         link = self._links.get((host, port))
         identity = peer_of(link.client.transport)[0] if link is not None and link.client is not None else None
         return identity.kind if identity is not None else None
@@ -71,7 +73,10 @@ class ConnectionPool(LinkListener):
         self.on_failure(link)
 
     def _drop(self, link: ReconnectingClient) -> None:
-        """Drop a link that broke or was refused: without a request there is no reason to reconnect."""
+        """Remove and stop a link whose connection broke or was refused.
+
+        There is no reason to reconnect until the next request.
+        """
         address = link.host, link.port
         if self._links.get(address) is link and link.client is None:
             del self._links[address]

@@ -37,13 +37,19 @@ _log = Logger("dida.links")
 class _Suspect:
     outage: LinkOutage
     node: Reached | None = None
-    """The node that a witness has reached at this address, if any."""
+    """The node that is running at this address, if another node has reached it there."""
     links: WeakSet[ReconnectingClient] = Factory(WeakSet)
-    """The failed links to this address. They may recover even if new connections are too slow, as with a slow DNS."""
+    """The clients whose requests to this address have failed.
+
+    Their open connections are probed too. These may recover even while new connections time out, as with a slow DNS.
+    """
 
 
 class LinkWatch:
-    """Probes the addresses that the node `me` has failed to reach. `others` returns the possible witnesses."""
+    """Probes the addresses that this node (`me`) has failed to reach.
+
+    `others` returns the addresses of the nodes that can be asked to try too.
+    """
 
     def __init__(
         self, reactor: Any, me: NodeAddress, others: Callable[[], Iterable[Address]], recorder: Recorder
@@ -67,9 +73,10 @@ class LinkWatch:
         self.witness.stop()
 
     def suspect(self, address: Address) -> None:
-        """Record a failure to reach an address, and probe it until it answers or the failure is stale.
+        """Record a failure to reach an address, and start probing it.
 
-        A new address is ignored while `MAX_SUSPECTS` are being probed.
+        Probing stops when the address answers. It also stops if the node there seems to be down, and no request to it
+        has failed lately. A new address is ignored while `MAX_SUSPECTS` addresses are being probed.
         """
         now = self._reactor.seconds()
         if address in self._suspects:
@@ -80,7 +87,10 @@ class LinkWatch:
             self._examinations[address].addBoth(self._forget, address)
 
     def release(self, address: Address, link: ReconnectingClient) -> None:
-        """Stop probing an address after its next round, unless a live node is there that `link` cannot reach."""
+        """Let the probing of an address stop after the next round of probes.
+
+        Probing continues if other nodes can reach a node there, but `link` cannot.
+        """
         if address in self._suspects:
             self._suspects[address].links.add(link)
             self._suspects[address].outage.failed_at = -inf

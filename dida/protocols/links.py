@@ -57,7 +57,10 @@ MAX_WAITING = 100_000
 CONNECT_TIMEOUT = 3.0
 """Time-out for one attempt to connect, in seconds."""
 ATTEMPT_DELAY = 0.005
-"""Interval between attempts at the addresses of one host name, in seconds; it also delays the report of a refusal."""
+"""The seconds between connection attempts to the different IP addresses of one host name.
+
+A refused connection is also reported later because of this delay.
+"""
 CLOSE_TIMEOUT = 1.0
 """The seconds that a peer has to receive the last bytes, before a closing connection is aborted."""
 RETIRED_CHECK_INTERVAL = 1.0
@@ -65,7 +68,7 @@ RETIRED_CHECK_INTERVAL = 1.0
 MAX_UNBATCHED_REQUESTS = 2
 """With at most this many requests in flight, a request or reply is written at once instead of being batched."""
 MAX_BATCH_BYTES = 2**16
-"""The most bytes of requests that are batched into one line (`several`)."""
+"""The maximum total size, in bytes, of the requests that are sent together as one batch (`Several`)."""
 VERB_AND_TAG_BYTES = 40
 """The bytes allowed for the tag and the verb that precede the JSON object in a line."""
 RETRY_DELAYS = (0.001, 0.05, 0.2, 0.5, 1.0)
@@ -103,7 +106,7 @@ class LineClient(Protocol):
     ) -> None:
         """Create the protocol. `max_sent` is the longest line that the peer accepts, in bytes.
 
-        If that is unknown (0), requests are not batched into shared lines (`several`).
+        A `max_sent` of 0 means that the limit is unknown. Requests are then never combined into batches (`Several`).
         """
         self.clock = clock
         self.heard_at = float("-inf")
@@ -331,7 +334,10 @@ class LineClient(Protocol):
     # --- deadlines ------------------------------------------------------------------------------
 
     def _add_deadline(self, when: float, number: int) -> None:
-        """Add a deadline; sometimes remove those of answered requests, so that the heap stays in proportion."""
+        """Add the deadline of request `number` to the heap.
+
+        If the heap has grown too large, first remove the deadlines of requests that are no longer waiting.
+        """
         if len(self._deadlines) > 64 + 2 * len(self._waiting):
             self._deadlines = [entry for entry in self._deadlines if entry[1] in self._waiting]
             heapq.heapify(self._deadlines)
@@ -364,10 +370,10 @@ class LineClient(Protocol):
 
 
 def _outcome_of(error: Error) -> Error | DidaError:
-    """Return an error reply unchanged, or Unavailable if it says that this node's machine has left the cluster.
+    """Return an error reply unchanged, unless it says that this node's machine was removed from the cluster.
 
-    The removed node runs for a moment longer, and must not pass the refusal on to requests that another machine can
-    serve.
+    In that case, return Unavailable. The removed node runs for a moment longer, and its requests should not fail as
+    `forbidden` when another machine can serve them.
     """
     if error.code == errors.FORBIDDEN and error.object.get("removed"):
         credentials = mine()
@@ -457,7 +463,10 @@ class _BehindBarrier:
 
 
 class _QuietClientService(ClientService):
-    """A ClientService that logs nothing: it logs every attempt, and the owner of the link logs what matters."""
+    """A ClientService that logs nothing.
+
+    The base class would log every connection attempt. The code that uses the connection logs what matters instead.
+    """
 
     _log = Logger(observer=cast(Any, lambda event: None))
 
@@ -532,10 +541,11 @@ class ReconnectingClient(LineClientListener):
         recorder: LinkRecorder | None = None,
         barrier: Barrier | None = None,
     ) -> None:
-        """Create the link without connecting. `max_sent` is passed to each `LineClient`.
+        """Create the client without connecting. `max_sent` is passed to each `LineClient`.
 
-        `recorder` reports the requests to the monitors of the sending node. A node's link obeys that node's simulated
-        partitions: the recorder's barrier, or `barrier` if there is no recorder. A client's link has neither.
+        `recorder` reports the requests to anybody who monitors the sending node. A `Barrier` blocks the connection
+        during a simulated network partition. The recorder's barrier is used, or else `barrier`. Outside a node, both
+        are None.
         """
         self.clock: IReactorTime = steady(reactor)
         self.host, self.port = host, port

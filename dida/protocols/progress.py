@@ -19,7 +19,10 @@ MAX_EXTENSION_FACTOR = 20
 """By default, a deadline is extended to at most this multiple of its usual length."""
 
 IDLE_SHARE = 0.01
-"""The share of a core that the timers of a waiting process may use without counting as progress."""
+"""The fraction of a CPU core that a process may use and still count as making no progress.
+
+Even a process that only waits uses some CPU for its timers.
+"""
 
 
 class Activity(NamedTuple):
@@ -54,10 +57,12 @@ def activity(pid: int | None, *, children: bool = True) -> Activity:
 
 
 class ProgressDeadline:
-    """A deadline that passes after `seconds`, unless the process is making progress, and after `limit` in any case.
+    """A deadline that is extended while a process is making progress.
 
-    `look` returns the activity, as in `lambda: activity(pid)`. It is called every `seconds / 2`, so a wait that ends
-    early costs nothing. Each such interval that shows progress extends the deadline by another one.
+    Without progress it passes after `seconds`. It passes after `limit` in any case.
+
+    `look` returns the process's activity, as in `lambda: activity(pid)`. It is called every `seconds / 2`, so a wait
+    that ends early costs nothing. Each such interval with progress extends the deadline by one more interval.
     """
 
     def __init__(self, look: Callable[[], Activity], seconds: float, now: float, limit: float | None = None) -> None:
@@ -72,8 +77,10 @@ class ProgressDeadline:
         """True if the deadline passed at its upper limit, although the process was still making progress."""
 
     def passed(self, now: float) -> bool:
-        """Return True if the deadline has passed. Call it repeatedly, with `now` from the same clock as at the
-        start."""
+        """Return True if the deadline has passed.
+
+        Call this repeatedly. `now` must come from the same clock as the constructor's `now`.
+        """
         if self._passed or now < self.due:
             return self._passed
         seen = self._look()

@@ -20,7 +20,10 @@ from dida.protocols.clock import sleep
 
 CHUNK_SIZE = 65_536
 FOREGROUND_INTERVAL = 0.1
-"""The seconds between two checks of whether this process, as a shell's background job, is in the foreground again."""
+"""The seconds between checks of whether this process is in the foreground again.
+
+The checks run while the process is a background job of a shell.
+"""
 
 
 class StreamReader:
@@ -166,7 +169,10 @@ def write_if_possible(descriptor: int, line: bytes) -> None:
 
 
 def _start_thread(work: Callable[[], None]) -> None:
-    """Start a thread that leaves all signals to the main one, except those that stop a background job."""
+    """Start a daemon thread with signals blocked, so that the main thread receives them.
+
+    Only SIGTTIN and SIGTTOU stay unblocked. They stop a background job that uses the terminal.
+    """
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals() - {signal.SIGTTIN, signal.SIGTTOU})
     try:
         Thread(target=work, name="stream", daemon=True).start()

@@ -49,8 +49,9 @@ def lack_of(problem: BaseException) -> str:
 
 
 def raise_descriptor_limit() -> None:
-    """Raise the soft limit on open files, which is usually 1,024, to `WANTED_DESCRIPTOR_LIMIT` or to the hard limit if
-    that is lower.
+    """Raise the soft limit on open files, which is usually 1,024, to `WANTED_DESCRIPTOR_LIMIT`.
+
+    If the hard limit is lower, raise it only to the hard limit.
     """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = WANTED_DESCRIPTOR_LIMIT if hard == resource.RLIM_INFINITY else min(WANTED_DESCRIPTOR_LIMIT, hard)

@@ -9,7 +9,10 @@ from __future__ import annotations
 from pathlib import Path
 
 SCHEDULER_STATISTICS = Path("/proc/self/schedstat")
-"""The Linux file that begins with the nanoseconds for which this process has run, and has waited for a core."""
+"""The Linux file with this process's CPU scheduling statistics.
+
+Its first two numbers are the nanoseconds spent running, and the nanoseconds spent waiting for a core.
+"""
 MIN_SLOWDOWN = 4.0
 """The least slowdown factor at which timeouts are lengthened. The ordinary timeouts allow for anything less."""
 MAX_SLOWDOWN = 15.0

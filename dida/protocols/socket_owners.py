@@ -11,7 +11,10 @@ from itertools import count
 from typing import Any
 
 PROBE_TIMEOUT = 2.0
-"""The seconds to wait for the test connection, which is never recognized if a masquerade rule changes its address."""
+"""The seconds that `can_identify_accounts` waits for its own test connection to arrive.
+
+If a NAT (masquerade) rule changes the connection's address, the connection is never recognized.
+"""
 
 _NETLINK_SOCK_DIAG = 4
 _SOCK_DIAG_BY_FAMILY = 20
@@ -29,7 +32,7 @@ _REQUEST = struct.Struct("=BB2xI36s4xQ")
 _REPLY = struct.Struct("=BB2x36s24xII")
 """inet_diag_msg: the family, state, endpoints, uid and inode."""
 _ENDPOINTS = struct.Struct("!HH16s16s")
-"""The layout of a connection's two ports and then its two hosts, each with the socket's own end first."""
+"""The binary layout of a socket's endpoints: local port, remote port, local host, remote host."""
 
 
 class SocketOwners:

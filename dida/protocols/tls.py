@@ -60,7 +60,7 @@ MAX_PENDING_HELLOS = 1000
 MAX_HELLO_BYTES = 4096
 """The most bytes that are buffered for an incomplete ClientHello."""
 HELLO_READS_PER_ITERATION = 1
-"""How many of the connections that still owe their ClientHello are read in one reactor iteration."""
+"""How many new connections are read in one reactor iteration, among those still waiting for a ClientHello."""
 REVOCATION_INTERVAL = 0.5
 """The seconds between two checks of the open connections for revoked keys and tokens."""
 HELLO = b"\x16"
@@ -78,7 +78,10 @@ _fetched: dict[str, FetchedAuthority] = {}
 
 
 def use(credentials: Credentials | None, tokens: Tokens | None = None) -> None:
-    """Set the credentials for all future connections, or None for no TLS. `tokens` are those that its ports accept."""
+    """Set the TLS credentials for all future connections of this process. None turns TLS off.
+
+    `tokens` are the access tokens that the process's ports accept.
+    """
     _mine[:] = [credentials] if credentials is not None else []
     _tokens[:] = [tokens] if tokens is not None else []
 
@@ -107,7 +110,10 @@ def is_private(transport: Any) -> bool:
 
 
 def is_exposed(address: str) -> bool:
-    """Return True if a port at this IP address would be open to the network, unprotected, and not on purpose."""
+    """Return True if listening at this IP address would open a port to the network without TLS.
+
+    The result is False if the user has allowed that with `--insecure-network`.
+    """
     return not (is_loopback(address) or mine() is not None or os.environ.get(INSECURE))
 
 
@@ -141,8 +147,10 @@ def peer_of(transport: Any) -> tuple[Identity | None, str]:
 
 
 def peer_token_tag(transport: Any) -> str:
-    """Return the tag that identifies the worker token for which the peer's certificate was issued, or an empty
-    string."""
+    """Return the public id (tag) of the worker token for which the peer's certificate was issued.
+
+    Return an empty string if there is no such certificate.
+    """
     if (found := transport.getPeerCertificate() if is_secured(transport) else None) is None:
         return ""
     from dida.protocols.security.authority import token_tag_of
@@ -281,8 +289,10 @@ class _Greeting(Protocol):
             next(iter(self._sides.silent)).transport.abortConnection()
 
     def dataReceived(self, data: bytes) -> None:
-        """Buffer the first TLS record, and then start TLS. A client that does not speak TLS gets an error with
-        advice."""
+        """Buffer the first TLS record, and then start TLS.
+
+        A client that does not speak TLS gets an error with advice.
+        """
         self._received += data
         transport: Any = self.transport
         if self._received[:1] != HELLO:
@@ -314,11 +324,13 @@ class _Greeting(Protocol):
 
 @implementer(IReadDescriptor)
 class Turns:
-    """Reads only `HELLO_READS_PER_ITERATION` of its connections in each reactor iteration, so that a flood does not
-    delay other work.
+    """Reads new connections a few at a time, so that a flood of them does not delay other work.
 
-    That matters when hundreds are closed at once. The reactor sees one descriptor, that of a second epoll(7), which is
-    readable as long as any of the connections is. Without epoll, the reactor reads them itself.
+    Each reactor iteration reads at most `HELLO_READS_PER_ITERATION` connections. That matters when hundreds are closed
+    at once.
+
+    The connections are registered with a second epoll(7), and the reactor watches only its descriptor. That descriptor
+    is readable while any connection is. Without epoll, the reactor reads the connections itself.
     """
 
     def __init__(self, reactor: Any) -> None:
@@ -413,7 +425,10 @@ def _token_source() -> str:
 
 
 def ignore_token() -> None:
-    """Keep a node without TLS from using an inherited token, which belongs to another system."""
+    """Make this process ignore the access token in its environment.
+
+    A node without TLS calls this, because a token that it has inherited belongs to another system.
+    """
     _ignored.add(_token_source())
 
 

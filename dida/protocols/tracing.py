@@ -98,9 +98,10 @@ def _default_provider() -> Any:
 
 
 def activate(traceparent: str, provider: Callable[[], Any] = _default_provider) -> None:
-    """Make a span active for the rest of this context, if OpenTelemetry is in use.
+    """Make the span that `traceparent` identifies the active span of the current context.
 
-    The global provider is installed only now, after the operator's import, which may have installed its own.
+    This does nothing unless OpenTelemetry has been imported. If there is no global tracer provider yet, it installs the
+    result of `provider`. That is done this late because the user's code may install its own provider on import.
     """
     if not traceparent or "opentelemetry.trace" not in sys.modules:
         return
@@ -122,8 +123,9 @@ def hashed_id(size: int, *names: object) -> int:
 def step_traceparent(provider: Any, client: str, root: str, step: tuple[str, float, int]) -> str:
     """Return the `traceparent` of a step's span.
 
-    `client` is the submitter's `traceparent`, if any, and `root` is the id of the outermost run. `step` has the run's
-    id, the time at which a durable run left its queue (which tells retries apart), and the step's position.
+    - `client` is the `traceparent` of the client that submitted the run, if any.
+    - `root` is the id of the outermost run.
+    - `step` is (run id, time, step position). The time is when a durable run left its queue, and tells retries apart.
     """
     from opentelemetry.trace import get_current_span
 

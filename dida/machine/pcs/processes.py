@@ -75,7 +75,10 @@ def start_time(pid: int) -> str:
 
 
 def is_running(pid: int, recorded_start: str) -> bool:
-    """Return True if the process with this `start_time`, which an earlier release may have recorded, still runs."""
+    """Return True if process `pid` is still running, and is the same process that started at `recorded_start`.
+
+    `recorded_start` is a result of `start_time`, or has the format of an earlier release.
+    """
     started = start_time(pid)
     return bool(started) and (recorded_start == started or recorded_start == _start_date(pid))
 
@@ -263,8 +266,11 @@ class OutputFile:
         return True
 
     def _follow_rotation(self, file: BinaryIO) -> bool:
-        """At the end of `file`, switch to its successor, or rewind if it was truncated. Return False if neither
-        applies."""
+        """Handle a log rotation after `file` has been read to its end. Return False if there was none.
+
+        If the file was truncated, rewind it. If a newer file follows it, switch to that file once this one is
+        exhausted.
+        """
         if os.fstat(file.fileno()).st_size < file.tell():
             file.seek(0)
             return True
@@ -281,8 +287,10 @@ class OutputFile:
         return True
 
     def _open_next_file(self, file: BinaryIO) -> BinaryIO | None:
-        """Open the log file that follows `file` in the rotation, or the newest if `file` was deleted; else return
-        None."""
+        """Open the log file that follows `file` in the rotation. Return None if there is none.
+
+        If `file` has been deleted, open the newest log file.
+        """
         current = os.fstat(file.fileno())
         newer = newest = None
         for name in (self.path, *(f"{self.path}.{number}" for number in range(1, KEPT_LOGS + 1))):

@@ -37,7 +37,11 @@ class Restarts:
         self._first_delay = first_delay
 
     def ended(self, node: NodeProcess) -> None:
-        """Schedule the restart of a node that has exited, unless it was stopped on purpose or has an owner."""
+        """Schedule the restart of a node that has exited.
+
+        A node that was stopped on purpose is not restarted. Neither is a node that belongs to a console
+        (`entry.owner`).
+        """
         entry = node.entry
         if not node.words or entry.owner or not entry.last_failure:
             return

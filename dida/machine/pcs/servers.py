@@ -29,9 +29,10 @@ NO_MAJORITY = (
 
 
 async def change_servers(reactor: Any, folder: MachineFolder, request: ChangeServers) -> None:
-    """Add or remove a server, and wait until that is committed and this machine has the new list.
+    """Add or remove a server, and wait until the change is committed and this machine has the new list.
 
-    Raises BadRequest if the change is refused, and Unavailable after `CHANGE_TIMEOUT`, when it may still be pending.
+    Raises BadRequest if the change is refused. Raises Unavailable after `CHANGE_TIMEOUT`, although the change may still
+    be pending then.
     """
     request = replace(request, deadline=ASK_TIMEOUT)
     ends = reactor.seconds() + CHANGE_TIMEOUT

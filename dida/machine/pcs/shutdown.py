@@ -75,8 +75,10 @@ class OrderlyStop:
             self._table.force(id)
 
     def status(self) -> dict[str, list[str]]:
-        """Return the `stopping` field of the PCS's status: the steps that the stop waits for. It is empty before a
-        stop."""
+        """Return the `stopping` field of the PCS's status, which lists the steps that the stop waits for.
+
+        The result is empty until the stop begins.
+        """
         steps = [step for watch in self._watches.values() for step in watch.waiting_for]
         if len(steps) > MAX_LISTED_STEPS:
             steps[MAX_LISTED_STEPS:] = ["and more"]
@@ -117,9 +119,10 @@ class OrderlyStop:
             watch.name_interrupted("a second signal has ended the wait")
 
     async def _follow(self, entry: NodeEntry, watch: DrainWatch) -> None:
-        """Watch a stopping node: cut a worker's drain short when that is due, and report a node that is stuck.
+        """Watch a node while it stops, and report an error if it is stuck.
 
-        The caller cancels this when the node exits.
+        A worker is told to hurry once none of its remaining steps needs to be awaited, or the stop is interrupted. The
+        caller cancels this coroutine when the node exits.
         """
         began = self._now()
         deadline = self._new_deadline(entry)
@@ -183,8 +186,10 @@ class OrderlyStop:
 
 
 def _hurried_after(entry: NodeEntry, awaited: Awaited) -> float | None:
-    """Return the short drain time, in seconds, for a worker that can have no step to wait for. Otherwise return
-    None."""
+    """Return the seconds after which a stopping node is told to hurry, or None to allow its usual drain time.
+
+    Only a worker is hurried, and only if it cannot have any step that the stop must wait for.
+    """
     if entry.role != "worker" or awaited is Awaited.ALL:
         return None
     return HURRIED if awaited is Awaited.NONE or entry.state != "ready" else None

@@ -1,5 +1,4 @@
-"""Handles the PCS requests that manage a cluster's access tokens, and that exchange a worker's token for a
-certificate."""
+"""Handles the PCS requests that manage a cluster's access tokens, or exchange a worker's token for a certificate."""
 
 from __future__ import annotations
 
@@ -62,7 +61,11 @@ class TokenPort:
         return ok()
 
     async def _require_upgraded_machines(self) -> None:
-        """Refuse the first worker token while a machine may run 0.4.0, which would reject the whole token file."""
+        """Raise BadRequest if some machine may be too old for worker tokens.
+
+        Release 0.4.0 would reject the whole token file if it had such a token. The check is skipped once the cluster
+        has a worker token.
+        """
         roster = self._folder.roster()
         if tokens.has_worker_token(roster.tokens):
             return

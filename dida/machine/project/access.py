@@ -18,7 +18,10 @@ CANNOT_ENFORCE = (
 )
 PENDING_ACCESS = "the rules for local accounts have changed: run dida down and dida up to apply [access] to every port"
 _IMPLICIT_ACCESS_TABLE = AccessTable()
-"""The empty `[access]` table that applies if a project has none, but its `defaults` refuse other accounts."""
+"""An empty `[access]` table, which gives no other local account a role.
+
+It applies to a project that has no `[access]` table, if its `defaults` setting refuses other accounts.
+"""
 
 
 def access_table(project: Project) -> AccessTable | None:

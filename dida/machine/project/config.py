@@ -140,15 +140,20 @@ def load(path: Path, kind: type[S], defaults: Mapping[str, Any] = {}) -> S:
 
 
 def _spell_infinity(options: Any) -> Any:
-    """Return a table of node options with each infinite value replaced by the text `inf`, since JSON has no
-    infinity."""
+    """Return a table of node options with each infinite value replaced by the text `inf`.
+
+    JSON cannot represent infinity.
+    """
     if not isinstance(options, dict):
         return options
     return {name: "inf" if value == inf else value for name, value in options.items()}
 
 
 def known_settings(table: Mapping[str, Any], names: Collection[str], where: str) -> dict[str, Any]:
-    """Return a table with hyphens for underscores in its keys. Raises UserError for a repeated or unknown key."""
+    """Validate the keys of a TOML table, and return a copy whose keys have hyphens instead of underscores.
+
+    Raises UserError if a key is repeated, or is not in `names`.
+    """
     settings = {}
     for key, value in with_floats(table, but="input").items():
         name = key.replace("_", "-")
@@ -186,9 +191,10 @@ def resolved(app: App, directory: Path, config: str = "") -> App:
 
 
 def located(text: str, config: str) -> str:
-    """Return an error message with the file name and line number before each `[app] SETTING:`.
+    """Add source locations to an error message about `[app]` settings.
 
-    If `config` is empty, name the worker's option `--SETTING` instead.
+    Each `[app] SETTING:` in `text` is prefixed with the name of the file `config`, and the line number if it is found.
+    If `config` is empty, it is replaced with the worker's option `--SETTING:` instead.
     """
 
     def place(setting: re.Match[str]) -> str:

@@ -32,7 +32,10 @@ class StateFolder:
     addresses = _Entry("addresses.json")
     """The addresses of the system for as long as steps may run: from before the nodes start until they have stopped."""
     local_system = _Entry("local.json")
-    """The addresses of `dida up --local`, from before its nodes start until they have stopped."""
+    """The file with the addresses of the system that `dida up --local` runs.
+
+    It exists from before the nodes start until they have stopped.
+    """
     local_data = _Entry("local")
     """The data directory of `dida up --local`."""
     stop_errors = _Entry("stop-errors")
@@ -47,7 +50,7 @@ class StateFolder:
     up_log = _Entry("up.log")
     """The output of a detached supervisor."""
     script = _Entry("script")
-    """The copy of a script that came through a pipe."""
+    """A saved copy of the console script that `dida up` has read from a pipe. A pipe can be read only once."""
     environment = _Entry("environment")
     """The environment variables for the systemd unit."""
     blobs = _Entry("blobs")
@@ -59,7 +62,10 @@ class StateFolder:
     declared = _Entry(f"{MEMBERSHIP}/declared")
     """The queues and schedules that this machine has last applied to its cluster."""
     formed = _Entry(f"{MEMBERSHIP}/formed")
-    """A marker file: this server has seen a majority in the cluster that `dida server` has created."""
+    """A marker file that exists once this server has seen a majority of the cluster's servers running.
+
+    It matters only in a cluster that `dida server` has created.
+    """
     joining = _Entry("joining")
     """A marker file that exists while this machine has not finished joining a cluster."""
     left = _Entry("left")
@@ -67,7 +73,7 @@ class StateFolder:
     recovering = _Entry("recovering")
     """A marker file that exists while a recovery is moving directories."""
     system_id = _Entry("system-id")
-    """The name of a one-machine system in its backups."""
+    """The file with the name that identifies a one-machine system in its backups."""
     backup_state = _Entry("backup.json")
     """The outcome of the scheduled backups."""
 

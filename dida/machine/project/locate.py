@@ -33,18 +33,25 @@ class SystemState(Struct, frozen=True, omit_defaults=True):
     memory_only: bool | None = None
     """True if the system stores nothing on disk. None if an earlier release wrote the file."""
     pcs: str = ""
-    """The address of the PCS that `dida up` drives; empty if a puppetmaster has started the nodes."""
+    """The address of the process creation service (PCS) that `dida up` controls.
+
+    It is empty if the console (the puppetmaster) has started the nodes.
+    """
     flags: dict[str, Any] = {}
     """The command-line flags with which `dida up` was started."""
     fixed: dict[str, Any] = {}
     """The settings that cannot change while the system runs."""
     honours_drain: bool | None = None
-    """Whether a stop waits for durable steps, according to the project's `defaults` when the system started.
+    """True if stopping the system waits for the running steps of durable runs.
 
-    None if an earlier release wrote the file.
+    The value follows the project's `defaults` setting when the system started. It is None if an earlier release wrote
+    the file.
     """
     latest_defaults: str = ""
-    """The newest value of the `defaults` setting that the system's release knows. Empty up to release 0.6.0."""
+    """The newest value for the `defaults` setting that the running release of DIDA supports.
+
+    Releases up to 0.6.0 leave it empty.
+    """
     reloads_by_default: bool = True
     """False if DIDA_RELOAD has turned reloading off, as in the unit of `dida service`."""
     access: str | None = ""
@@ -68,7 +75,7 @@ class Location(Struct, frozen=True):
     root: Path | None = None
     """The project in which the search began."""
     owner: str = ""
-    """The project's directory as its supervisor has recorded it, which its nodes report too."""
+    """The project's directory, as `dida up` has recorded it. The system's nodes report the same directory."""
     is_local: bool = False
     """True for the system of `dida up --local`."""
 
@@ -127,7 +134,10 @@ def of_profile(path: Path) -> Location | None:
 
 
 def _with_current_servers(urls: list[str], membership: Path) -> list[str]:
-    """Apply the changes to the list of servers that a client has learned since its profile was written."""
+    """Return a profile's `urls`, updated with the cluster's current servers.
+
+    The client may have learned of changes to the servers since the profile was written.
+    """
     from dida.machine.cluster.folder import MachineFolder
 
     machine = MachineFolder(membership).read()
@@ -147,9 +157,9 @@ def certificate_for(urls: Sequence[str], root: Path | None, profile: Path) -> st
 
 
 def _if_readable(find: Callable[[Path | None], Location | None], root: Path | None) -> Location | None:
-    """Return `find(root)`, or None if it meets files that this account cannot read.
+    """Return `find(root)`, or None if this account cannot read the project's files.
 
-    That is no error, since a client that already has a URL looks there only for a certificate of its own.
+    Unreadable files are not an error here. The client already has a URL, and is only looking for a certificate.
     """
     try:
         return find(root)
@@ -158,9 +168,9 @@ def _if_readable(find: Callable[[Path | None], Location | None], root: Path | No
 
 
 def preferred(certificate: str) -> str:
-    """Choose between DIDA_TLS and a client's saved `certificate`.
+    """Return the TLS path that a client should use: DIDA_TLS if it is set, or else the saved `certificate`.
 
-    DIDA_TLS wins, unless it merely names the certificate's directory and the client has no token.
+    There is one exception. `certificate` is used if DIDA_TLS names only its directory, and the client has no token.
     """
     given = os.environ.get(TLS, "")
     is_its_folder = given == os.path.dirname(certificate) and not has_token()
@@ -168,9 +178,10 @@ def preferred(certificate: str) -> str:
 
 
 def project_near(directory: str) -> Path | None:
-    """Return the root of the project around `directory` or around the working directory, or None.
+    """Return the root of the project that contains `directory` or the working directory, or None.
 
-    A project in which `dida up` has run is preferred, because in a deployment the given directory is only a copy.
+    If both are in projects, one with a `.dida` directory is preferred. In a deployment, `directory` is only a copy of
+    the project in which `dida up` has run.
     """
     roots = [project_root(Path(each).resolve()) for each in (directory, os.curdir) if each]
     return max(filter(None, roots), key=lambda root: os.path.isdir(root / FOLDER), default=None)
@@ -237,6 +248,9 @@ def _of_supervisor(root: Path | None) -> Location | None:
 
 
 def _own_certificate(root: Path) -> str:
-    """Return the certificate of the project's user, if DIDA_TLS names only its directory."""
+    """Return the path of the user's certificate for the project's running system, or an empty string.
+
+    The path is returned only if DIDA_TLS names the directory that contains the certificate.
+    """
     own = _if_readable(_of_supervisor, root)
     return own.tls if own is not None and os.environ.get(TLS) == os.path.dirname(own.tls) else ""

@@ -17,9 +17,9 @@ FIXED_MEMBERSHIP = "[storage] membership"
 
 
 def defaults_to_majority(project: Project) -> bool:
-    """Return True if the project's `defaults` select `majority` membership.
+    """Return True if the storage's `membership` should default to `majority`, given the project's `defaults` setting.
 
-    Return False for a cluster or a system with a standby scheduler, which require `majority` anyway.
+    The result is False for a cluster, or for a system with a standby scheduler. Those require `majority` anyway.
     """
     if project.cluster is not None or project.scheduler_nodes > 1:
         return False
@@ -29,10 +29,10 @@ def defaults_to_majority(project: Project) -> bool:
 
 
 def with_default_membership(project: Project, running: Mapping[str, Any] | None = None) -> Project:
-    """Return the project's settings, with `majority` membership added if its `defaults` select that.
+    """Return the project's settings, with `membership = "majority"` added if that is the project's default.
 
-    `running` has the fixed settings of a system that is up. Such a system never switches, since the storage nodes of a
-    group must not mix both kinds of membership.
+    If the system is already running, `running` has the settings that it cannot change. Such a system keeps its current
+    mode, because all storage nodes of a group must use the same one.
     """
     if running is not None and running.get(FIXED_MEMBERSHIP) != "majority":
         return project

@@ -32,7 +32,10 @@ def reserved_workers(project: Project, file: str) -> dict[str, dict[str, Any]]:
 
 
 def reserved_queues(project: Project, file: str) -> dict[str, str]:
-    """Map each queue that has a reserved worker to the heading of the first table that names it. Raises UserError."""
+    """Return the queues that have reserved workers, each with the heading of its table in `dida.toml`.
+
+    If several tables name a queue, the first table is used. Raises UserError.
+    """
     tables = {f"[workers.{name}]": table for name, table in reserved_workers(project, file).items()}
     found: dict[str, str] = {}
     for heading, table in {"[worker]": project.worker, **tables}.items():

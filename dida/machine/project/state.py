@@ -42,7 +42,10 @@ RESTART_LOCAL = "start it with dida up --local; dida down then returns this proj
 
 
 def running_pid(folder: Path) -> int | None:
-    """Return the pid of the `dida up` that holds the directory: None if none does, 0 if it has only just started."""
+    """Return the pid of the `dida up` process that has locked `folder`, or None if there is none.
+
+    Return 0 if the process has only just started, and has not written its pid yet.
+    """
     if WINDOWS:  # the lock of a system in WSL cannot be seen, but its files can
         state = read_state(folder)
         return None if state is None else state.pid
@@ -85,14 +88,19 @@ def refuse_second_system(folder: Path) -> None:
 
 
 def stopped_cleanly(folder: Path) -> bool:
-    """Return False if the last system here was killed, or failed while stopping. `claim` erases the evidence."""
+    """Return False if the project's last system was killed, or failed while it was stopping.
+
+    Call this before `claim`, which deletes the files that show it.
+    """
     files = StateFolder(folder)
     return not files.system.exists() and not files.stop_errors.exists()
 
 
 def take_lock(folder: Path) -> IO[str]:
-    """Lock the directory against other supervisors until the returned file is closed. Raises UserError if it is
-    locked."""
+    """Lock the directory against other supervisors until the returned file is closed.
+
+    Raises UserError if the directory is already locked.
+    """
     make_directory(folder)
     lock = open(StateFolder(folder).lock, "a", opener=open_file)  # noqa: SIM115 - the caller closes it
     try:
@@ -113,8 +121,10 @@ def claim(folder: Path) -> IO[str]:
 
 
 def generation_of(folder: Path) -> Generation:
-    """Return a project's `Generation`, which identifies its last disaster recovery, whether or not it is in a
-    cluster."""
+    """Return a project's `Generation`, which identifies its last disaster recovery.
+
+    This works both for a cluster's machine and for a one-machine system.
+    """
     from dida.machine.cluster.generations import Generations  # most commands do not need it
 
     own = Generations(StateFolder(folder).membership).own()

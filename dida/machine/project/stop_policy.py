@@ -12,9 +12,10 @@ from dida.protocols.wire.stops import Awaited
 
 
 def awaited_by(folder: Path, state: SystemState) -> Awaited:
-    """Return which kinds of steps a stop waits for, in the system whose `.dida` is `folder`.
+    """Return which kinds of running steps may finish when the system stops.
 
-    It follows `dida.toml` as it is now, since `dida restart` may have applied a change.
+    `folder` is the project's `.dida` directory. The answer uses the current `dida.toml`, since `dida restart` may have
+    applied a change to it.
     """
     if state.fixed.get("[cluster]"):
         return Awaited.ALL

@@ -26,8 +26,8 @@ _log = Logger("dida.monitor")
 class Audience:
     """All the clients that monitor one node.
 
-    `on_topics` is called with the topics that any of them wants, whenever those may have changed, and at each periodic
-    check.
+    `on_topics` is called with the set of all topics that the clients want. That happens whenever the set may have
+    changed, and at each periodic check.
     """
 
     def __init__(self, clock: IReactorTime, on_topics: Callable[[frozenset[str]], None]) -> None:

@@ -23,7 +23,10 @@ def after(ts: Mapping[str, int], names: Names) -> str:
 
 
 def with_dependencies(meanings: Meanings, names: Names) -> Meanings:
-    """Return a copy of `meanings` whose descriptions of requests for users' records also show their dependencies."""
+    """Return a copy of `meanings` that also shows the updates on which each request depends.
+
+    Only the descriptions of requests for users' records are extended.
+    """
     extended = dict(meanings)
     for kind, describe in meanings.items():
         if issubclass(kind, Dependent) and kind not in (LedgerCommit, Note):

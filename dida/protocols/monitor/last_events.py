@@ -21,9 +21,9 @@ TOTAL_TIME = 0.6
 
 
 def send_last_events(recorder: Recorder, others: Iterable[LineServer] = ()) -> None:
-    """Block until the monitors have been sent everything, or for at most TOTAL_TIME.
+    """Send all remaining events to the monitors, blocking for at most `TOTAL_TIME`.
 
-    The replies that wait on the connections `others` are sent too.
+    `others` are further connections whose buffered replies are sent too.
     """
     began = monotonic()
     readers = list(recorder.audience.readers.values())

@@ -20,7 +20,7 @@ MAX_WORD = 40
 MAX_LISTED = 5
 """The most items that are shown of a list."""
 MAX_ABRIDGED = 3
-"""The most items that are shown of a list that is only a detail of its line."""
+"""The maximum number of items that `abridged` shows. It is used for lists that are only a minor detail."""
 MAX_TEXT = 300
 
 

@@ -12,7 +12,10 @@ MAX_NAMES = 10_000
 
 
 class Names:
-    """A cache of the ids of other nodes. The callable `system` returns this node's reply to the `system` verb."""
+    """A cache of the ids of other nodes.
+
+    It is filled by calling `system`, which returns this node's list of the nodes that it knows.
+    """
 
     def __init__(self, system: Callable[[], Ok]) -> None:
         self._system = system
@@ -42,13 +45,15 @@ class Names:
         return self._by_address.get(address, address)
 
     def of_incarnation(self, incarnation: str) -> str:
-        """Return the id of a storage node, given the name of one of its incarnations."""
+        """Return a storage node's id, such as `s1`, given the name of one of its incarnations, such as `1:a`."""
         replica = incarnation.partition(":")[0]
         return self._by_replica.get(replica, f"replica {replica}")
 
     def of_stream(self, stream: str) -> str:
-        """Return the id of the storage node that owns a stream of updates, followed by `!` if it is a stream of
-        commits."""
+        """Return the id of the storage node from which a stream of updates comes.
+
+        For a stream of commits, the id is followed by `!`.
+        """
         if stream.partition(":")[0] not in self._by_replica:
             self.refresh()  # a worker learns of the storage nodes with its first step
         owner = self.of_incarnation(stream)

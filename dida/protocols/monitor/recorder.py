@@ -155,7 +155,10 @@ class Recorder:
         return exchange
 
     def _name_of(self, connection: LineServer, hint: str = "") -> str:
-        """Return the name of whoever is at the other end. `hint` is the id that its request gives, if any."""
+        """Return a display name for the client of a connection.
+
+        `hint` is the sender's id, if the request has one.
+        """
         if connection.caller:
             return printable(connection.caller)
         if connection.introduction is not None:
@@ -230,7 +233,10 @@ class Recorder:
             self._on_bug()
 
     def _is_new_trouble(self, exchange: Exchange, outcome: Reply | DidaError) -> bool:
-        """Return True if a routine request has failed, unlike the one before it between the same two nodes."""
+        """Return True if a routine request, such as a heartbeat, is the first in a row to fail.
+
+        Failures are tracked separately for each pair of sender and receiver.
+        """
         pair = exchange.sender, exchange.receiver
         is_refusal = isinstance(outcome, Error) and outcome.code in REFUSALS
         if not (is_refusal or isinstance(outcome, DidaError)):

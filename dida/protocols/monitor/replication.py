@@ -69,9 +69,9 @@ def changes(records: Iterable[Record]) -> str:
 
 
 def decisions(committed: Iterable[Record], dropped: Iterable[Record]) -> str:
-    """Return a suffix for the note about a new view, which says which prepared records it commits and drops.
+    """Describe which prepared records a new view commits, and which it drops.
 
-    Heartbeats are left out.
+    The text is appended to the monitor's note about that view. Scheduler heartbeats are left out.
     """
     text = ""
     for verb, records in (("commits", committed), ("drops", dropped)):
@@ -227,7 +227,10 @@ class Replication:
 
 
 def _vote(wanted: Wanted, grant: dict[str, Any]) -> str:
-    """Describe a member's vote (`Grant`), with `{}` in place of the numbers of the transactions that got it."""
+    """Return a format string that describes a member's vote (`Grant`).
+
+    The caller replaces its `{}` with the numbers of the transactions that got this vote.
+    """
     if grant.get("prepared"):
         return "prepared {}"
     if grant.get("ended"):

@@ -31,7 +31,10 @@ from dida.protocols.wire.runs import Cancel, Drain, Result, Run
 
 
 def _with_first_word(reply: Ok | No) -> str:
-    """Describe a reply by its first word: a run, a worker or a state. An output or a reason may follow that."""
+    """Describe a reply by its status and its first argument, which is a run id, a worker id or a state.
+
+    Further arguments, such as an output or a reason, are left out.
+    """
     return " ".join([outcome(reply), *map(word, reply.words[:1])])
 
 

@@ -33,10 +33,10 @@ from dida.protocols.wire.messages import FIRST, Concern, Counter, Epoch, Journal
 
 
 class Wanted(Struct, frozen=True, array_like=True):
-    """One transaction's entry in a `prepare` message: a key to lock, and perhaps a record to prepare.
+    """One transaction's entry in a `prepare` message: a key to lock, and optionally a record to prepare.
 
-    A member prepares the record unless it knows a version of the key that is newer than `base`. The record has no
-    sequence number yet. Without a record, `id` identifies the update.
+    A member does not prepare the record if it knows a version of the key that is newer than `base`. The record has no
+    sequence number yet. If there is no record, `id` identifies the update.
     """
 
     txn: Counter
@@ -67,7 +67,7 @@ class Prepare(PeerMessage, frozen=True):
     usage: ClassVar[str] = "prepare"
     about: ClassVar[str] = "storage nodes: announce commits, lock keys and prepare records"
     base: Counter = 0
-    """The position in the sender's stream of commits after which `commits` continue."""
+    """The number of commits that the sender had coordinated before the first one in `commits`."""
     commits: tuple[Counter, ...] = ()
     """The numbers of the prepared transactions that are now committed, in commit order."""
     keys: tuple[Wanted, ...] = ()
@@ -85,8 +85,11 @@ class Prepare(PeerMessage, frozen=True):
 class Grant(Struct, frozen=True):
     """A member's vote on one transaction in a `prepare` message.
 
-    Usually the key is now locked, and the vote says that the record is prepared or gives the key's newest version. The
-    member refuses an update that was executed before, is fenced, or is outdated.
+    Usually the member has locked the key. The vote then either confirms that the record is prepared, or gives the key's
+    newest version.
+
+    The member refuses an update that is outdated or was executed before. It also refuses an update from a run's
+    execution that a newer execution has replaced.
     """
 
     prepared: bool = False
@@ -94,22 +97,24 @@ class Grant(Struct, frozen=True):
     more: dict[str, Version] = {}
     """The newest versions of the transaction's other keys."""
     known: tuple[str, ...] | None = None
-    """The words of the original reply, if the update was executed before."""
+    """The arguments of the original reply to the client, if this update is a duplicate of one that was executed."""
     ok: bool = True
     after: Timestamp = {}
     expired: bool = False
-    """True if the update was executed before, and its reply is forgotten."""
+    """True if this update is a duplicate of one that was executed, but the original reply is no longer stored."""
     superseded: Epoch | None = None
-    """The epoch to which this member has fenced the run, if that is higher than the update's epoch."""
+    """The epoch of the run's newer execution, if the member refuses the update for coming from an older one."""
     ended: bool = False
-    """True if the member did nothing, because the request is outdated or its key awaits another transaction's
-    commit."""
+    """True if the member has ignored the request.
+
+    Either the request is outdated, or one of its keys is waiting for another transaction to commit.
+    """
 
 
 class Granted(Struct, frozen=True):
-    """The reply to `prepare`: a `Grant` for each of its keys in order, and the vector timestamp of the member's log.
+    """The reply to `prepare`, with one vote (`Grant`) for each entry of the request's `keys`, in the same order.
 
-    The timestamp covers the versions that the grants name.
+    `have` is the vector timestamp of the member's log. It includes all versions that the votes mention.
     """
 
     grants: tuple[Grant, ...] = ()
@@ -123,9 +128,9 @@ class Ended(Struct, frozen=True, array_like=True):
     key: str
     id: UpdateId | None = None
     answer: tuple[str, ...] | None = None
-    """The words of the client's `no` reply, or None if nothing was decided.
+    """The arguments of the `no` reply that the client gets, or None if nothing was decided.
 
-    A long value is left out, since all members have it.
+    A long value is left out of the arguments, since all members already have it.
     """
     after: Timestamp = {}
     """The vector timestamp of the state on which the `no` reply is based."""
@@ -166,13 +171,16 @@ class FenceRun(PeerMessage, frozen=True):
 
 
 class RunFenced(Struct, frozen=True):
-    """The reply to `fencing`, which confirms that the member now rejects the run's lower epochs.
+    """The reply to `fencing`. It confirms that the member now rejects updates from the run's older executions.
 
-    It has the timestamp of the run's updates that the member knows, and their highest number.
+    `after` is the vector timestamp of the run's updates that the member knows. `highest` is the highest sequence number
+    among those updates.
     """
 
     after: Timestamp = {}
     highest: Counter = 0
     open: bool = False
-    """True if the member has prepared a record of the run in a lower epoch, and does not know yet whether it
-    commits."""
+    """True if the member still has an undecided update from an older execution of the run.
+
+    The member has prepared that update, but does not know yet whether it commits.
+    """

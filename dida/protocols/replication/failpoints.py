@@ -45,10 +45,10 @@ def check_name(name: str) -> str:
 
 
 class CrashAt(Request, frozen=True, kw_only=True):
-    """Makes a node kill itself at a failpoint. The reply comes when that is reached.
+    """Asks a node to kill itself when it reaches a failpoint. The node replies only at that moment.
 
-    The crash is armed only while this request is open. It is a verb of its own, because an older node would ignore a
-    new field of `crash` and die at once.
+    The crash is armed only while this request is open. This is a separate verb from `crash`, because an older node
+    would ignore a new field of `crash` and die at once.
     """
 
     usage: ClassVar[str] = "crash-at FAILPOINT [COUNT]"

@@ -49,7 +49,10 @@ class Fetch(PeerMessage, frozen=True):
 
 
 class Fetched(Struct, frozen=True):
-    """The reply to `fetch`: updates that the requester lacks, and the vector timestamp of all that the replier has."""
+    """The reply to `fetch`, with updates that the requester lacks.
+
+    `have` is the vector timestamp of all updates that the replying node has.
+    """
 
     have: Timestamp
     ranges: tuple[Range, ...] = ()

@@ -59,11 +59,18 @@ class PeerMessage(Request, frozen=True, kw_only=True):
 
 
 class Has(Struct, frozen=True):
-    """A reply with the vector timestamp of a node's log, and its prepared records once it has stopped the old view."""
+    """A reply that says which updates a storage node has.
+
+    `have` is the vector timestamp of its log. During a view change, once the node has stopped the old view, the reply
+    also lists its prepared records.
+    """
 
     have: Timestamp
     component: str = ""
-    """The incarnation of the replying node, in cases where another one may have been at its URL when it was asked."""
+    """The id of the replying node's current incarnation, or empty.
+
+    It is sent where the request may have been meant for another incarnation at the same URL.
+    """
     prepared: tuple[PreparedId, ...] = ()
     complete: bool = False
     """True if the replying node knows that all members have entered the view."""

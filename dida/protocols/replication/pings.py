@@ -29,13 +29,20 @@ class Heartbeat(PeerMessage, frozen=True):
     about: ClassVar[str] = "storage nodes: check liveness and replication progress"
     have: Timestamp = {}
     all: bool = False
-    """True if `have` is a lower bound on the updates that every member has, instead of those of the sender."""
+    """True if `have` counts the updates that every member is known to have.
+
+    Otherwise `have` counts the updates that the sender has.
+    """
     oldest: Counter = 0
     """A watermark: all of the sender's transactions with lower numbers have finished."""
     at: float = 0.0
     """The time of sending, in seconds on the sender's clock. Only the sender can interpret it."""
     lasting: Timestamp = {}
-    """The vector timestamp of the updates that are synced to the sender's disk, if it syncs lazily (`Member.lazy`)."""
+    """The vector timestamp of the updates that are synced to disk.
+
+    It concerns nodes that acknowledge updates before they sync them (`Member.lazy`). It describes the sender's disk, or
+    the disks of all members if `all` is set.
+    """
     full: bool = False
     """True if the sender's disk is full."""
     sync: float | None = None
@@ -43,11 +50,15 @@ class Heartbeat(PeerMessage, frozen=True):
     slow: bool = False
     """True if the sender's disk is so slow that the sender should be left out of the view."""
     url: str = ""
-    """The sender's address, in a probe with `available` membership, so that the receiver can probe it in return."""
-    serving: Heard | None = None
-    """The sender's view if it is serving, in a probe with `available` membership.
+    """The sender's address, so that a receiver outside the sender's view can send a heartbeat back.
 
-    It is sent because the receiver's own requests may not reach any member.
+    It is set only for such receivers, and only if the `membership` setting is `available`.
+    """
+    serving: Heard | None = None
+    """A description of the sender's view, if the sender is serving clients.
+
+    It is sent only to nodes outside that view, whose own requests may not reach any member. It is omitted unless the
+    `membership` setting is `available`.
     """
     unreached: tuple[str, ...] | None = None
     """The addresses that have not answered the sender's requests for a long time (`dida.storage.replication.links`)."""
@@ -59,11 +70,15 @@ class Alive(Struct, frozen=True):
     have: Timestamp
     oldest: Counter = 0
     lasting: Timestamp = {}
-    """The vector timestamp of the updates that are synced to the replier's disk, if it syncs lazily (`Member.lazy`)."""
-    lease: float = 0.0
-    """The remaining seconds of the replier's lease, which it grants to the requester if it is the hub.
+    """The vector timestamp of the updates that are synced to the replying node's disk.
 
-    The hub is the one member of a large view with which all others exchange heartbeats.
+    It is sent only by a node that acknowledges updates before it syncs them (`Member.lazy`).
+    """
+    lease: float = 0.0
+    """The seconds of lease that the replying node grants to the requester.
+
+    Only the *hub* grants a lease, and never a longer one than it has left itself. The hub is the one member of a large
+    view with which all others exchange heartbeats.
     """
     complete: bool = False
     """True if the replying node knows that all members have entered the view."""
@@ -79,17 +94,23 @@ class Alive(Struct, frozen=True):
 
 
 class LinkNews(Struct, frozen=True):
-    """The fields of a reply to `heartbeat` or `join` that report unreachable addresses or a shutdown.
+    """Extra fields in a storage node's reply, which report unreachable addresses or a shutdown.
 
-    A `changing` error has them too. They are omitted while all is well.
+    They appear in replies to `heartbeat` and `join`, and in `changing` errors. They are omitted while all is well.
     """
 
     unreached: tuple[str, ...] | None = None
     """The addresses that have not answered the replying node's requests for a long time."""
     reached: dict[str, float] = {}
-    """For each address in the request's `unreached` that does answer this node, the seconds since its last answer."""
+    """The addresses that the replying node can reach, among those that the request lists as `unreached`.
+
+    Each maps to the seconds since its last answer.
+    """
     stopping: bool = False
-    """True if the answering node is shutting down. Its `stop` may be unable to get through."""
+    """True if the replying node is shutting down.
+
+    This is repeated here because the node's own `stop` message may not get through.
+    """
 
 
 class Suspect(PeerMessage, frozen=True):

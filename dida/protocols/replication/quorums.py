@@ -21,7 +21,10 @@ class Voters(NamedTuple):
     members: tuple[str, ...]
     """The id under which each member of the view votes (`Member.vote`)."""
     servers: tuple[str, ...] = ()
-    """The id of each listed server's data folder, or "" if it is unknown. If there are none, a tie cannot be broken."""
+    """The data folder id of each of the cluster's servers, which vote to break a tie.
+
+    An unknown id is "". If the tuple is empty, a tie cannot be broken.
+    """
 
     def has_quorum(self, votes: Set[str]) -> bool:
         """Return True if these votes are enough to change the view."""

@@ -72,17 +72,26 @@ class Member(Struct, frozen=True, omit_defaults=True):
 
     @property
     def vote(self) -> str:
-        """The id under which the node counts towards a majority: that of its data folder, or else its incarnation."""
+        """The id under which the node votes on view changes.
+
+        This is the id of its data folder. A node without a folder uses the id of its current incarnation (`component`).
+        """
         return self.folder or self.component
 
 
 def votes_of(nodes: Iterable[Member]) -> set[str]:
-    """Return all ids under which the nodes can vote: each one's `vote`, and its replica number for the first view."""
+    """Return all ids under which the given nodes can vote.
+
+    Each node has two: its `vote`, and its replica number. The replica number is used in the vote on the first view.
+    """
     return {word for node in nodes for word in (node.vote, str(node.replica))}
 
 
 class View(Struct, frozen=True):
-    """An agreed list of members. Its `name` includes its leader, since two leaders may make views of one number."""
+    """An agreed list of the storage nodes that are members of a group.
+
+    Two leaders may create views with the same number, so a view's `name` also includes its leader.
+    """
 
     number: Counter
     leader: str
@@ -90,18 +99,18 @@ class View(Struct, frozen=True):
     previous: str = ""
     """The name of the preceding view, whose state this one continues. Empty for the first view."""
     before: tuple[tuple[str, ...], ...] = ()
-    """The voters of each earlier view, with `majority` membership, newest first.
+    """The voter ids of each recent earlier view, newest first. Only `majority` membership uses them.
 
-    It goes back to the last view that all its members are known to have entered. The voters before the first view are
-    the replica numbers of the configured nodes, so any incarnation of each counts.
+    The list goes back to the last view that all its members are known to have entered. Before the first view, the
+    voters are the replica numbers of the configured nodes. So any incarnation of those nodes counts.
     """
     found: tuple[PreparedId, ...] = ()
     """The prepared records that are committed when the view begins, in commit order."""
     era: Counter = 0
-    """A counter that outranks `number` when views are compared, so that state which was given up cannot come back.
+    """A counter that takes precedence over `number` when views are compared.
 
-    It is raised when a group starts without all members of its last view, or when a view of a higher rank must give
-    way, as after a partition.
+    Raising it prevents discarded state from coming back. It is raised when a group starts without all members of its
+    last view. It is also raised when this view must win against a higher-ranked one, as after a partition.
     """
     lineage: str = ""
     """The name of the group, which stays the same from its first view on. A restore from a backup starts a new one."""
@@ -110,10 +119,12 @@ class View(Struct, frozen=True):
     servers: ServerList | None = None
     """The cluster's list of servers, or None if that has never changed."""
     folders: tuple[tuple[int, str], ...] = ()
-    """In a cluster, each listed server's number, with the id of the data folder that it last had as a member, if
-    any."""
+    """A pair (server number, data folder id) for each server of the cluster. Empty outside a cluster.
+
+    The folder is the last one that the server's storage node had as a member. Its id is empty if none is known.
+    """
     tie_breakers_before: tuple[tuple[str, ...], ...] = ()
-    """The `tie_breakers` of each view in `before`."""
+    """For each earlier view in `before`, the ids of the servers that break a tied vote (`tie_breakers`)."""
 
     @property
     def leaver(self) -> Member | None:
@@ -144,17 +155,19 @@ class View(Struct, frozen=True):
 
     @property
     def tie_breakers(self) -> tuple[str, ...]:
-        """The folder ids of the cluster's servers, whose majority breaks a tied vote. Empty while their list is
-        changing."""
+        """The data folder ids of the cluster's servers. A majority of these servers breaks a tied vote.
+
+        The result is empty while a server is being added or removed.
+        """
         if self.servers is not None and (self.servers.joining or self.servers.leaving):
             return ()
         return tuple(folder for _, folder in self.folders)
 
     def voters(self, complete: bool) -> tuple[Voters, ...]:
-        """Return the sets of voters from each of which a change of this view needs a quorum.
+        """Return the groups of voters that must each agree, by a quorum, to a change of this view.
 
-        They are its own voters and, until all its members are known to have entered it (`complete`), those of the views
-        before it.
+        The first group is this view's own voters. The voters of the earlier views follow, unless `complete` is true.
+        `complete` means that all members are known to have entered this view.
         """
         leaver = self.leaver
         own = Voters(tuple(m.vote for m in self.members if m is not leaver), self.tie_breakers)
@@ -167,24 +180,35 @@ class View(Struct, frozen=True):
         return next((m for m in self.members if m.component == incarnation), None)
 
     def life_of(self, folder: str) -> Member | None:
-        """Return the member that has that data folder, whatever its incarnation, or None."""
+        """Return the member that uses the data folder with the id `folder`, or None."""
         return next((m for m in self.members if m.folder == folder != ""), None)
 
 
 class Counts(Struct, frozen=True, omit_defaults=True):
-    """How many updates one side of a network partition has in each stream.
+    """The numbers of updates that one side of a network partition has, by stream.
 
-    `dida.storage.replication.views.sides` compares them to decide which side keeps its state.
+    A *stream* is the sequence of the writes, or of the commits, that come from one node.
+    `dida.storage.replication.views.sides` compares the counts to decide which side keeps its state.
     """
 
     total: Timestamp
     """The number of updates in each stream, including the streams that have ended."""
     before_heartbeats: Timestamp = {}
-    """For a stream that ends with a scheduler's heartbeats, its length without them."""
+    """The length of each stream, not counting the scheduler heartbeats at its end.
+
+    Only the streams that end with such heartbeats are listed.
+    """
     certain: Timestamp = {}
-    """For a stream that ends with commits that its coordinator has not announced, its length without them."""
+    """The length of each stream, not counting the doubtful commits at its end.
+
+    A commit is doubtful if a view change decided it without its coordinator. Only the streams that end with such
+    commits are listed.
+    """
     last_ids: dict[str, str] = {}
-    """The id of each stream's last commit other than a heartbeat, to check whether both sides have the same one."""
+    """The id of the last commit in each stream, ignoring scheduler heartbeats.
+
+    The ids show whether both sides have the same last commit.
+    """
 
 
 class Flush(PeerMessage, frozen=True):
@@ -195,7 +219,10 @@ class Flush(PeerMessage, frozen=True):
     leaving: tuple[Member, ...] = ()
     """The members of the old view that are leaving gracefully. They still report their state."""
     promises: dict[UpdateId, Epoch] = {}
-    """The epoch of each run that was fenced since the receiver's snapshot, if the receiver is joining."""
+    """For a joining receiver: the runs that were fenced after its snapshot was made, each with its new epoch.
+
+    The receiver must reject updates from the lower epochs (older executions) of these runs.
+    """
 
 
 class Level(PeerMessage, frozen=True):
@@ -204,7 +231,7 @@ class Level(PeerMessage, frozen=True):
     number: Counter
     ranges: tuple[Range, ...] = ()
     prepared: tuple[Prepared, ...] = ()
-    """The records that all members of the old view have prepared, if the receiver is joining."""
+    """For a joining receiver: the records that all members of the old view have prepared in a two-phase commit."""
 
 
 class Install(PeerMessage, frozen=True):
@@ -215,7 +242,10 @@ class Install(PeerMessage, frozen=True):
 
 
 class Promised(Struct, frozen=True):
-    """The details of a refusal during a view change: the highest ballot that the replier has promised to follow."""
+    """The details of the error with which a node refuses to take part in a view change.
+
+    `promised` is the highest ballot number that the node has promised to follow.
+    """
 
     promised: Counter = 0
     complete: bool = False
@@ -230,7 +260,10 @@ class OtherView(Struct, frozen=True):
     complete: bool = False
     """True if the replying node knows that all members have entered its view."""
     counts: Counts | None = None
-    """How many updates the replier's view has. It is sent only to a non-member, with `available` membership."""
+    """The numbers of updates that the replying node's view has.
+
+    They are sent only to a node outside that view, and only if the `membership` setting is `available`.
+    """
 
 
 class Join(PeerMessage, frozen=True):
@@ -243,26 +276,38 @@ class Join(PeerMessage, frozen=True):
     giver: str = ""
     """The node from which the sender has received its snapshot."""
     copy: Counter = 0
-    """The number of the sender's snapshot among those that `giver` has made."""
+    """The serial number of the snapshot that the sender has received. The node `giver` numbers its own snapshots."""
     told: str = ""
     """The name of the last view that the sender has heard of.
 
-    It proves that the sender was alive, outside that view, while the view was in force.
+    Knowing this name proves that the sender was alive, but no member, while that view was current.
     """
     recovered: View | None = field(default=None, name="ghost")
-    """The view whose state the sender has recovered from its disk, unless a snapshot has superseded that state."""
+    """The view whose state the sender has recovered from its disk.
+
+    It is None if the sender has since replaced that state with a snapshot from another node.
+    """
     complete: bool = False
     """True if all members are known to have entered the `recovered` view."""
     noted: View | None = None
-    """The view that continued without the sender when it shut down gracefully, or while a broken link kept it out."""
+    """The view in which the other members continued after the sender had left.
+
+    The sender records it when it shuts down gracefully, or when a broken network link keeps it out.
+    """
     copied: str = ""
-    """The name of the view whose snapshot the sender has on its disk. A later view may have begun from that state."""
+    """The name of the view from which the snapshot on the sender's disk was taken.
+
+    A later view may have started from the state in that snapshot.
+    """
     damaged: bool = False
     """True if the sender has no state because its data folder was damaged. It then cannot vote for a first view."""
     has_unloaded_state: bool = field(default=False, name="hides")
-    """True if the sender's disk has the state of a view, which a snapshot has superseded."""
+    """True if the sender has a view's state on its disk, but uses a snapshot from another node instead."""
     unsure: tuple[str, ...] | None = None
-    """The keys with updates that perhaps only the sender has. None if there are too many, or it has no state."""
+    """The keys for which the sender may have updates that no other node has.
+
+    It is None if there are too many such keys, or if the sender has no recovered state.
+    """
     full: bool = False
     """True if the sender's disk is full, so that it wants no snapshot yet."""
     slow: float | None = None
@@ -272,18 +317,28 @@ class Join(PeerMessage, frozen=True):
     follows_list: bool = False
     """True if the sender belongs to a cluster, and its release records the list of servers in views."""
     last_view: Rank | None = None
-    """The last view on the sender's disk, even if it uses another state. None without a disk, or from an older
-    release."""
+    """The rank of the last view that is stored on the sender's disk.
+
+    It is reported even if the sender now uses a snapshot instead. It is None if the sender has no disk, or runs an
+    older release.
+    """
     kept_running: bool = False
-    """True if the sender's current process has been in a view, which shows that the group has not stopped as a
-    whole."""
+    """True if the sender has been in a view since its process started.
+
+    This shows that the storage nodes did not all stop together.
+    """
     sync: float = 0.0
     """The duration of the sender's slowest recent disk sync, in seconds."""
     witnesses: tuple[str, ...] = ()
-    """The incarnations of the nodes that the sender needs as witnesses, which are non-members that break a tied
-    vote."""
+    """The nodes outside the view whose votes the sender needs to break a tie.
+
+    Each node is given by the id of its current incarnation.
+    """
     counts: Counts | None = None
-    """How many updates the sender's recovered state has, with `available` membership."""
+    """The numbers of updates in the state that the sender has recovered from its disk.
+
+    They are sent only if the `membership` setting is `available`.
+    """
     unreached: tuple[str, ...] = ()
     """The addresses that have not answered the sender's requests for a long time."""
     view_age: float | None = None
@@ -298,7 +353,10 @@ class Heard(Struct, frozen=True):
     stalled: bool = False
     """True if the replier's view cannot be changed, because too few of its members answer."""
     view_age: float | None = None
-    """The seconds since the replying node last heard of a view, if it is in none but has heard of one."""
+    """The seconds since the replying node last heard of a view.
+
+    It is None if that node is in a view, or has never heard of one.
+    """
     era: int | None = None
     """The `View.era` of the replying node's view. An older release does not report it."""
 
@@ -314,8 +372,10 @@ class Load(PeerMessage, frozen=True):
     """The rank that the receiver has reported for the last view on its disk (`Join.last_view`)."""
     for_witness: bool = False
     unrelated: bool = False
-    """True if the sender's view may know nothing of the commits that were undecided in the receiver's recovered
-    view."""
+    """True if the sender's view is unrelated to the view that the receiver has recovered from its disk.
+
+    The snapshot may then lack commits that were still undecided in the recovered view.
+    """
 
 
 class Stop(PeerMessage, frozen=True):

@@ -42,7 +42,10 @@ CA = "ca"
 """The base name of the CA's own certificate and key files."""
 AUTHORITY_DAYS = 3650
 CA_VALID_FROM = datetime(2015, 1, 1, tzinfo=UTC)
-"""The start of every new CA's validity. A CA is never renewed, so it must survive a wrong clock at its creation."""
+"""The fixed date from which every new CA certificate is valid.
+
+A CA is never renewed, so its certificate must work even if the clock was wrong when it was created.
+"""
 CERTIFICATE_DAYS = 365
 """The default lifetime of a certificate, in days."""
 CLOCK_SKEW_ALLOWANCE = timedelta(hours=1)
@@ -201,7 +204,10 @@ def cluster_of(folder: Path) -> str:
 
 
 def cluster_named_by(authorities: Iterable[x509.Certificate]) -> str | None:
-    """Return the cluster that CA certificates name. Those from other tools usually name none."""
+    """Return the cluster name in the given CA certificates, or None if they have none.
+
+    Certificates that other tools have made usually have none.
+    """
     uris = (uri for each in authorities for uri in _names(each))
     return next(filter(None, map(cluster_in, uris)), None)
 
@@ -314,7 +320,10 @@ def _builder(
 
 
 def _authority(folder: Path) -> tuple[x509.Certificate, Any]:
-    """Return the signing key, and the certificate in the bundle that belongs to it."""
+    """Return the CA's certificate and its private key.
+
+    If `ca.pem` has several certificates, the one that matches the key is returned.
+    """
     certificates = load_all(folder / f"{CA}.pem")
     if not (path := folder / f"{CA}.key").exists():
         raise UserError(f"{folder} has no {CA}.key: issue certificates where you ran dida ca init")

@@ -47,11 +47,16 @@ class Access(Struct):
     before_connecting: Callable[[], None] | None = None
     """A hook that is called before each new connection, to renew the certificate if that is due."""
     pin: str = ""
-    """The hash of the CA's key, from the token, until the CA's certificate is fetched. Until then nobody is trusted."""
+    """The hash of the CA's key, taken from the token.
+
+    It is cleared once the CA's certificate has been fetched. Until then, no server is trusted.
+    """
 
     def learn_authority(self, address: Address, timeout: float, handshake: float | None = None) -> None:
-        """Fetch the CA certificate that the token pins from a node, unless it is known. Raises OSError and
-        Forbidden."""
+        """Fetch the CA certificate from the node at `address`, unless it is already known.
+
+        The certificate must match the hash in the token (`pin`). Raises OSError and Forbidden.
+        """
         if pin := self.pin:
             context = _verifying_context()
             context.load_verify_locations(cadata=fetch_authority(address, pin, timeout, handshake))
@@ -89,8 +94,10 @@ class Access(Struct):
 
     @classmethod
     def by(cls, authority: str, cluster: str) -> Access:
-        """Return the settings for an anonymous client that trusts the CA certificate `authority`, or no TLS if it is
-        empty."""
+        """Return the settings for an anonymous client that trusts the CA certificate `authority`.
+
+        If `authority` is empty, TLS is off.
+        """
         if not authority:
             return cls()
         context = _verifying_context()
@@ -129,8 +136,10 @@ class Access(Struct):
 
 
 def entry_urls(texts: Iterable[str], token: str | None = None) -> list[str]:
-    """Split the addresses that a client was given into URLs. With a token, even a single bare name counts as a
-    server."""
+    """Split the addresses that a client was given into URLs.
+
+    If the client has a token, even a single host name without a port counts as a server, and gets the default port.
+    """
     return split_urls(texts, bare_names=bool(token) or has_token())
 
 

@@ -58,8 +58,10 @@ class Credentials:
         return authorities
 
     def _load_chain(self, text: bytes) -> list[x509.Certificate]:
-        """Load and validate this process's certificate chain and key. The next connection then builds a new SSL
-        context."""
+        """Load and validate this process's certificate chain and key.
+
+        The next connection then builds a new SSL context.
+        """
         stem = f"{self.folder / str(self.name)}"
         chain = load_all(Path(f"{stem}.pem"))
         if identity_of(chain[0]) is None:

@@ -33,8 +33,10 @@ class Watched(Generic[T]):
         """Why the file's newest content was rejected, or empty if it is in use."""
 
     def value(self) -> T:
-        """Return the file's parsed content, reloading it if it has changed. If it is invalid, return the last valid
-        one."""
+        """Return the file's parsed content, reloading the file if it has changed.
+
+        If the file has become invalid, return the last valid content.
+        """
         try:
             state = self._state()
             if state != self._seen:

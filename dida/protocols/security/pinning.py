@@ -86,9 +86,10 @@ class HandshakeTimeout(TimeoutError):
 
 
 def fetch_authority(address: Address, pin: str, timeout: float, handshake: float | None = None) -> str:
-    """Return the pinned certificate from a node, in PEM. Raises OSError, or Forbidden if it has another authority.
+    """Fetch the CA certificate whose key has the hash `pin` from a node, and return it in PEM.
 
-    `timeout` is for connecting, and also for the handshake unless that has its own.
+    Raises OSError, or Forbidden if the node has a different CA. `timeout` limits the time to connect. `handshake`
+    limits the TLS handshake, and defaults to `timeout`.
     """
     import ssl
 

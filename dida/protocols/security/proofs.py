@@ -19,7 +19,10 @@ def digest_of(secret: str) -> str:
 
 
 def proof_for(worker: str, digest: str) -> str:
-    """Return the proof that replaces a token at the worker with that id: an HMAC that is useless at any other node."""
+    """Return the secret (the *proof*) that a client sends to one worker instead of its token.
+
+    The proof is an HMAC of the worker's id, so it is useless at any other node.
+    """
     return hmac.new(digest.encode(), f"proof for {worker}".encode(), sha256).hexdigest()
 
 
@@ -29,6 +32,8 @@ def tag_of(digest: str) -> str:
 
 
 def token_for(node: Identity | None, token: str) -> str:
-    """Return the secret to send to a verified node in `auth`: a proof for a `dida worker`, and else the token
-    itself."""
+    """Return the secret to send in `auth` to a node whose identity has been verified.
+
+    A `dida worker` gets a secret that is valid only at that worker (`proof_for`). Any other node gets the token itself.
+    """
     return proof_for(node.id, digest_of(token)) if node is not None and is_transient(node.id) else token

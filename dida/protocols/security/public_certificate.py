@@ -14,7 +14,10 @@ from dida.protocols.security.authority import load_all, load_key
 from dida.protocols.security.files import Watched
 
 EXPIRY_WARNING_SECONDS = 14 * 86_400.0
-"""How many seconds before a certificate expires a warning is shown, but at most a fifth of its lifetime."""
+"""How many seconds before a certificate's expiry the warnings begin.
+
+For a short-lived certificate, they begin only in the last fifth of its lifetime.
+"""
 
 
 class PublicCertificate:
@@ -30,8 +33,10 @@ class PublicCertificate:
         self.files = Watched(certificate, self._load)
 
     def problems(self, now: float) -> list[str]:
-        """Return warnings about a certificate that is not valid now or expires soon, or whose renewal cannot be
-        used."""
+        """Return warnings about the certificate.
+
+        There is a warning if it is not valid now or expires soon, and another if its renewed files cannot be used.
+        """
         chain, _ = self.files.value()
         begins = chain[0].not_valid_before_utc
         ends = chain[0].not_valid_after_utc

@@ -30,7 +30,10 @@ MAX_TOKEN = 200
 NEVER = "never"
 """The expiry date of a token that does not expire."""
 WORKER = "worker"
-"""The role that has the permission `runner`, and can also be exchanged for a worker's certificate."""
+"""The role of a token for `dida worker`.
+
+Such a token has the `runner` permission, and can also be exchanged for a worker's certificate.
+"""
 ROLES = (*map(str, USER_ROLES), WORKER)
 _DAY = re.compile(r"\d{4}-\d\d-\d\d")
 
@@ -81,9 +84,10 @@ def has_worker_token(lines: Iterable[str]) -> bool:
 
 
 def lines_for_worker(line: str, worker: str) -> list[str]:
-    """Convert a line of the token file into the lines that a `dida worker` gets, which do not reveal the digest.
+    """Convert a line of the token file into the lines that one `dida worker` may see.
 
-    The hash of the proof for that worker replaces the digest. A worker token gets a second line with its tag.
+    The worker must not learn the token's digest. So the digest is replaced with the hash of a secret that is valid only
+    at that worker (`proof_for`). A token with the role `worker` gets a second line, with its public id (`tag_of`).
     """
     digest, rest = line.split(maxsplit=1)
     lines = [f"{digest_of(proof_for(worker, digest))} {rest}"]

@@ -16,11 +16,17 @@ APP_FILE = ".dida-app.json"
 No other hidden file is shipped, so the bundle of a plain operators folder never has it.
 """
 APP = "[app]"
-"""The table's heading. It also replaces the operator's name in a problem that concerns the whole application."""
+"""The heading of the `[app]` table.
+
+A problem report also uses it in place of an operator's name, if the problem concerns the whole application.
+"""
 IMPORT_TIMEOUT = 60.0
 """The seconds for importing an application that sets no `import-timeout`."""
 IMPORT_STRETCH = 10
-"""The factor by which a progressing import may exceed its usual timeout, unless `import-timeout` is set."""
+"""How many times its usual timeout an import may take, as long as it is making progress.
+
+This does not apply if `import-timeout` is set.
+"""
 MAX_IMPORT_TIMEOUT = 14_400
 """The longest `import-timeout`, in seconds."""
 RAISE_IMPORT_TIMEOUT = f"raise import-timeout in {APP}"
@@ -55,7 +61,10 @@ class App(Struct, frozen=True, rename="kebab", omit_defaults=True):
     reload: bool | None = None
     """Whether a saved file makes the workers import the application again. None leaves that to the worker."""
     defaults: str = ""
-    """The release whose defaults apply; see `dida.protocols.wire.defaults`. Workers of release 0.5.0 ignore it."""
+    """The DIDA release whose default settings apply to the application (`dida.protocols.wire.defaults`).
+
+    Workers of release 0.5.0 ignore this setting.
+    """
     beat: bool = False
     """If True, the entries of Celery's `beat_schedule` become schedules. Workers of release 0.5.0 ignore it."""
     sensitive: tuple[_Text, ...] = ()
@@ -99,7 +108,10 @@ class App(Struct, frozen=True, rename="kebab", omit_defaults=True):
 
 
 def import_timeout(app: App | None, default: float) -> float:
-    """Return the seconds that importing some code may take. A plain operators folder has no `app`."""
+    """Return the application's `import-timeout` in seconds, or `default` if it sets none.
+
+    `app` is None for a plain folder of operators, which also gets `default`.
+    """
     return app.import_timeout if app and app.import_timeout else default
 
 
@@ -112,7 +124,10 @@ def import_timeout_on_worker(app: App | None, own: float) -> float:
 
 
 def import_limit(app: App | None, seconds: float) -> float:
-    """Return the most seconds for an import that usually gets `seconds`, even if it is making progress."""
+    """Return the hard time limit for an import whose usual timeout is `seconds`.
+
+    The limit applies even to an import that is making progress. An explicit `import-timeout` is never extended.
+    """
     return seconds if import_timeout(app, 0) else IMPORT_STRETCH * seconds
 
 

@@ -17,7 +17,10 @@ class Generation(Struct, frozen=True):
     """Identifies a system's most recent disaster recovery. A system that was never recovered has the default values."""
 
     number: Counter = 0
-    """The generation's number: higher than any that the recovery knew of, and at least the recovery's Unix time."""
+    """The number of this generation.
+
+    It is higher than every generation number that the recovery knew of. It is also at least the recovery's Unix time.
+    """
     tie_break: str = ""
     server: str = ""
     """The machine that was recovered."""
@@ -26,12 +29,20 @@ class Generation(Struct, frozen=True):
     system: str = ""
     """The system's name in its backups, which a recovery preserves."""
     replaced: dict[str, dict[str, str]] = {}
-    """For the settings `data` and `blobs`, a map from each value that the system must not use to its replacement."""
+    """The replacements for values of the `data` and `blobs` settings that this system must not use.
+
+    It has the form `{setting: {old value: new value}}`.
+    """
     paused_backups: tuple[str, ...] = ()
-    """The backup destinations that this system must not use, since they belong to the system of which it is a copy."""
+    """The backup destinations that this system must not use.
+
+    This system is a restored copy, and these destinations belong to the original.
+    """
     signature: str = ""
-    """A signature by the cluster's CA, so that any machine can forward a generation, but only a server can create
-    one."""
+    """The signature of this generation by the cluster's CA.
+
+    Any machine can forward a signed generation, but only a server can create one.
+    """
 
     @property
     def rank(self) -> tuple[int, str]:
@@ -40,8 +51,10 @@ class Generation(Struct, frozen=True):
 
     @property
     def founding(self) -> str:
-        """The random id of a cluster that `dida server` has created. Empty for other clusters, which their CA
-        identifies."""
+        """The cluster's random id, if `dida server` has created the cluster. Otherwise empty.
+
+        Other clusters are identified by their CA.
+        """
         return self.system if self.system.startswith(FOUNDING_PREFIX) else ""
 
 

@@ -61,9 +61,10 @@ class ChangedRuns(Struct, frozen=True):
     """The reply to `cancel-runs` and `retry-runs`."""
 
     changed: list[bool]
-    """Whether each run was changed, in the request's order, as far as the runs were processed.
+    """One flag for each processed run, in the request's order: True if the run was cancelled or retried.
 
-    An item is False if the run had already finished, or if its error is an expected one.
+    The list is shorter than the request if processing stopped early. A flag is False if a run to cancel had already
+    finished, or if a run to retry had failed with an expected error.
     """
 
 

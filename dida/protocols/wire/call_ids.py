@@ -25,7 +25,10 @@ _GENERATED = re.compile(r"(gateway-)?[0-9a-f]{16}(-[0-9]+)?:[0-9]+( [0-9]+)?")
 
 
 class RepeatableChange(Request, frozen=True, kw_only=True):
-    """The base class of the requests that change something and have no `id` field, but use `once` instead."""
+    """The base class of requests that change something and carry their idempotency key in `once`.
+
+    These requests have no `id` field.
+    """
 
     is_repeatable_change: ClassVar[bool] = True
     once: CallId = ""

@@ -79,9 +79,10 @@ Reason = Annotated[str, msgspec.Meta(max_length=4000)]
 
 
 class Parent(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
-    """The context of a durable run's step, sent with the one-step run (the *child*) that executes it.
+    """The context that a worker gets with one step of a durable run.
 
-    See `dida.scheduler.ledger.leading.children`.
+    The scheduler executes each such step as a separate one-step run, the *child*. This object describes the child's
+    durable parent. See `dida.scheduler.ledger.leading.children`.
     """
 
     run: Name
@@ -89,55 +90,88 @@ class Parent(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """The leadership term of the scheduler that launched the child."""
     position: Position = 0
     previous: str = ""
-    """The output of the step before."""
+    """The output of the durable run's previous step."""
     limited: bool = False
-    """True if the run's queue, key or operator has a rate limit, so that each further attempt needs a `permit`."""
+    """True if the run's queue, key or operator has a rate limit.
+
+    Before it attempts the step again, the worker must then ask the scheduler for permission (`Permit`).
+    """
     updates: Counter = 0
-    """How many storage updates the step's journal must have, if this is a retry of a step that failed after making
-    them."""
+    """The number of storage updates that the step had made before it failed, if this is a retry.
+
+    The step is not executed again unless the storage still has its record of that many updates.
+    """
     root: str = ""
     began: float = 0.0
-    """The start time that, together with `root`, identifies the step's tracing span.
+    """A start time from which the id of the step's tracing span is derived.
 
-    See `dida.scheduler.runs.run_view.Lineage`.
+    `root` also goes into that id. See `dida.scheduler.runs.run_view.Lineage`.
     """
     scheduled: float = 0.0
     """The time at which the outermost run was due, if a schedule has started it."""
     turn: Turn | None = None
-    """A request to resume the calling workflow, which the worker executes with the step's result (`turn_after`)."""
+    """A request to resume the workflow that called this step.
+
+    The worker adds the step's result to the request (`turn_after`), and executes the request itself.
+    """
     live: bool = False
-    """True if the leading scheduler supports `emit`, `once` and steps that wait."""
+    """True if the leading scheduler supports `ctx.emit`, `ctx.once` and steps that wait."""
     caller: str = ""
     """The workflow that has called the durable run, if any."""
     admitted: Counter | None = None
-    """The number of the epoch whose first attempt needs no `permit`, or None.
+    """The number of the execution (epoch) whose first attempt has already passed the rate limits, or None.
 
-    It is set after the step has waited in the scheduler, where the rate limits have already allowed that attempt.
+    The worker need not ask for permission (`Permit`) for that attempt. This is set after the step has waited in the
+    scheduler.
     """
     runners_lost: Counter = 0
-    """How often the step's runner process had been lost before the step was postponed."""
+    """How often the process that executed the step was lost, before the step was postponed."""
     decides: bool = False
-    """True if the step may record a decision (`dida.functions.decisions`), and send a result with its outcome."""
+    """True if the step may record its outcome before it causes side effects, such as a callback.
+
+    The step may then also report a task framework's result (`Ended.result`). See `dida.functions.decisions`.
+    """
     queue: str = ""
     """The durable run's queue. Schedulers from before ledger format 6 omit it."""
     paced: bool = False
-    """True if the run's key or operator has a rate limit. Its retries then wait in the scheduler, and hold no slot."""
+    """True if the run's key or operator has a rate limit.
+
+    The step then waits for its retries in the scheduler, so that it does not occupy a worker.
+    """
     lines: bool = False
-    """True if the leading scheduler lets an atomic step queue for a key after a conflict (`dida.base.conflicts`)."""
+    """True if the leading scheduler supports queues for contended keys.
+
+    An atomic step joins such a queue after its transaction has conflicted with another (`dida.base.conflicts`).
+    """
     held_keys: tuple[str, ...] = ()
-    """The contended keys that this atomic step may now write, having reached the front of their queues."""
+    """The contended keys that this atomic step may now write.
+
+    Conflicting steps queue for such keys, and this step has reached the front.
+    """
     reserved_keys: tuple[str, ...] = ()
-    """The contended keys for which atomic steps are queued. A step that would write one early joins its queue."""
+    """The contended keys for which atomic steps are waiting in a queue.
+
+    If this step tries to write such a key ahead of them, it must join that queue.
+    """
     turn_seconds: float = 0.0
-    """How long the step holds its `held_keys`. Schedulers up to release 0.7 set no limit."""
+    """The seconds for which the keys in `held_keys` are reserved for this step.
+
+    Schedulers up to release 0.7 set no limit.
+    """
     lender: str = ""
-    """The waiting step that has lent its worker slot to this one (`dida.scheduler.core.loans`)."""
+    """The id of the step whose worker slot this step has borrowed, or empty.
+
+    A step can lend its slot while it waits for other runs. See `dida.scheduler.core.loans`.
+    """
     retry_id: str = ""
     """The id of the latest `dida retry` of the durable run. Schedulers up to release 0.9 omit it."""
 
 
 class Postponement(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
-    """A worker's request that the scheduler hold a durable step in its ledger until the next attempt is due."""
+    """A worker's request to postpone the next attempt at a step of a durable run.
+
+    The scheduler stores the step in its ledger until that attempt is due.
+    """
 
     seconds: Delay
     error: Reason
@@ -162,12 +196,17 @@ class Execute(Request, frozen=True, kw_only=True):
     size: int
     chain: tuple[Assignment, ...]
     left: Seconds
-    """Remaining time of the run, in seconds; nothing is executed after it."""
+    """The seconds until the run's deadline, after which nothing is executed."""
     limit: Seconds = 0.0
-    """The run's total time limit in seconds, for a scheduler that adopts the run, or 0 if it is unknown."""
+    """The run's total time limit in seconds, or 0 if it is unknown.
+
+    A scheduler needs it when it takes the run over from an earlier scheduler.
+    """
     flexible: bool | None = None
-    """True if the deadline is the default one (`dida.worker.core.budget`), False if the client set it, None if
-    unknown."""
+    """True if the run has the default deadline, and False if the client has set one.
+
+    None means unknown. Unlike a client's deadline, the default one can be extended (`dida.worker.core.budget`).
+    """
     since: Timestamp = {}
     """The vector timestamp of the updates that the client had seen before the run."""
     round: Round = 0
@@ -175,27 +214,39 @@ class Execute(Request, frozen=True, kw_only=True):
     epoch: Epoch = FIRST
     """Identifies this execution of the run. An execution that may repeat work has a higher epoch than earlier ones."""
     ask: bool = False
-    """True if the worker must first make the storage reject the run's older executions, and fetch the run's journal."""
+    """True if the worker must take the run over from its older executions before it starts the step.
+
+    The worker makes the storage reject their updates, and fetches the recorded results of their storage calls.
+    """
     number: Counter = 0
-    """The highest sequence number so far in the ids of the run's storage updates."""
+    """The highest sequence number that the run has used so far for a storage update."""
     bytes: Counter = 0
     """The approximate size of the run's journal of storage calls."""
     kept: tuple[Any, ...] = ()
-    """The journal entries that some storage shard lacks, each with the shards that have it.
+    """The recorded results of the run's storage calls that some storage shard does not have yet.
 
-    See `dida.protocols.wire.journal`.
+    Each entry comes with the shards that already have it. See `dida.protocols.wire.journal`.
     """
     known: tuple[KnownValue, ...] = ()
-    """A cache of short values that the run has read or written. Later reads of these versions ask no storage node."""
-    apart: bool = False
-    """True if this step may have killed a worker: a plain operator is then executed in a separate process."""
-    repeated: bool = False
-    """True if this only asks whether the worker already has the step. The worker answers, but never starts the step.
+    """A cache of short values that the run has read or written.
 
-    It may have received the step earlier, perhaps before a restart.
+    A later read of a cached version needs no request to a storage node.
+    """
+    apart: bool = False
+    """True if this step is suspected of having killed a worker.
+
+    An operator that would normally run in a thread then runs in a separate process.
+    """
+    repeated: bool = False
+    """True if this request only asks whether the worker already has the step.
+
+    The worker answers, but does not start the step. An earlier request may have reached it, perhaps before a restart.
     """
     life: LifeName = ""
-    """The incarnation of the scheduler that started the run. If it is empty, the suffix of the run's id names it."""
+    """Identifies the scheduler process that started the run.
+
+    If this is empty, the suffix of the run's id identifies that process.
+    """
     id: ClientId = ""
     """The id that the client gave the run, or empty."""
     application: ClientId = ""
@@ -203,9 +254,9 @@ class Execute(Request, frozen=True, kw_only=True):
     start: float = 0.0
     """The run's start, in seconds since 1970 on its scheduler's clock."""
     base: Position = 0
-    """The position at which an abridged `chain` starts, or 0 if the chain is complete.
+    """The position of the first step in `chain`, or 0 if `chain` is complete.
 
-    An abridged chain ends at `next` (`dida.worker.core.deltas`).
+    To keep the request small, the sender may include only the steps from `base` to `next` (`dida.worker.core.deltas`).
     """
     chain_bytes: Counter = 0
     """An upper bound on the encoded size of a long chain, or 0 if it was not measured."""
@@ -221,7 +272,10 @@ class Execute(Request, frozen=True, kw_only=True):
     blobs_paused: bool = False
     """True if no new value may go to the blob store, because a worker of an older release is present."""
     upgraded: bool = False
-    """True unless a scheduler or a worker is known to lack ledger format 4. Older nodes omit this field."""
+    """False if some scheduler or worker is known to be too old to support postponed steps.
+
+    "Too old" means that it does not know version 4 of the ledger's format. Older nodes omit this field.
+    """
 
     def __post_init__(self) -> None:
         length = self.next + 1 - self.base if self.base else self.size
@@ -244,7 +298,10 @@ class Execute(Request, frozen=True, kw_only=True):
 
     @property
     def place(self) -> tuple[str, int]:
-        """The run's id and the step's position as users know them: those of the durable parent run, if there is one."""
+        """The run id and the step position that users see.
+
+        For a step of a durable run, both come from `parent`.
+        """
         return (self.parent.run, self.parent.position) if self.parent else (self.meta.run, self.next)
 
     def step_meta(self) -> StepMeta:
@@ -254,15 +311,15 @@ class Execute(Request, frozen=True, kw_only=True):
         return meta
 
     def began_in(self, life: str) -> bool:
-        """Return True if the scheduler incarnation named `life` started the run."""
+        """Return True if the run was started by the scheduler process that `life` identifies."""
         return life == (self.life or self.meta.run.rpartition("-")[2])
 
     def with_step(self, **changes: Any) -> Execute:
-        """Return the request with changes to its next step."""
+        """Return a copy of this request, with the given fields replaced in the step to execute."""
         return replace(self, chain=self.chain_with(**changes))
 
     def chain_with(self, **changes: Any) -> tuple[Assignment, ...]:
-        """Return the chain with changes to the next step."""
+        """Return a copy of `chain`, with the given fields replaced in the step to execute."""
         changed = replace(self.assignment, **changes)
         return (*self.chain[: self.next], changed, *self.chain[self.next + 1 :])
 
@@ -324,9 +381,15 @@ class Completed(Request, frozen=True, kw_only=True):
     bytes: Counter = 0
     kept: tuple[Any, ...] = ()
     known: tuple[KnownValue, ...] = ()
-    """The run's cached values. Like `number`, `bytes` and `kept`, it is copied from the next step's `Execute`."""
+    """The values that the run has cached (`Execute.known`).
+
+    This field, `number`, `bytes` and `kept` are copied from the `Execute` request for the next step.
+    """
     left: Seconds = 0.0
-    """Remaining time of the run, if its clock was stopped during the step."""
+    """The seconds until the run's deadline, or 0 if the scheduler needs no update.
+
+    It is sent if the step was queued on the worker, or if the run's clock was stopped during the step.
+    """
     choose: bool = False
     """True if the sender waits for the reply, in which the scheduler may choose another worker for the next step."""
     printed: str = ""
@@ -391,18 +454,20 @@ class Ended(Request, frozen=True, kw_only=True):
     stop: bool = False
     """True if this step of a durable run has stopped the run early, so that its remaining steps are skipped."""
     turned: dict[str, Any] | None = None
-    """The reply of the workflow that the worker resumed after the step (`Parent.turn`).
+    """The reply of the calling workflow, if the worker resumed that workflow after the step.
 
-    It is not validated here, so that a bad reply cannot invalidate the step's outcome.
+    See `Parent.turn`. The reply is not validated here, so that a bad reply cannot invalidate the step's outcome.
     """
     result: PutResult | None = None
-    """A task framework's result, which is stored in the same commit as this outcome."""
+    """The task's result for a framework such as Celery. It is stored in the same commit as the step's outcome."""
     permission: ClassVar[Permission] = Permission.NODE
 
     @property
     def mark(self) -> Mark:
-        """The fingerprint of the run's execution after its last step: a hash of its calls, and its number of
-        updates."""
+        """A fingerprint of what the run has done, up to the end of its last step.
+
+        It has a hash of the run's calls, and the number of its storage updates.
+        """
         return self.chain[-1].mark if self.chain else NO_MARK
 
 
@@ -419,16 +484,16 @@ class Failed(Request, frozen=True, kw_only=True):
     chain: tuple[Assignment, ...] = ()
     after: Timestamp = {}
     lost: Timestamp = {}
-    """The lost storage updates on which the run depended from its start, as a vector timestamp.
+    """The vector timestamp of storage updates that the run depended on, but that were lost.
 
-    The run might succeed if it is started again without depending on them.
+    The run depended on them from its start. It might succeed if it is started again without that dependency.
     """
     round: Round = 0
     epoch: Epoch = FIRST
     mark: Mark = NO_MARK
     """The fingerprint of the run's execution when it failed: a hash of its calls, and its number of updates."""
     attempt: Counter = 0
-    """The number of the attempt at the step that has failed, or 0 for any attempt."""
+    """The number of the attempt that has failed. If it is 0, the report applies to any attempt at the step."""
     ago: Seconds = 0.0
     """Age of the report in seconds: it may be sent much later, to another scheduler."""
     printed: str = ""
@@ -438,20 +503,28 @@ class Failed(Request, frozen=True, kw_only=True):
     error: tuple[str, str] | None = None
     """The type name and the message of the operator's exception, for a step of a durable run."""
     kind: str = ""
-    """The category by which failures are grouped: an exception type, or a word such as `timeout`. Release 0.5 omits
-    it."""
+    """The category by which failures are grouped: an exception type, or a word such as `timeout`.
+
+    Release 0.5 omits this field.
+    """
     expected: bool = False
     """True if the operator has declared this error as expected."""
     unresumable: bool = False
     """True if the step cannot be resumed from its journal, so that only a retry from scratch can help."""
     settled: bool = False
-    """True if all storage calls of the step were answered, so that `mark` counts all its updates."""
+    """True if every storage call of the step got a reply. Only then is the update count in `mark` surely complete."""
     awaited: dict[str, Version | None] = {}
-    """The versions that an atomic step had read when it raised `Wait`. Such a step is waiting, and has not failed."""
+    """The versions of the keys that an atomic step had read, if it raised `Wait`.
+
+    Despite this report, such a step has not failed. It waits for one of these keys to change.
+    """
     postponement: Postponement | None = None
     """A request to attempt the step again later. If it is set, only this attempt has failed, not the run."""
     reason_parts: ReasonParts | None = None
-    """Where the error begins within `reason`, and where it happened. Releases up to 0.6 omit it."""
+    """The structure of the `reason` message: the offset of the error's own text, and where the error happened.
+
+    Releases up to 0.6 omit this field.
+    """
     permission: ClassVar[Permission] = Permission.NODE
 
 
@@ -468,28 +541,38 @@ class Leaving(Request, frozen=True):
 MAX_AWAITED = 8
 """The most awaited runs that a worker reports for one waiting step. It reports further ones as these finish."""
 BORROWERS = "borrowers"
-"""The field of the reply to `holding` that lists the steps to which a waiting step has lent its slot."""
+"""The name of a field in the reply to `holding`. It lists the queued steps that have borrowed a worker slot.
+
+The lender is a step that does not need its slot while it waits for other runs.
+"""
 HOPELESS = "hopeless"
-"""The field of the reply to `holding` that lists a stopping worker's steps whose awaited runs cannot proceed."""
+"""The name of a field in the reply to `holding`. It lists the steps that are waiting in vain.
+
+Such a step waits for runs that cannot make progress. Only a worker that is stopping gets this field.
+"""
 
 
 class RunWait(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
-    """Reports that a step is waiting for other runs, identified by the ids that the step's code has used."""
+    """Describes a step's wait for other runs.
+
+    `runs` has their ids, in the form that the step's code has used.
+    """
 
     runs: Annotated[tuple[str, ...], msgspec.Meta(max_length=MAX_AWAITED)]
     is_bounded: bool
     """True if the step may stop waiting by itself, because it has given a timeout or only polls."""
     is_assumed: bool = False
-    """True if the waiting thread belongs to no step, so that it may be working for any step in its process.
+    """True if it is not certain that this step is the one that waits.
 
-    Such a wait lets other work use the step's slot, but is no reason to interrupt the step or to report a deadlock.
+    The waiting thread belongs to no step, so it may be working for any step in its process. Other work may then use
+    this step's slot. But such a wait is no reason to interrupt the step, or to report a deadlock.
     """
 
 
 class Holding(Request, frozen=True):
     """A worker's periodic report of its queued and long-running steps.
 
-    The reply names the runs among them that have failed, and the worker cancels their steps.
+    The reply lists the reported runs that have failed. The worker then cancels their steps.
     """
 
     usage: ClassVar[str] = "holding WORKER"
@@ -504,11 +587,17 @@ class Holding(Request, frozen=True):
     failures: dict[str, Counter] = {}
     """The number of failed attempts at each step in `retries`, by run."""
     paused: tuple[Name, ...] = ()
-    """The runs in `steps` that are between two attempts, and so need no process of a pool."""
+    """The ids of the runs whose step is waiting between two attempts.
+
+    They are also in `steps`, but need no process from the worker's pool meanwhile.
+    """
     awaits: dict[str, RunWait] = {}
-    """For each step that is waiting for other runs, what it waits for, by the step's own run."""
+    """What each waiting step is waiting for. The key is the id of the run to which the step belongs."""
     lenders: tuple[Name, ...] = ()
-    """The runs in `awaits` whose waiting steps may lend their slots to other runs, although the worker is stopping."""
+    """The waiting steps that may lend their worker slot to another run, although this worker is stopping.
+
+    Each step is given by its run's id, as in `awaits`.
+    """
     permission: ClassVar[Permission] = Permission.NODE
 
 
@@ -517,9 +606,10 @@ class Permit(Request, frozen=True):
     about: ClassVar[str] = "from a worker: ok SECONDS until the rates of the run allow another attempt"
     run: Name
     within: Seconds | None = None
-    """The longest wait for which the scheduler reserves an attempt.
+    """The longest delay, in seconds, for which the scheduler should reserve an attempt.
 
-    For a longer wait it reserves nothing and replies with `again`, since the rate limit may yet change.
+    If the rate limit requires a longer delay, the scheduler reserves nothing, since that limit may still change. It
+    replies with `again`, which tells the worker to ask again.
     """
     permission: ClassVar[Permission] = Permission.NODE
 
@@ -542,7 +632,10 @@ class Adopt(Request, frozen=True, kw_only=True):
     ago: Seconds = 0.0
     """The age of `request` in seconds. The run's remaining time counts from when the request was made."""
     late: Seconds = 0.0
-    """The seconds since a worker was last known to have the step, which it may have lost meanwhile."""
+    """The seconds since some worker was last known to have the run's current step.
+
+    The step may have been lost since then.
+    """
     permission: ClassVar[Permission] = Permission.NODE
 
 
@@ -556,7 +649,10 @@ def aged(report: Request, ago: float) -> Request:
 
 
 def adoption(report: Request, request: Execute, ago: float) -> Adopt:
-    """Return the `adopt` request that introduces a run to a scheduler, before a report that is `ago` seconds old."""
+    """Build the `adopt` request that asks a scheduler to take over a run that it does not know.
+
+    The worker sends it when the scheduler cannot find the run of `report`. `ago` is the report's age in seconds.
+    """
     late = ago if isinstance(report, Completed | Returned) else 0.0  # else the run ends with it
     return Adopt(request=request, ago=ago, late=late)
 
@@ -620,7 +716,7 @@ class ReportTo(Request, frozen=True):
     about: ClassVar[str] = "from a scheduler that has connected: report its runs; {life: the end of their ids}"
     url: str
     life: str = ""
-    """The suffix of the ids of the runs that this incarnation of the scheduler has started."""
+    """Identifies the scheduler's current process. The ids of the runs that it has started end with this string."""
     term: int = 0
     """The scheduler's leadership term, or 0 if it does not claim to lead."""
     aliases: tuple[str, ...] = ()
@@ -634,24 +730,33 @@ class WorkerDebug(messages.Debug, frozen=True):
 
 
 class StepCall(Request, frozen=True):
-    """A request from an engine's process that executes a step for a worker. Each step has its own connection."""
+    """A request to a worker from the Dask or Ray process that executes one of the worker's steps.
+
+    Each step has its own connection.
+    """
 
     usage: ClassVar[str] = "step TICKET"
     about: ClassVar[str] = "from an engine: begin a step, or exchange its attempt's {messages}"
     permission: ClassVar[Permission] = Permission.NONE
     of_connection: ClassVar[bool] = True
     ticket: Name
-    """A random secret that the worker gave to the engine with the step. It authorizes only this step's requests."""
+    """A random secret that authorizes the requests of this one step.
+
+    The worker sent it to Dask or Ray together with the step.
+    """
     begin: str = ""
     """The sender's versions of Python and DIDA."""
     preparing: bool = False
-    """True while the sender installs or imports the step's code, which does not count towards its timeout."""
+    """True while the sender installs or imports the step's code.
+
+    That time does not count towards the step's timeout.
+    """
     part: PartIndex | None = None
     """The index of a part of the step's code bundle that the sender requests. The reply has it in base64."""
     messages: tuple[Any, ...] = ()
-    """The attempt's messages to the worker since the last request (`dida.worker.runner.messages`).
+    """The messages for the worker that the running step has produced since the last request.
 
-    The reply has the worker's messages to the attempt.
+    The reply carries the worker's messages for the step. See `dida.worker.runner.messages`.
     """
 
     def __repr__(self) -> str:

@@ -19,13 +19,22 @@ ROLES: tuple[Role, ...] = ("server", "worker", "admin", "runner", "viewer")
 WITH_NODES = ("server", "worker")
 """The roles of machines that run nodes. The others are clients."""
 MAX_MEMBERS = 3000
-"""The limit on members that are neither revoked nor long absent. Once it is reached, only servers can join."""
+"""The maximum number of members in a cluster. Once it is reached, only servers can join.
+
+Members that are revoked, or have been absent for `ABSENT_AFTER`, do not count.
+"""
 MAX_KEYS = 100_000
-"""The limit on keys ever admitted, beyond which only servers can join. The roster must fit in a reply."""
+"""The maximum number of member keys that a cluster admits in its lifetime.
+
+Beyond that, only servers can join. The limit exists because the whole list of members must fit in one reply.
+"""
 ABSENT_AFTER = 30 * 86_400.0
 """The seconds without a recorded contact after which a member stops counting towards `MAX_MEMBERS`."""
 CONTACT_INTERVAL = 7 * 86_400.0
-"""The seconds between two recorded contacts of a member. Every machine copies the roster after each one."""
+"""The minimum seconds between two updates of a member's last contact time in the roster.
+
+Such updates are kept rare, because every machine copies the roster after each change.
+"""
 _NAME = re.compile(r"[a-z0-9]([a-z0-9._-]{0,78}[a-z0-9])?|[0-9a-f]*:[0-9a-f:]+")
 
 WorkerCount = Annotated[int, Meta(ge=0, le=99)]
@@ -55,9 +64,9 @@ class Ports(Struct, frozen=True):
     workers: int = 4001
 
     def for_call_back(self, role: Role) -> int:
-        """Return the port at which a server calls a joining machine back.
+        """Return the port on a joining machine to which a server connects, to check that the machine is reachable.
 
-        It is not the PCS port, since that being open would mean that the machine is already running.
+        The PCS's port is not used, because an open PCS port means that the machine is already running.
         """
         return self.storage if role == "server" else self.workers
 
@@ -72,7 +81,10 @@ class ClusterSettings(Struct, frozen=True):
     defaults: dict[str, Any] = {}
     """Settings of `dida.toml`, for machines whose own file lacks them."""
     numbered: tuple[str, ...] = ()
-    """Every name that has been a server, in the order of their numbers. It is empty until the list changes."""
+    """The names of all past and present servers, ordered by server number.
+
+    It is empty until the list of servers changes for the first time.
+    """
     version: ListVersion = FOUNDING
 
     @property
@@ -81,13 +93,16 @@ class ClusterSettings(Struct, frozen=True):
         return ServerList(self.servers, self.numbered or self.servers, self.version)
 
     def with_servers(self, servers: ServerList) -> ClusterSettings:
-        """Return the settings with the given list of servers, or unchanged unless that list is newer."""
+        """Return a copy of the settings with a newer list of servers. If `servers` is not newer, return `self`."""
         if servers.version <= self.version:
             return self
         return replace(self, servers=servers.names, numbered=servers.numbered, version=servers.version)
 
     def with_only_server(self, name: str, generation: tuple[int, str]) -> ClusterSettings:
-        """Return the settings after a recovery, with one server. Their list outranks those of lower generations."""
+        """Return a copy of the settings in which `name` is the only server, for use after a disaster recovery.
+
+        The new list's version begins with `generation`, so it is newer than any list from a lower generation.
+        """
         return replace(self, servers=(name,), numbered=self.server_list.adding(name).numbered, version=(*generation, 1))
 
     def nodes_of(self, name: str, role: Role, workers: int) -> list[tuple[str, str, Address]]:
@@ -117,15 +132,18 @@ class Member(Struct, frozen=True, array_like=True):
 
 
 class Roster(Struct, frozen=True):
-    """A cluster's members, by the hash of their key. It only grows, so copies merge in any order."""
+    """The list of a cluster's members, indexed by the hash of each member's public key.
+
+    A member is never deleted, only marked as removed. So copies of the roster can be merged in any order.
+    """
 
     members: dict[str, Member] = {}
     removed: dict[str, bool] = {}
-    """The keys that no longer belong: True if an admin has removed the key, and False if its member has left."""
+    """The keys of former members. The value is True if an admin removed the member, and False if it left by itself."""
     tokens: dict[str, bool] = {}
     """The lines of the file of access tokens, with False for those that were revoked."""
     upgraded: frozenset[str] = frozenset()
-    """The keys of the machines whose release follows changes to the list of servers."""
+    """The keys of the machines whose release of DIDA can handle changes to the list of servers."""
     contacts: dict[str, float] = {}
     """The Unix time of each key's last recorded contact with a server, if there was one after it joined."""
 
@@ -166,7 +184,11 @@ class Roster(Struct, frozen=True):
         return sorted((self.members | self.removed).keys() - self.active().keys())
 
     def is_spent(self, invitation: str) -> bool:
-        """Return True if the invitation was used by a member that an admin has removed, or by a replaced server."""
+        """Return True if an invitation must not be used again.
+
+        That is so if an admin has removed a member that joined with it. It is also so if a server that joined with it
+        has been replaced.
+        """
         keys = (key for key in self.revoked() if self.removed.get(key, self.members[key].role == "server"))
         return any(key in self.members and self.members[key].invitation == invitation for key in keys)
 
@@ -202,11 +224,14 @@ class JoinCluster(Request, frozen=True, kw_only=True):
     workers: WorkerCount = 0
     signature: _Short
     follows_list: bool = False
-    """True if the joining machine's release follows changes to the list of servers."""
+    """True if the joining machine's release of DIDA can handle changes to the list of servers."""
     worker_tokens: bool = False
     """True if the joining machine's release can read a token file that has the role `worker`."""
     nonce: _Short = ""
-    """The value with which the machine answers when the server calls it back. If empty, it is not called."""
+    """The value that the joining machine sends when the server connects to it, to check that it is reachable.
+
+    If it is empty, the server skips that check.
+    """
 
 
 class Renew(Request, frozen=True, kw_only=True):
@@ -228,7 +253,7 @@ class ShowRoster(Request, frozen=True):
     of_connection: ClassVar[bool] = True
     digest: _Short = ""
     servers: ServerList | None = None
-    """The sender's list of servers. Releases that cannot follow changes to it send none."""
+    """The sender's list of servers. It is None if the sender's release cannot handle changes to that list."""
 
 
 class ProbeMachine(Request, frozen=True):
