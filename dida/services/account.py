@@ -70,8 +70,8 @@ def provide_directory(path: str, account: Owner, mode: int = PRIVATE_DIRECTORY) 
 def python_problem(account: Owner) -> str:
     """Return why the account cannot start DIDA's child processes, or an empty string. Raises UserError.
 
-    It starts a trial process, since file modes alone do not tell: Python also needs its libraries, and capabilities may
-    apply.
+    This starts a trial process, because the interpreter's file mode is not enough to tell. Python must also be able to
+    read its libraries, and Linux capabilities may apply.
     """
     with acting_as(account):
         groups = os.getgroups()

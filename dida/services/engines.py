@@ -32,9 +32,10 @@ def parsed(texts: Iterable[str]) -> dict[str, str]:
 
 
 def check(engines: Mapping[str, str], secured: bool) -> None:
-    """Raise UserError if an engine's package is missing, or if the nodes use TLS (`secured`) and an engine does not.
+    """Raise UserError if an engine's package is missing, or if the engine lacks required encryption.
 
-    The steps' storage credentials would then be sent in plain text.
+    `secured` means that the nodes use TLS. Each engine must then use it too, or the steps' storage credentials would be
+    sent in plain text.
     """
     for name, address in engines.items():
         if find_spec(KINDS[name][0]) is None:

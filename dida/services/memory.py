@@ -19,9 +19,9 @@ MAX_MEMORY_BYTES = 2**50
 BUFFER_BYTES = 8 * MIB
 """Memory for requests, replies and messages in flight, in bytes."""
 MAX_OVERHEAD_SHARE = 0.75
-"""The largest fraction of the memory limit that is charged to the process's own overhead.
+"""The largest fraction of a storage node's memory limit that is set aside for the process's own overhead.
 
-The cap leaves room for some records even under a small limit.
+This cap leaves room for some records even under a small limit.
 """
 _UNITS = {"": 1, "k": 2**10, "m": 2**20, "g": 2**30, "t": 2**40}
 
@@ -44,9 +44,10 @@ def half_of_memory() -> int:
 
 
 def default_max_memory(root: str = CGROUPS, of_process: str = OWN_GROUPS) -> int:
-    """Return half of the memory that this process can see, and warn if a parent control group allows less.
+    """Return the default memory limit: half of the memory of the machine or of this process's cgroup.
 
-    That limit does not lower the result, since a node that already holds more would then refuse writes.
+    If a parent cgroup allows less, only log a warning. A lower result would make a node that already holds more data
+    refuse writes.
     """
     machine = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
     visible = min([machine, *limits(root, of_process)])

@@ -67,7 +67,10 @@ class _Scrapes(ShortRequests):
 
 
 class SharedPort(Service):
-    """Serves a node's metrics on the port of its line protocol, which is fixed, open and protected already."""
+    """Serves a node's metrics on the node's main port.
+
+    That port already has a fixed number, and is already open and protected.
+    """
 
     def __init__(self, reactor: Any, lines: LineServerFactory, metrics: Exposition) -> None:
         self._metrics = metrics

@@ -116,7 +116,10 @@ def check_distinct(members: Iterable[StorageAddress]) -> None:
 
 
 class Contradiction(Exception):
-    """Marks an error about options that contradict each other, so that no flag or other machine could fix it."""
+    """The base class of errors about options that contradict each other.
+
+    Such options are wrong on every machine, and no further flag can fix them.
+    """
 
 
 class ContradictoryUsage(usage.UsageError, Contradiction):
@@ -209,9 +212,9 @@ class Options(usage.Options):
                 rundir.note_outside("pidfile", self.parent.get("pidfile"))
 
     def provide(self, option: str, mode: int = PRIVATE_DIRECTORY, *, is_required: bool = True) -> None:
-        """With `--uid`, create the directory that an option names, owned by that account.
+        """With `--uid`, create the directory that `option` names, owned by that account.
 
-        If the account cannot use it, exit with an error, or only warn unless `is_required`.
+        If the account cannot use the directory, exit with an error. If `is_required` is False, only warn.
         """
         if self.account is None or not self[option]:
             return
@@ -401,9 +404,10 @@ class Listening(Port):
             self._reactor.callWhenRunning(self._announce, self._process)
 
     def _announce(self, process: OwnProcess) -> None:
-        """Let the starting command return, or begin to poll for readiness if it has `--wait`.
+        """Tell the command that started this node that the node is listening.
 
-        This is called once the reactor runs, since the start can still fail before that.
+        With `--wait`, poll the node instead, and tell the command once the node is ready. This is called once the
+        reactor runs, since the start can still fail before that.
         """
         if process.on_begun():
             self._readiness.start(READY_INTERVAL, now=False)
@@ -434,9 +438,10 @@ class Listening(Port):
 
 
 def default_reactor(reactor: Any, options: NodeOptions) -> Any:
-    """Set up TLS, and return `reactor` if it is given, or else the reactor that twistd has installed.
+    """Set up TLS, and return the reactor to use. Exit on a UserError.
 
-    In the second case, also set up the log, pid file and signals, if twistd started the node. Exit on a UserError.
+    If `reactor` is None, use the reactor that twistd has installed. In that case, a node that twistd has started also
+    gets its log, pid file and signal handlers.
     """
     try:
         security.protect(options, options["id"], options.warn)

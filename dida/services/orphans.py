@@ -16,9 +16,10 @@ SENT_BY_KERNEL = 0x80
 
 
 def reap_orphans() -> None:
-    """If this is process 1, fork and return in the child, while the parent reaps orphans and forwards signals.
+    """If this is process 1, fork, so that the parent can act as init. Only the child returns.
 
-    The parent exits with the child's status. Call this before any thread is started.
+    The parent reaps orphans, forwards signals, and exits with the child's status. Call this before any thread is
+    started.
     """
     if os.getpid() != 1:
         return

@@ -30,10 +30,10 @@ from dida.services.signals import Signals, outlive_signals, postpone_ending
 from dida.services.waiting import fork_and_wait, say_failed, say_ready
 
 GC_YOUNG_THRESHOLD = 20_000
-"""The garbage collector's threshold for its youngest generation, in objects, which take a few megabytes.
+"""The garbage collector's threshold for its youngest generation. This many objects take a few megabytes.
 
-With Python's default of 700, the objects of a few hundred requests in flight are scanned again and again, which takes a
-fifth of a worker's time.
+With Python's default of 700, the collector keeps rescanning the objects of a few hundred requests in flight. That takes
+a fifth of a worker's time.
 """
 LISTEN_TIMEOUT = 60.0
 """The seconds for which the starting command waits for a daemon to listen, if `--wait` is not given."""
@@ -54,9 +54,10 @@ def is_daemon(options: Mapping[str, Any]) -> bool:
 class OwnProcess:
     """The process of the node `name`, with its log, pid file and signal handlers.
 
-    `command` is the twistd subcommand, and `twistd` holds twistd's own options. `wait` is how many seconds the command
-    waits for the node to be ready, or None. `patience` is how many seconds to wait for the node's previous process to
-    exit.
+    - `command`: the twistd subcommand.
+    - `twistd`: twistd's own options.
+    - `wait`: the seconds for which the starting command waits for the node to be ready, or None.
+    - `patience`: the seconds to wait for the node's previous process to exit.
     """
 
     def __init__(
@@ -127,7 +128,10 @@ class OwnProcess:
             application.setComponent(ILogObserver, observer(self._log or sys.stdout, self.name, self.log_format))
 
     def log_standard_streams(self) -> None:
-        """Send what subprocesses and C libraries print to a daemon's text log, instead of twistd's null device."""
+        """Redirect a daemon's stdout and stderr to its log file, if the log format is text.
+
+        This captures what subprocesses and C libraries print, which twistd would discard.
+        """
         if self._in_background and self._log is not None and self.log_format == "text":
             for stream in STREAMS:
                 os.dup2(self._log.fileno(), stream)
@@ -156,9 +160,11 @@ class OwnProcess:
     def outlive_twist(self, reactor: Any) -> None:
         """Under `twist ... --wait`, write the pid file and detach from the standard streams, as a daemon does.
 
-        Call this before any child process is started. A script that captures the command's output would otherwise wait
-        for the node to exit. Output that goes to a file or to systemd's journal blocks nobody, so the log is still
-        copied there.
+        Call this before any child process is started. Otherwise a script that captures the command's output would wait
+        for the node to exit.
+
+        If stdout is a file or systemd's journal, no reader waits for it. It then stays open, and still gets a copy of
+        the log.
         """
         twist = self._twist
         if twist is None:
@@ -186,9 +192,10 @@ class OwnProcess:
             say_ready(waiter)
 
     def _claim(self, pid_file: PidFile) -> None:
-        """Claim the pid file. Raises UserError if it is taken or unwritable, except under twist.
+        """Claim the pid file. Raises UserError if it is taken or unwritable.
 
-        twist has no option for another pid file, so there the node warns and runs without one.
+        Under the `twist` command, the node instead warns and runs without a pid file. `twist` has no option to choose
+        another file.
         """
         try:
             pid_file.claim(self.patience, self._say)
@@ -234,9 +241,9 @@ class OwnProcess:
 
 
 def _holds_command(stream: int) -> bool:
-    """Return True if the stream is a terminal, a pipe or a socket, whose reader expects the node to close it.
+    """Return True if leaving this stream open could keep the caller of the starting command waiting.
 
-    The socket of systemd's journal does not count.
+    That applies to a terminal, a pipe or a socket, except the socket of systemd's journal.
     """
     file = os.fstat(stream)
     is_journal = os.environ.get("JOURNAL_STREAM") == f"{file.st_dev}:{file.st_ino}"
@@ -257,9 +264,10 @@ def _current_umask() -> int:
 
 
 def shared_reactor() -> Any:
-    """Return twistd's reactor with a clock that never jumps, and tune the garbage collector.
+    """Prepare this process to run a node, and return twistd's reactor with a monotonic clock.
 
-    It also makes SIGUSR1 harmless, so it is only for a process that does nothing else.
+    This tunes the garbage collector, and makes SIGUSR1 harmless. Both affect the whole process, so call it only in a
+    process that does nothing else.
     """
     signal.signal(signal.SIGUSR1, lambda number, frame: None)  # never kills
     from twisted.internet import reactor as installed

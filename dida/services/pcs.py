@@ -46,9 +46,9 @@ SUPERVISOR = "dida up"
 
 
 class _Attached(LineReceiver):
-    """Reads the pipe from the PCS's parent process on standard input, and stops the PCS when it closes.
+    """Reads standard input, a pipe from the parent process, and stops this service when the pipe closes.
 
-    Each line is a JSON list of the parent's problems.
+    Each line is a JSON list of the problems that the parent reports.
     """
 
     delimiter = b"\n"

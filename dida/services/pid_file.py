@@ -22,9 +22,9 @@ from dida.machine.pcs.processes import start_time
 from dida.protocols.clock import monotonic, sleep
 
 SHUTDOWN_NOTICE_SECONDS = 1.0
-"""The seconds for which a new process waits for the running node to begin its shutdown, before it refuses to start.
+"""Seconds that a new process waits for the node's running process to begin shutting down.
 
-That node may just have been sent a signal.
+The running process may just have been sent a signal. If no shutdown begins in time, the new process refuses to start.
 """
 LOCK_RETRY_INTERVAL = 0.05
 """Seconds between two attempts to lock the pid file."""
@@ -42,7 +42,10 @@ class Unwritable(UserError):
 
 
 class PidFile:
-    """The pid file of the node `name`. `account` is the account of `--uid`, if root starts the node with one."""
+    """The pid file of the node `name`.
+
+    `account` is the user that the node switches to, if root starts it with `--uid`.
+    """
 
     def __init__(
         self, path: str, name: str, notice: float = SHUTDOWN_NOTICE_SECONDS, account: Owner | None = None
@@ -58,9 +61,10 @@ class PidFile:
         return -1 if self._descriptor is None else self._descriptor
 
     def claim(self, patience: float, say: Callable[[str], None]) -> None:
-        """Make sure that no other process runs this node. Wait up to `patience` seconds for one that is shutting down.
+        """Make sure that no other process runs this node.
 
-        `say` receives the reason for waiting. Raises UserError if the node is alive, or the file cannot be written.
+        If another process is shutting down, wait up to `patience` seconds for it, and call `say` with a message about
+        the wait. Raises UserError if the other process keeps running, or if the file cannot be written.
         """
         self._check()
         ends = monotonic() + self._notice
@@ -121,7 +125,10 @@ class PidFile:
 
     @contextmanager
     def _draft(self) -> Iterator[tuple[str, int]]:
-        """Yield the path and descriptor of a new file with the pid. An OSError removes it, and becomes Unwritable."""
+        """Create a temporary file that contains the pid, and yield its path and descriptor.
+
+        On an OSError, remove the file and raise Unwritable.
+        """
         new = f"{self.path}.{os.getpid()}.new"
         descriptor = None
         try:

@@ -77,7 +77,8 @@ MAX_ACCEPTS_TLS = 1
 def bound_accepts(port: Any) -> None:
     """Limit how many connections a listening port accepts in one reactor iteration.
 
-    Twisted raises its own limit by twenty each time, which stalls the existing connections while thousands arrive.
+    Under load, Twisted raises its own limit by twenty per iteration. Existing connections would then stall while
+    thousands of new ones arrive.
     """
     accept, most = port.doRead, MAX_ACCEPTS if tls.mine() is None else MAX_ACCEPTS_TLS
 

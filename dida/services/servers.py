@@ -26,9 +26,9 @@ T = TypeVar("T")
 
 
 def following_servers(service: S, reactor: Any, follow: Callable[[ClusterSettings], None]) -> S:
-    """Make `service` call `follow` at its start and whenever the cluster's list of servers changes, and return it.
+    """Add a watcher of the cluster's server list to `service`, and return `service`.
 
-    Outside a cluster, `follow` is not called.
+    The watcher calls `follow` at startup, and whenever the list changes. Outside a cluster, `follow` is never called.
     """
     folder = _machine_folder()
     if folder is not None:
@@ -38,10 +38,11 @@ def following_servers(service: S, reactor: Any, follow: Callable[[ClusterSetting
 
 
 def following_roster(service: S, reactor: Any, follow: Callable[[list[NodeAddress], set[str]], None]) -> S:
-    """Make `service` call `follow` at its start and whenever a server joins or leaves the cluster, and return it.
+    """Add a watcher of the cluster's membership to `service`, and return `service`.
 
-    `follow` gets the schedulers of the listed servers that have joined, and the former servers without valid keys.
-    Outside a cluster, it is not called.
+    The watcher calls `follow` at startup, and whenever a server joins or leaves. The first argument has the schedulers
+    of the listed servers that have joined. The second has the names of former servers whose keys are no longer valid.
+    Outside a cluster, `follow` is never called.
     """
     folder = _machine_folder()
     if folder is None:

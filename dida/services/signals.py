@@ -28,7 +28,10 @@ def outlive_signals() -> None:
 
 
 def postpone_ending(reactor: Any) -> None:
-    """Have TERM and INT stop the reactor as soon as it runs, rather than kill a process that has a pid file."""
+    """Defer TERM and INT until the reactor runs, and have them stop the reactor then.
+
+    Otherwise these signals would kill a starting process and leave its pid file behind.
+    """
     signal.signal(signal.SIGTERM, reactor.sigTerm)
     if signal.getsignal(signal.SIGINT) is not signal.SIG_IGN:
         signal.signal(signal.SIGINT, reactor.sigInt)

@@ -6,7 +6,10 @@ import os
 
 
 def stock_folder(name: str) -> str:
-    """Return the path of a stock folder (`operators`, `pmscripts`); one in the current folder takes precedence."""
+    """Return the path of the folder `operators` or `pmscripts`.
+
+    The current directory is searched first. Otherwise the copy that is bundled with DIDA is used.
+    """
     if os.path.isdir(name):
         return name
     package = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))

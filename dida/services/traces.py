@@ -35,7 +35,10 @@ class _PresetIds:
 
 
 def node_provider(node: str, reactor: Any, **options: Any) -> Any:
-    """Return a node's TracerProvider; None if tracing is off or misconfigured, which never stops a node."""
+    """Return a node's TracerProvider, or None if tracing is off or misconfigured.
+
+    A misconfiguration is only logged, so that it never stops the node.
+    """
     try:
         if provider := new_provider(node, **options):
             reactor.addSystemEventTrigger("after", "shutdown", flush, provider)

@@ -71,9 +71,9 @@ def _outcome(hears: int, child: int, name: str, seconds: float, ends: float, is_
 
 
 def _status(child: int) -> int:
-    """Return the exit status of the twistd process, and kill it if it has not exited within `TWISTD_EXIT_TIMEOUT`.
+    """Wait for the twistd process to exit, and return its status. Kill it after `TWISTD_EXIT_TIMEOUT`.
 
-    twistd would wait forever for a node that has died, because it holds the write end of the pipe that it reads.
+    twistd hangs if the node has died. It reads a pipe from the node, but holds that pipe's write end open itself.
     """
     ends = monotonic() + TWISTD_EXIT_TIMEOUT
     while not (ended := os.waitpid(child, os.WNOHANG))[0]:
@@ -102,7 +102,7 @@ def say_failed(descriptor: int, problem: str) -> None:
 
 
 def say_ready(descriptor: int) -> None:
-    """Tell the waiting command that the node is ready, if it is still there, and close the pipe."""
+    """Tell the waiting command that the node is ready, and close the pipe. The command may have exited already."""
     with suppress(BrokenPipeError):
         os.write(descriptor, READY)
     os.close(descriptor)

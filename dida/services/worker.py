@@ -55,7 +55,11 @@ SANDBOXES = ("none", "landlock", "bwrap")
 
 
 def runner_memory(text: str) -> int:
-    """Parse --max-runner-memory. A small number without a unit would have every runner replaced after each step."""
+    """Parse `--max-runner-memory`, the size at which a child process that executes tasks is replaced.
+
+    Raises UserError below 1 MiB, where the unit was probably forgotten. Each process would be replaced after every
+    step.
+    """
     size = memory_size(text)
     if size < MIB:
         raise UserError(f"{text} is less than any process takes: give it a unit, as in 512M")
@@ -240,9 +244,10 @@ class Options(NodeOptions):
             )
 
     def pool_size(self, wanted: int) -> int:
-        """Return the size of this worker's process pool: `--processes`, or else its share of the machine's total.
+        """Return the size of this worker's process pool.
 
-        The total is `wanted`, which the application sets, or the number of cores if that is 0.
+        It is `--processes` if that is given. Otherwise the machine's workers share a total evenly. That total is
+        `wanted`, the application's setting, or the number of cores if `wanted` is 0.
         """
         return int(self["processes"] or ceil((wanted or cores()) / self["workers-per-machine"]))
 

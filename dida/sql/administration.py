@@ -21,10 +21,10 @@ _CLIENT_HOST = {"postgresql": "SELECT host(inet_client_addr())", "mysql": "SELEC
 
 
 def claim(db: Database, system: str) -> str:
-    """Return the name of the system that owns the outbox. An unowned one is claimed for `system`, if that is set.
+    """Return the name of the DIDA system that owns the outbox.
 
-    A system of `dida up --local` does not claim a database on another machine, which may be a production database that
-    no relay has claimed yet.
+    If the outbox has no owner and `system` is not empty, `system` becomes the owner. But a system started by `dida up
+    --local` never claims a database on another machine. That could be a production database that has no owner yet.
     """
     if system.startswith(LOCAL_PREFIX):
         owner = db.run(partial(_value, key=OWNER_KEY))

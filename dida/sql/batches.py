@@ -20,9 +20,10 @@ from dida.scheduler.ledger.ended.retention import KEY_AGE
 from dida.sql.envelope import Envelope
 
 RECHECK_AGE = KEY_AGE / 2
-"""The age of a row, in seconds, from which the scheduler also checks its history for an earlier run of the row.
+"""The age, in seconds, above which an outbox row gets an extra check for duplicates.
 
-It is half the time for which the scheduler remembers a key, to allow for clock skew.
+The scheduler then searches its archive for an earlier run of the row. The age is half of the time for which the
+scheduler remembers an idempotency key. The margin allows for clock skew.
 """
 
 

@@ -32,7 +32,10 @@ class Cleanup:
         return self._pass is not None or not 0 < self._due - now <= INTERVAL
 
     def advance(self, now: float) -> None:
-        """Delete one batch. Raises DidaError and the ORM's errors, after which the pass starts over a little later."""
+        """Delete one batch of expired rows.
+
+        Raises DidaError and the ORM's errors. After an error, the cleanup starts over in `RETRY_INTERVAL` seconds.
+        """
         batches = self._pass or self._batches(now)
         self._pass = None
         self._due = now + RETRY_INTERVAL

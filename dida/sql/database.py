@@ -74,7 +74,7 @@ class Database(ABC):
     """A database of the application. Creating one registers it, and opens no connection."""
 
     is_async = False
-    """True if the database has async sessions. `begin` and the statements of `current` then need `call_async`."""
+    """True if the database has async sessions. Transactions and statements must then run inside `call_async`."""
     can_await = True
     """True if `wait` works, so that a transaction can have an `async def` body."""
 
@@ -102,8 +102,8 @@ class Database(ABC):
     def send(self, envelope: Envelope, session: Any = None, task_id: str = "") -> str:
         """Insert an outbox row in the caller's transaction, and return the id of its run.
 
-        It can be called from blocking or async code. `session` is as for `current`, and `task_id` is a framework's own
-        id for the run.
+        It can be called from blocking or async code. If a SQLAlchemy `session` is given, the row joins that session's
+        transaction. `task_id` is the id that a framework such as Celery has given to the run.
         """
 
     @abstractmethod
@@ -116,10 +116,11 @@ class Database(ABC):
 
     @abstractmethod
     def begin(self, isolation: str | None = None) -> AbstractContextManager[Connection]:
-        """Open a transaction that the application's code shares. It commits unless the block raises.
+        """Open a transaction in which the application's code can run. It commits unless the block raises.
 
-        Inside another one it is a savepoint, with the outer isolation level. SQLite is always serializable.
-        Like `run`, it discards a connection that is lost or read-only, so that the next transaction opens a new one.
+        Inside another transaction, this creates a savepoint, and the outer isolation level applies. SQLite is always
+        serializable. As in `run`, a lost or read-only connection is discarded, so that the next transaction opens a new
+        one.
         """
 
     def begin_privately(self) -> AbstractContextManager[Connection]:
@@ -134,7 +135,8 @@ class Database(ABC):
     def run(self, work: Callable[[Connection], T]) -> T:
         """Call `work` in a transaction, and block until it has committed, even if the database is async.
 
-        `work` should only run statements. SQLite waits for its write lock only if the first of them is a write.
+        `work` should only run statements. On SQLite, the transaction waits for the write lock only if its first
+        statement is a write.
         """
 
     def execute(self, sql: str, /, **parameters: Any) -> int:

@@ -92,9 +92,9 @@ class TransactionFunction:
         return await self._blocking(partial(self._call_directly, args, kwargs))
 
     async def fence(self, context: BaseContext, rank: str) -> str | None:
-        """Return the step's committed result, or else block attempts below `rank` from committing and return None.
+        """Block the step's attempts that come before `rank` from committing, unless an attempt has already committed.
 
-        This implements `dida.functions.fences.Fence`.
+        Return the committed result, or None if there is none. This implements `dida.functions.fences.Fence`.
         """
         return await self._blocking(partial(Receipt(self._db, context.idempotency_key, context.run).fence, rank))
 

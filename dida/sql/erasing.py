@@ -19,9 +19,10 @@ BATCH_SIZE = 100
 
 
 def keys_with_results(connection: Connection, runs: Sequence[str]) -> list[str]:
-    """Return the keys of the receipts that still have a result of these runs.
+    """Return the keys of these runs' receipts that still contain a result.
 
-    An index on `run_id` would slow every step down. A key is RUN-POSITION, so the primary key finds a run's rows.
+    A key has the form RUN-POSITION, so the query searches ranges of the primary key. There is no index on `run_id`,
+    because it would slow every step down.
     """
     keys: list[str] = []
     for batch in _batches(runs):
@@ -34,7 +35,10 @@ def keys_with_results(connection: Connection, runs: Sequence[str]) -> list[str]:
 
 
 def erase_results(connection: Connection, runs: Sequence[str]) -> None:
-    """Erase these runs' results from their receipts, and the digests, from which a short input could be guessed."""
+    """Erase the results and the input digests from these runs' receipts.
+
+    The digests are erased because a short input could be guessed from its digest.
+    """
     sql = f"UPDATE {RECEIPTS} SET result = :erased, digest = NULL WHERE step_key IN :keys"
     for keys in _batches(keys_with_results(connection, runs)):
         connection.execute(sql, erased=ERASED, keys=keys)

@@ -116,9 +116,10 @@ def describe(error: BaseException) -> str:
 
 
 def is_lock_refusal(error: BaseException, statement: str) -> bool:
-    """Return True for a driver's error from NOWAIT or PostgreSQL's `lock_timeout`, which an application asks for.
+    """Return True if a statement failed because the application chose not to wait for a lock.
 
-    MariaDB reports NOWAIT like its default lock timeout, so only the statement tells the two apart.
+    That covers NOWAIT and PostgreSQL's `lock_timeout`. MariaDB has the same error for NOWAIT and for its default lock
+    timeout, so the text of `statement` decides there.
     """
     return _sqlstate(error) == "55P03" or (_mysql_code(error) == 1205 and bool(_NO_WAITING.search(statement)))
 

@@ -14,7 +14,10 @@ DURATION = 3.0
 
 
 class Lease:
-    """One relay's handle on the lease. It is only acquired when there are rows, so an idle database sees no writes."""
+    """One relay's handle on the lease.
+
+    A relay acquires the lease only when there are rows to send, so an idle database sees no writes.
+    """
 
     def __init__(self, database: Database, holder: str) -> None:
         self._database = database

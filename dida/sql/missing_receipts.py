@@ -38,9 +38,10 @@ class ReceiptWarnings:
         self._log(text)
 
     def warn_without_context(self, mark: object) -> None:
-        """Warn about a call from a thread that lacks a step's context, if a running step may have started that thread.
+        """Warn that the function was called from a thread that lacks a step's context variables.
 
-        If it is unclear which step that was, the warning is only logged.
+        This applies only if a running step may have started the thread. The warning is attached to that step. If it is
+        unclear which step that is, the warning is only logged.
         """
         running = [] if current_thread() is main_thread() else running_steps()
         if not running:

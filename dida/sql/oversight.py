@@ -46,10 +46,10 @@ class Oversight:
         self._results: dict[str, CommandResult] = {}
 
     def check_in(self, problem: str = "") -> bool:
-        """Report to the leader if that is due, and return True if this system owns the outbox.
+        """Send the leader a report if one is due. Return True if this DIDA system owns the outbox.
 
-        Only then may the relay send and delete rows. `problem` is the error of its last round. Raises DidaError if the
-        leader does not answer, and the ORM's error if the database does not.
+        The relay may send and delete rows only if the result is True. `problem` is the relay's latest error. Raises
+        DidaError if the leader does not answer, and the ORM's error if the database does not.
         """
         if self._clock() >= self._next_report:
             if self._report(problem):

@@ -24,9 +24,9 @@ BATCH_SIZE = 500
 MAX_IDLE_SECONDS = 2_000_000
 """The cap on a transaction's idle timeout, since PostgreSQL stores its timeouts as 32-bit milliseconds."""
 FENCE_SECONDS = 5
-"""The lock timeout on PostgreSQL for writing a fence, which has to wait for a step's open transaction.
+"""PostgreSQL's lock timeout, in seconds, for writing a fence: a row that blocks a step's earlier attempts.
 
-After that, the run reports that it is waiting.
+The write has to wait for the step's open transaction. After the timeout, the run reports that it is waiting.
 """
 FENCE_TRIES = 10
 
@@ -47,7 +47,11 @@ It costs no round trip, and lasts only for the transaction, as PgBouncer require
 
 
 class Row(NamedTuple):
-    """A row of the receipts table: a step's receipt, or, without a `result`, a fence against earlier attempts."""
+    """A row of the receipts table.
+
+    With a `result`, it records that a step has committed. Without one, it is a fence, which blocks the step's earlier
+    attempts from committing.
+    """
 
     digest: str | None = None
     result: str | None = None
@@ -67,9 +71,11 @@ class Receipt:
         self._run = run
 
     def claim(self, connection: Connection, row: Row, previous: Row | None, idle_seconds: float | None) -> None:
-        """Insert the step's row, or overwrite the fence row `previous`. Raises Taken if another attempt was first.
+        """Write the step's row, so that other attempts must wait for this transaction.
 
-        Other attempts then wait for this transaction, so the database ends it if it is idle for `idle_seconds`.
+        `previous` is an existing row without a result, which is overwritten. Raises Taken if another attempt has
+        written the row first. To limit the others' wait, PostgreSQL and MySQL end the transaction if it is idle for
+        `idle_seconds`.
         """
         sql = _INSERT if previous is None else _REPLACE_FENCE
         values = {"key": self._key, "run": self._run, "now": time_of_day(), **row._asdict()}
@@ -104,9 +110,10 @@ class Receipt:
         return Row(*rows[0]) if rows else None
 
     def fence(self, rank: str) -> str | None:
-        """Return the step's committed result, or else block attempts below `rank` from committing and return None.
+        """Block the step's earlier attempts from committing, unless an attempt has already committed.
 
-        Raises Taken if other attempts keep changing the row.
+        Return the committed result, or None if there is none. `rank` is an attempt's position among the step's
+        attempts, and all lower ranks are blocked. Raises Taken if other attempts keep changing the row.
         """
         is_outermost = not self._db.in_transaction
         for _ in range(FENCE_TRIES):
@@ -125,9 +132,9 @@ class Receipt:
 
 
 def delete_old_receipts(db: Database, kept: Callable[[list[str]], set[str]], now: float) -> Iterator[None]:
-    """Delete expired receipts and fences, and yield after each batch.
+    """Delete the expired rows of the receipts table, and yield after each batch.
 
-    `kept` returns those of the given run ids that the scheduler still has. Their rows are not deleted.
+    `kept` takes run ids, and returns the ids that the scheduler still knows. The rows of these runs are not deleted.
     """
     before = now - RETENTION_SECONDS
     last_time, last_key = 0.0, ""

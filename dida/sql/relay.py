@@ -29,16 +29,17 @@ IDLE_FACTOR = 0.01
 The interval therefore starts to exceed `POLL_INTERVAL` after five idle seconds.
 """
 MAX_ROUND_SECONDS = 1.0
-"""The seconds after which one polling round of the relay starts no further batch."""
+"""The time limit of one round of sending, in seconds. After it, the round starts no further batch."""
 WRITE_CHECK_INTERVAL = 1.0
 """Seconds between an idle relay's checks that its database server has not become read-only."""
 
 
 class Relay:
-    """Sends a database's outbox rows to the scheduler, in blocking calls of `run_round`.
+    """Sends a database's outbox rows to the scheduler. Each blocking call of `run_round` sends some.
 
-    `check_in` is given the current problem, and returns False if this system must leave the database alone.
-    `create_queue` is as in `Batch`, and `clock` returns the Unix time.
+    `check_in` is called before each round with the relay's current error. It returns False if this DIDA system must
+    leave the database alone. `create_queue` creates a missing queue, or raises DidaError. `clock` returns the Unix
+    time.
     """
 
     def __init__(
@@ -106,9 +107,10 @@ class Relay:
         return max(0.0, POLL_INTERVAL - abs(self._clock() - began))
 
     def _check_writable(self, now: float) -> None:
-        """Raise the ORM's error if the server is read-only, checking at most once per `WRITE_CHECK_INTERVAL`.
+        """Raise the ORM's error if the database server is read-only. Check at most once per `WRITE_CHECK_INTERVAL`.
 
-        A demoted server may never get another row, so reading alone would not reveal a failover.
+        This detects a database failover. The old primary may never get another row, so reading alone would show nothing
+        wrong.
         """
         if not 0 <= now - self._writable_at < WRITE_CHECK_INTERVAL:
             self._database.check_writable()

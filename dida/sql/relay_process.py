@@ -68,7 +68,10 @@ def _worker_access(source: CodeSource, environment: Mapping[str, str]) -> Access
 
 
 def _create_queue(source: CodeSource, queue: str) -> None:
-    """Create a queue with the permissions that the application's tasks have, since a node may not."""
+    """Create a queue, using the credentials of the application's tasks.
+
+    The worker's own credentials may not allow it.
+    """
     _, address = source.worker
     destination = Destination((address,), TIMEOUT, "", "", "the worker's --url", source.directory)
     with shared_client(destination, monotonic() + TIMEOUT, f"create the queue {queue}") as client:
@@ -122,9 +125,10 @@ def _suppress_tracing() -> None:
 
 @contextmanager
 def _hidden_from_sentry() -> Iterator[None]:
-    """Give this thread a Sentry client that records nothing. An exception that leaves the block is still reported.
+    """Keep Sentry from recording what this thread does in the block.
 
-    An unsampled parent span would not do, because the application's `traces_sampler` overrides it.
+    An exception that leaves the block is still reported. The thread gets a non-recording Sentry client. An unsampled
+    parent span would not be enough, because the application's `traces_sampler` overrides it.
     """
     sentry: Any = sys.modules.get("sentry_sdk")
     silent = getattr(sys.modules.get("sentry_sdk.client"), "NonRecordingClient", None)
@@ -152,7 +156,10 @@ def _send_heartbeats(pipes: Pipes, relays: dict[Thread, Event]) -> None:
 
 
 def _import_folder(folder: OperatorFolder) -> str:
-    """Import a folder's operators. Return an error only if it may be the reason why no database was declared."""
+    """Import a folder's operators, and return the first import error or an empty string.
+
+    Errors are ignored if a database was declared anyway.
+    """
     error = ""
     for name in folder.operators():
         try:
@@ -165,7 +172,7 @@ def _import_folder(folder: OperatorFolder) -> str:
 def main() -> NoReturn:
     """Load the application, and run the relays until the worker closes its pipe.
 
-    The worker signals of the application's framework, such as Celery's, are not sent.
+    This process does not send a framework's worker signals, such as Celery's `worker_init`.
     """
     print_in_order()
     pipes, launch = _join_worker()
@@ -178,9 +185,10 @@ def main() -> NoReturn:
 
 
 def main_forked(environment: Mapping[str, str]) -> NoReturn:
-    """Run the relays in a process that was forked from the pool's parent, which has already imported the application.
+    """Run the relays in a forked process.
 
-    `environment` has the environment variables from before that import.
+    Its parent is the parent of the worker's process pool, which has already imported the application. `environment` has
+    the environment variables from before that import.
     """
     pipes, launch = _join_worker()
     for database in registry.databases():

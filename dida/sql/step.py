@@ -97,10 +97,10 @@ class StepTransaction:
         """The result of this attempt's latest call of the function, as JSON text and as a value."""
 
     def commit(self) -> str:
-        """Run the transaction, and return the result text in the receipt, whichever attempt has committed it.
+        """Run the step's transaction, and return the committed result as text.
 
-        Conflicts and lost connections are retried a limited number of times. Raises Unsettled if a later attempt has
-        fenced this one off.
+        If another attempt has already committed, return that attempt's result. Conflicts and lost connections are
+        retried a limited number of times. Raises Unsettled if a later attempt has blocked this one from committing.
         """
         self._check_outermost()
         row = None
@@ -124,7 +124,10 @@ class StepTransaction:
         raise Unsettled("other attempts keep changing the step's receipt")
 
     def value_of(self, text: str) -> Any:
-        """Return what the function returned, or raise its `dida.Stop`, given the result of `commit`."""
+        """Turn the text that `commit` has returned into the function's return value.
+
+        If the function raised `dida.Stop`, raise that instead.
+        """
         if text.startswith(PENDING):
             raise NonRetryable(COMMITTED_EARLY)
         if text == ERASED:
@@ -142,9 +145,10 @@ class StepTransaction:
         return value
 
     def _check_outermost(self) -> None:
-        """Warn if the step runs inside another transaction. Raise NonRetryable if it also sets an isolation level.
+        """Warn if the step runs inside another transaction, where it is only a savepoint.
 
-        The step is then only a savepoint. That is expected in tests, where nothing is reported.
+        Raise NonRetryable instead if the step sets an isolation level. Tests are exempt, since they often run inside a
+        transaction.
         """
         if after_commit.get() is not None or not self._db.in_transaction:
             return
@@ -215,14 +219,20 @@ class StepTransaction:
             warn(f"its SQL has committed, although a commit hook or the driver raised {self._commit_error!r}")
 
     def _is_foreign(self, error: Exception) -> bool:
-        """Return True for an error of another database or connection, which the application's code has used."""
+        """Return True if a database error comes from another connection than the step's own.
+
+        The application's code may have used a second connection or a second database.
+        """
         if self._phase is Phase.CLAIM or self._connection is None:
             return False
         leaf = leaves(error)[0]
         return self._db.failure(leaf) is not None and not self._connection.has_raised(leaf)
 
     def _check_connected(self, connection: Connection) -> None:
-        """Raise the ORM's error if the step's connection is lost, which a second connection may have noticed first."""
+        """Probe the step's connection, and raise the ORM's error if it is lost.
+
+        This is called after an error on another connection, which may have noticed an outage first.
+        """
         try:
             connection.rows("SELECT 1")
         except Exception as error:

@@ -38,9 +38,9 @@ class StrayOutbox(NamedTuple):
 
 
 def stray_outboxes(db: Database) -> Iterator[list[StrayOutbox]]:
-    """Yield the outboxes that no relay reads, in one list per query, since there may be thousands of tenants.
+    """Yield the outboxes that no relay reads, in batches. Raises the ORM's errors.
 
-    Raises the ORM's errors.
+    Each batch takes one query. There may be thousands of schemas to check, one for each tenant.
     """
     schemas = [schema for (schema,) in db.rows(_OTHER_SCHEMAS)] if db.vendor == "postgresql" else []
     for start in range(0, len(schemas), PAGE_SCHEMAS):
@@ -54,7 +54,10 @@ def stray_outboxes(db: Database) -> Iterator[list[StrayOutbox]]:
 
 
 class StrayRowSearch:
-    """A relay's periodic search for unsent rows in stray outboxes, one query at a time so that sending continues."""
+    """Periodically searches for unsent rows in outboxes that no relay reads.
+
+    It checks one batch of schemas at a time, so that the relay can send rows in between.
+    """
 
     def __init__(self, db: Database) -> None:
         self.problem = ""

@@ -56,8 +56,8 @@ def _entry_named(archiver: Archiver, name: str, detail: bool = True) -> Entry | 
 class History:
     """Answers the requests that list, show and delete runs, from memory and from the archive.
 
-    Without an `archiver`, there are only the runs in memory. `saved` returns a Deferred that fires when a non-durable
-    run is on disk, or None if there is nothing to wait for.
+    Without an `archiver`, it uses only the runs in memory. `saved(id)` returns a Deferred that fires when that
+    non-durable run is on disk. It returns None if there is nothing to wait for.
     """
 
     def __init__(
@@ -98,9 +98,9 @@ class History:
         return archived.answer(entry, request, self._ended.wall())
 
     def may_be_deleted(self, run: RunView) -> bool:
-        """Return True if the run may have been deleted, although it is in memory.
+        """Return True if a user may have deleted the run, although it is in memory.
 
-        That applies to a non-durable run that was adopted from a worker's report, since workers know nothing of
+        That can happen to a non-durable run that this scheduler has learned of from a worker. Workers are not told of
         deletions.
         """
         return self.archiver is not None and not run.durable and run.execution is not None and run.execution.adopted
@@ -156,7 +156,10 @@ class History:
         return Ok((), await self._scan(figures.operator_times(self._ended, request)))
 
     async def _working_archiver(self) -> Archiver | None:
-        """Return the archiver once it has all ended runs, or None if only the runs in memory can be used."""
+        """Wait for the archiver's pending writes, and return the archiver.
+
+        Return None if it is missing or failing. Only the runs in memory can be used then.
+        """
         if self.archiver is not None:
             await self.archiver.flush()
         if self._machine.election.active:
@@ -230,9 +233,10 @@ class History:
         return {"runs": page, "dropped": self._runs.dropped} | ({"next": following[1]} if following else {})
 
     async def _ended_earlier(self, archiver: Archiver, adopted: Sequence[str]) -> set[str]:
-        """Return the ids in `adopted` that the archive shows as already ended.
+        """Return the ids in `adopted` whose runs have already ended, according to the archive.
 
-        Such runs only seem open, because a worker reports a run before it reports the outcome.
+        `adopted` has runs that this scheduler has learned of from workers. An ended one can seem open, because a worker
+        reports the run first and its outcome later.
         """
         entries = await archiver.read(lambda: [archiver.archive.get(id, False) for id in adopted])
         return {entry.id for entry in entries if entry and not self._ended.is_reopened(entry.id, entry.place)}
@@ -259,10 +263,10 @@ class History:
         return {"warning": self.archiver.incomplete} if self.archiver and self.archiver.incomplete else {}
 
     async def delete(self, request: DeleteRuns) -> Ok:
-        """Erase one page of ended runs, together with the runs that they have called.
+        """Delete one page of ended runs, together with the runs that they have called.
 
-        They are erased from memory before the archive, so that no retry can reopen them. If they have too many calls,
-        only some of the calls are erased, and the client asks for the same page again.
+        Runs are deleted from memory first and from the archive second, so that no retry can reopen them. If there are
+        too many called runs, only some of those are deleted. The client then asks for the same page again.
         """
         page = await self._to_delete(request)
         places = self._ended.deletable(page["runs"])
@@ -305,9 +309,9 @@ class History:
         return Ok((), {"deleted": len(places)} | ({"next": page["next"]} if "next" in page else {}) | self.warning)
 
     async def _erase_from_ledger(self, calls: dict[str, int], request: DeleteRuns) -> None:
-        """Erase `calls`, runs that workflows have called, from the ledger. The workflows remain for now.
+        """Delete the runs in `calls` from the ledger, the scheduler's table of durable runs.
 
-        A later round finds the calls' archive entries through those workflows.
+        The workflows that called these runs remain for now. They are needed later, to find the runs in the archive.
         """
         await self._outboxes.erase(list(calls), request.deadline)
         self._machine.election.ledger()
@@ -334,10 +338,10 @@ class History:
         return {"runs": [run for name, entry in named for run in self._ended.named(name, entry)]}
 
     async def _archived_calls(self, flows: list[str], orphans: bool) -> tuple[dict[str, int], bool]:
-        """Return the archive positions of the runs that `flows` have called, by id, and whether that is all of them.
+        """Find the archived runs that the workflows in `flows` have called, directly or indirectly.
 
-        Indirect calls count too. With `orphans`, include the calls that have outlasted their workflows, as failed ones
-        do.
+        Return their archive positions by run id, and True if no more remain to be found. With `orphans`, also include
+        called runs whose workflow is gone. Failed runs, for example, are stored for longer than their workflow.
         """
         if (archiver := self.archiver) is None:
             return {}, True

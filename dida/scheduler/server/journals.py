@@ -1,4 +1,8 @@
-"""Keeps the storage's journal (update log) of each open run from expiring, and releases it when the run ends."""
+"""Keeps the journals of open runs from expiring, and releases each journal when its run ends.
+
+A journal holds the results of a run's storage calls. The storage nodes store it, so that a later attempt can replay
+them.
+"""
 
 from __future__ import annotations
 
@@ -18,9 +22,9 @@ MAX_INTERVAL = 10.0
 
 
 class Journals:
-    """Renews and releases the journals of one scheduler's runs.
+    """Tells the storage nodes which runs' journals to retain, and which to forget.
 
-    Lost requests need no handling: a lost `forget` does no harm, and `retain` is repeated.
+    Lost requests need no handling. A lost `forget` request does no harm, and `retain` requests are repeated.
     """
 
     def __init__(self, storage_client: StorageClient) -> None:

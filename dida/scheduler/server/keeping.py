@@ -30,7 +30,10 @@ RETRY_PAUSE_SECONDS = 1.0
 SLOW_SAVE_SECONDS = 1.0
 """A save that takes more than this many seconds is logged as slow."""
 SAVE_TIMEOUT_SECONDS = 10
-"""The seconds that one save may take before the disk counts as failed. A process stall counts as one second."""
+"""Seconds that one save may take before the disk counts as failed.
+
+If the whole process is paused, the pause counts as only one second.
+"""
 DISK_FAILED = 74
 """The exit status after a disk failure. The disk's contents are then unknown, so no further reply may be sent."""
 
@@ -107,7 +110,10 @@ class Keeping:
         return self._put(Row(run.id, run.state != GOING_ON, encoded(kept(run, self._reactor.seconds()))))
 
     def drop(self, id: str) -> None:
-        """Replace a saved run with its id alone, once it is deleted or handed to the ledger or another scheduler."""
+        """Delete a run's saved state from the disk, and leave only its id.
+
+        This is for a run that was deleted, or that another scheduler or the table of durable runs has taken over.
+        """
         self._put(Row(id, True, None))
 
     def _put(self, row: Row) -> Deferred[None]:

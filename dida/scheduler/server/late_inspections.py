@@ -1,6 +1,7 @@
-"""Fills in the task specs that a deployment lacks, once a worker with the needed label or engine is available.
+"""Fetches the task definitions (specs) that deployed code still lacks, once a suitable worker is available.
 
-They are missing if no such worker was there to import the code when the deployment was checked.
+Importing a task may need a worker with a certain label or compute engine. Its spec is missing if there was no such
+worker when the deployment was checked.
 """
 
 from __future__ import annotations
@@ -25,10 +26,10 @@ REFUSAL_INTERVAL = 30.0
 
 
 class LateInspections:
-    """Asks workers to import a deployment's code and report the specs that are still missing.
+    """Asks workers to import deployed code and report the task definitions that are still missing.
 
-    It covers the current version and the versions that queued runs are waiting for, and asks one worker at a time for
-    each.
+    It covers the current version of the code, and the versions that queued runs are waiting for. For each version, it
+    asks one worker at a time.
     """
 
     def __init__(self, election: Election, workers: Workers) -> None:
@@ -40,7 +41,7 @@ class LateInspections:
         """For each (version, worker), the earliest time at which the worker may be asked about the version again."""
 
     def tick(self, ledger: Ledger, now: float) -> None:
-        """Ask a suitable worker to import each needed version of the code whose task specs are incomplete."""
+        """Find the needed code versions that lack task definitions, and ask a suitable worker to import each."""
         jobs = ledger.jobs
         self._ask_again_at = {key: time for key, time in self._ask_again_at.items() if time > now}
         awaited = {jobs.labels.code_for(job) for backlog in jobs.active for job in backlog.set_aside()}
@@ -81,10 +82,10 @@ class LateInspections:
         return self._election.state.ledger is ledger and version in ledger.deployments.bundles
 
     def _store(self, ledger: Ledger, version: str, worker: str, found: Manifest) -> None:
-        """Merge the specs that a worker has found into the version's stored manifest.
+        """Merge the task definitions that a worker has found into the code version's stored manifest.
 
-        A worker of release 0.8 does not say what it has left unimported, so a spec counts as complete only if the
-        worker has its label and engine.
+        A definition counts as complete only if the worker has the task's label and engine. This check is for workers of
+        release 0.8, which do not say what they have skipped.
         """
         stored = ledger.deployments.bundles[version].manifest
         labels, engines = (
@@ -102,9 +103,9 @@ class LateInspections:
         ledger.deployments.amend(version, combined([stored, found]))
 
     def _show_problems(self, ledger: Ledger, version: str, worker: str, problems: Mapping[str, str]) -> None:
-        """Put a worker's import errors into the catalog, so that waiting runs can show why they wait.
+        """Record a worker's import errors in memory, so that waiting runs can show why they wait.
 
-        The errors are not stored in the ledger, since the worker's environment may be repaired.
+        The errors are not stored durably, since the worker's environment may be repaired.
         """
         stored, code = ledger.deployments.bundles[version].manifest, self._catalog.of(version)
         failed = [it for it in stored.unread if problems.get(it) and worker in code.able(it, self._workers.reachable)]

@@ -92,7 +92,7 @@ TICK_SECONDS = 0.25
 SAMPLE_INTERVAL = 1.0
 """Seconds between two samples of the queue lengths for the dashboard's charts."""
 LEADER_TIMEOUT = 1.0
-"""The seconds for which a standby waits for the leader's answer before it lets a `dida worker` register."""
+"""Seconds that a standby waits for the leader to say whether a worker started by `dida worker` may register."""
 NO_STORAGE = (
     "no storage node is known, so operators that use the storage fail:"
     " start the scheduler with --storage R=ID@URL, or send it: storage R ID URL"
@@ -250,9 +250,10 @@ class SchedulerNode(ClientVerbs):
         return self._register(request)
 
     async def _register_at_standby(self, request: Register) -> Reply:
-        """Register a `dida worker` at a standby, unless the leader says that a deployment is current.
+        """On a standby, register a worker that was started by the `dida worker` command.
 
-        If the leader does not answer, the worker is accepted, and the next leader makes the check.
+        Raises BadRequest if the leader says that deployed code is in use. If the leader does not answer, the worker is
+        accepted, and the next leader makes the check.
         """
         try:
             reply = await maybeDeferred(self.cmd_deployments, ListDeployments(deadline=LEADER_TIMEOUT))
@@ -426,7 +427,7 @@ class SchedulerNode(ClientVerbs):
 
     @property
     def _faults(self) -> dict[str, str]:
-        """Maps each part that needs a disk or a bucket to the reason why it fails, or to an empty string."""
+        """The current error, or an empty string, of each component that uses a disk or a bucket."""
         problem = self._archiver.problem if self._archiver else ""
         history = problem and f"ended runs are not archived: {problem}"
         blobs = self._sweeper.problem or self._overflow.problem
@@ -451,7 +452,7 @@ class SchedulerNode(ClientVerbs):
         self._admission.on_workers()
 
     def on_left(self, id: str) -> None:
-        """Record the attempts that a worker's stop has interrupted."""
+        """Handle a worker's graceful shutdown: record which attempts it has interrupted."""
         self.machine.on_worker_left(id)
 
     def follow_servers(self, settings: ClusterSettings) -> None:

@@ -38,11 +38,13 @@ class _Pending:
 
 
 class OutboxControl:
-    """Receives the reports of the SQL outboxes' relays at the leader, and hands out pending commands in the replies.
+    """The leader's contact with the relays, which send the rows of SQL outboxes.
 
-    `home` is empty with `--failover`, as in a cluster. Otherwise it is the scheduler's data directory, or None without
-    a disk. A system without a disk must still have the same name after a restart, so it is named after its machine and
-    its `place`, which is its project or its URL.
+    It receives the relays' reports, and puts pending commands in its replies.
+
+    `home` and `place` determine the system's name. `home` is the scheduler's data directory, or None without a disk. It
+    is empty with `--failover`, as in a cluster. `place` is the project or the URL. Without a disk, the name is derived
+    from the host name and `place`, so that it survives a restart.
     """
 
     def __init__(
@@ -123,7 +125,10 @@ class OutboxControl:
         return prefix + sha256(ascii((socket.gethostname(), self._place)).encode()).hexdigest()[:12]
 
     async def _everywhere(self, command: Command, seconds: float) -> dict[str, CommandResult]:
-        """Execute a command on every outbox, even if one of them fails. Raises the first failure."""
+        """Execute a command on every outbox, even if some of them fail.
+
+        The first failure is then raised, unless the command is a `drop` that has deleted a row.
+        """
         ends = self._now() + seconds
         results, failures = {}, []
         for name in self._election.ledger().outboxes.names:

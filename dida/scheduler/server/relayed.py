@@ -24,7 +24,10 @@ MAX_ERROR_LENGTH = 500
 
 
 async def accept_batch(request: RelayRuns, admit: Callable[[Run], Any], archiver: Archiver | None) -> Ok:
-    """Reply once every run is stored or refused. Raises NotLeading, after which the batch can be repeated."""
+    """Submit a batch of runs, and reply once each is stored, refused or postponed.
+
+    Raises NotLeading if this scheduler is not the leader. The batch can then be sent again.
+    """
     reply = Relayed()
     archived: dict[str, int] = {}
     if request.recheck and archiver is not None:

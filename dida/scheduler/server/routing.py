@@ -35,9 +35,9 @@ SYNC_EVERY = 1.0
 COMMIT_GAP = 2 * HEARTBEAT
 """The seconds within which a standby expects to see the next commit of a healthy leader."""
 SHARED_VERBS = (Cancel, Install)
-"""The request types that a worker or a storage node would also accept, with a different meaning.
+"""The request types that workers or storage nodes also accept, with a different meaning.
 
-Before it forwards one, a standby checks that the leader's address still belongs to a scheduler.
+Before a standby forwards such a request, it checks that the leader's address still belongs to a scheduler.
 """
 
 
@@ -104,7 +104,7 @@ class Router:
     ) -> Reply:
         """Retry a request until the time `ends`, and return its reply.
 
-        If an earlier try may have been applied, an `unavailable` error is marked as in doubt.
+        If an earlier try may have taken effect, an `unavailable` error gets the field `IN_DOUBT` to say so.
         """
 
         def note(problem: DidaError) -> None:
@@ -142,9 +142,10 @@ class Router:
                 request = replace(request, wait=max(0.0, min(request.wait, ends - self._now())))
 
     def _check_link(self, leader: str) -> None:
-        """Raise NotLeading if the leader still commits although this standby cannot reach it.
+        """Raise NotLeading if the leader is alive, but this standby cannot reach it.
 
-        No failover will happen then, so waiting would not help.
+        The leader counts as alive while its commits keep appearing. No failover happens then, so waiting would not
+        help.
         """
         referral = self._referral(leader)
         if referral and self._election.state.heard > self._unreached_since + COMMIT_GAP:
@@ -152,7 +153,7 @@ class Router:
             raise NotLeading(f"this standby cannot reach the leader: ask {leader}", object=referral)
 
     def _referral(self, leader: str) -> dict[str, object]:
-        """Return the error fields that redirect a client to the leader, or {} if the leader no longer commits."""
+        """Return the error fields that redirect a client to the leader, or {} if the leader seems dead or replaced."""
         is_alive = self._election.standby == leader and self._now() < self._election.state.heard + COMMIT_GAP
         return {"leader": leader, REFERRAL: True} if is_alive else {}
 

@@ -14,9 +14,10 @@ class SqlConfig(AppConfig):  # type: ignore[misc]
     verbose_name = "DIDA"
 
     def ready(self) -> None:
-        """Install the hooks that outbox sending needs.
+        """Install the hooks for sending tasks through the outbox.
 
-        That is done now, since a framework may only import its DIDA adapter after the first commit.
+        This must happen at startup. A framework such as Celery may not import its DIDA adapter until after the first
+        commit.
         """
         install_outbox_hooks()
         commit_hooks.install()

@@ -42,7 +42,10 @@ _warned: set[_Site] = set()
 
 @cache
 def install() -> None:
-    """Patch Django's `on_commit` to record where it is called. The hook is not wrapped, since tests may inspect it."""
+    """Patch Django's `on_commit` to record the source location of each call.
+
+    The callback itself is not wrapped, since tests may inspect it.
+    """
     original = BaseDatabaseWrapper.on_commit
 
     @wraps(original)
@@ -74,9 +77,9 @@ def warn_if_in_commit_hook(alias: str, task: str) -> None:
 
 
 def _warn(text: str, site: _Site) -> None:
-    """Issue a `DidaWarning` for a call site, or only log it during tests.
+    """Issue a `DidaWarning` for a call site, or only log the warning during tests.
 
-    A test suite may turn warnings into errors, and the code does work.
+    A test suite may turn warnings into errors, which would fail code that works.
     """
     is_django_test = hasattr(sys.modules.get("django.core.mail"), "outbox")  # every test runner of Django's sets it
     if is_django_test or test_client() is not None:

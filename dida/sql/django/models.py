@@ -34,7 +34,10 @@ class OutboxRow(models.Model):  # type: ignore[misc]
 
 
 class Receipt(models.Model):  # type: ignore[misc]
-    """The result of an SQL step that has committed, or a fence that keeps it from committing."""
+    """The stored result of a task whose SQL has committed.
+
+    A row without a result instead blocks the task's earlier attempts from committing.
+    """
 
     step_key = KeyField(max_length=MAX_KEY_LENGTH, primary_key=True)
     run_id = KeyField(max_length=MAX_KEY_LENGTH, null=True)

@@ -59,10 +59,10 @@ def holds_row(alias: str, id: str) -> bool:
 
 
 def _uncommitted_hooks(connection: Any) -> list[object]:
-    """Return the connection's `on_commit` hooks that certainly belong to uncommitted work.
+    """Return the connection's `on_commit` hooks whose transaction has certainly not committed yet.
 
-    After a manual `commit()`, Django retains the hooks until autocommit is on again. Only a hook that was added under a
-    savepoint which is still open is then certain to be newer than that commit.
+    After a manual `commit()`, Django retains old hooks until autocommit is on again. In that case, only the hooks added
+    under a savepoint that is still open are returned. They must be newer than that commit.
     """
     has_committed = connection.run_commit_hooks_on_set_autocommit_on
     still_open = set(connection.savepoint_ids) - {None}
@@ -98,9 +98,10 @@ def outside_event_loop(work: Callable[[], T]) -> T:
 
 
 def _relay_in_test(db: Database, envelope: Envelope) -> None:
-    """Have the test client start a row's run when its transaction commits, or at once if there is no transaction.
+    """In a test, start an outbox row's run when the row's transaction commits.
 
-    The transaction that wraps a `TestCase` never commits, so it does not count.
+    Outside a transaction, the run starts at once. The transaction that wraps a `TestCase` never commits, so it is
+    ignored.
     """
     connection = connections[db.name]
 

@@ -35,7 +35,10 @@ T = TypeVar("T")
 _sessions: ContextVar[tuple[Any, ...]] = ContextVar("sessions", default=())
 """The sessions that `begin` has opened in this context."""
 _held_rows = HeldRows()
-"""The uncommitted outbox rows of all databases. It is shared, because equal databases are registered only once."""
+"""The uncommitted outbox rows of all databases.
+
+All `SQLAlchemy` objects share it. Several objects may stand for one database, and only one of them is registered.
+"""
 _OPENED_BY = "dida.database"
 """The key in a session's `info` for the database that opened the session.
 
@@ -48,9 +51,11 @@ NEEDS_ENGINE = (
 
 
 class SQLAlchemy(ApplicationDatabase):
-    """The database of a `sessionmaker` or an `async_sessionmaker`, or of a scoped session over one of them.
+    """A database that the application reaches through SQLAlchemy sessions.
 
-    :param engine: the engine that the sessions write to. Give it if they choose one in `get_bind`.
+    `sessions` is a `sessionmaker` or an `async_sessionmaker`, or a scoped session that wraps either.
+
+    :param engine: the engine that the sessions write to. Give it if they choose their engine in `get_bind`.
     """
 
     def __init__(self, sessions: Callable[[], Any], *, engine: Any = None) -> None:
@@ -106,7 +111,10 @@ class SQLAlchemy(ApplicationDatabase):
         return [NEEDS_ENGINE] if self._engine is None and _is_routing(self._factory()) else []
 
     def _bind_of(self, session: Any) -> Any:
-        """Return the engine for DIDA's statements in a session, or the connection that a test has bound it to."""
+        """Return the engine that DIDA's statements use in this session.
+
+        If a test has bound the session to a connection, return that connection instead.
+        """
         if self._engine is not None:
             # Each Flask application has an engine of its own, and only one engine's statements share a transaction.
             with suppress(Exception):  # get_bind is the application's code, and may need a context
@@ -150,9 +158,10 @@ class SQLAlchemy(ApplicationDatabase):
 
     @contextmanager
     def begin_privately(self) -> Iterator[Connection]:
-        """Open a transaction for DIDA's own statements, without making its session the scoped session.
+        """Open a transaction for DIDA's own statements.
 
-        The scope may not exist outside the application's function, as in Flask.
+        Unlike `begin`, this does not install a new session as the application's scoped session. In Flask, for example,
+        the scope may exist only while the application's function runs.
         """
         if self.in_transaction:
             with self.begin() as nested:

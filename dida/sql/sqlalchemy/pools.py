@@ -57,9 +57,10 @@ class Pools:
     async def _dispose_at_shutdown(
         self, key: tuple[asyncio.AbstractEventLoop, Engine], copy: Engine
     ) -> AsyncIterator[None]:
-        """Dispose of an engine's copy when its event loop shuts down.
+        """Dispose of `copy`, an event loop's own copy of an engine, when that loop shuts down.
 
-        asyncio has no shutdown hook, but it closes a loop's suspended async generators. So does the end of a test.
+        This is an async generator because asyncio has no shutdown hook. A loop's suspended generators are closed when
+        it shuts down, and also at the end of a test.
         """
         try:
             yield
@@ -68,7 +69,7 @@ class Pools:
             await greenlet_spawn(copy.dispose)
 
     def call_blocking(self, work: Callable[[], T]) -> T:
-        """Call code that uses an async engine on a background loop, and wait for its result."""
+        """Run `work` on a background event loop, and block until it returns. `work` may use an async engine."""
         with self._lock:
             self._background = self._background or _BackgroundLoop()
             loop = self._background.loop

@@ -28,11 +28,14 @@ _MYSQL_IN_TRANSACTION = 1
 
 
 class SentRow:
-    """Tracks whether a new outbox row is committed. Its connection may commit long before its session does."""
+    """Tracks whether a new outbox row is committed.
+
+    The session's state is not enough to tell, since the connection may commit long before the session does.
+    """
 
     def __init__(self) -> None:
         self.sender = _current_task_id()
-        """The id of the asyncio task that sent the row, or 0. It must not wait for the run before the commit."""
+        """The id of the asyncio task that sent the row, or 0. That task must not wait for the run before it commits."""
         self.transaction: RootTransaction | None = None
         """The connection-level transaction in which the row was inserted, or None before the insert."""
 
@@ -138,9 +141,9 @@ def insert(session: Session, bind: Engine | Connection, envelope: Envelope) -> t
 
 
 class _TestRow:
-    """Tracks through session events whether an outbox row is committed, for the test fixture `dida_client`.
+    """Tracks whether an outbox row is committed, for the test fixture `dida_client`.
 
-    The fixture's blocking calls could not query an async session.
+    It listens to session events, because the fixture's blocking code cannot query an async session.
     """
 
     def __init__(self, session: Session, envelope: Envelope) -> None:

@@ -63,7 +63,7 @@ _PACKS_OF_RUNS = ("Pack/Run/", "Pack/Call/")
 _PAGE_BYTES = 4096
 _SCHEMA_BYTES = 16 * _PAGE_BYTES
 _ROW_BYTES = 32
-"""The bytes that SQLite adds to a row or an index entry, including the version's numbers."""
+"""SQLite's overhead per row or index entry, in bytes. It includes the numbers that identify a record's version."""
 _MAX_INLINE_KEY_BYTES = 1000
 """The longest index entry that SQLite stores without an overflow page."""
 
@@ -129,7 +129,10 @@ def _ledger_keys(store: Store, prefix: str) -> Iterator[str]:
 
 
 def _whole_row(store: Store, key: str) -> str:
-    """Return the text of a row of the ledger, which may continue in the records +1/KEY, +2/KEY and so on."""
+    """Return the full text of one of the scheduler's rows.
+
+    A long row is split over several records: KEY, +1/KEY, +2/KEY and so on.
+    """
     pieces: list[str] = []
     name = key
     while (entry := store.current(stored_key(name, ledger=True))) and entry.value:
@@ -168,7 +171,7 @@ def _identity(folder: Path) -> dict[str, Any]:
 
 
 def shard_of(folder: Path) -> str:
-    """Return the group of a data directory, such as `1 of 2`, or an empty string if that cannot be read."""
+    """Return the shard that a data folder belongs to, such as `1 of 2`, or an empty string if that cannot be read."""
     try:
         return str(_identity(folder).get("shard", UNSHARDED))
     except UserError:
@@ -178,8 +181,8 @@ def shard_of(folder: Path) -> str:
 def backup(folder: Path, file: Path, is_final: bool = False) -> Saved:
     """Back up a node's data folder to a new file. The node may be running.
 
-    `is_final` says that its group has stopped for good and that the node has every update. The backup then retains the
-    counts of those updates, so that open runs do not conclude that updates they have seen were lost.
+    `is_final` means that the node's replica group has stopped for good, and that the node has every update. The backup
+    then includes the final update counts. Without them, open runs would conclude that updates they have seen were lost.
     """
     owner = _identity(folder)
     if file.exists():
@@ -231,7 +234,10 @@ def save(recovered: Recovered, owner: dict[str, Any], file: Path, is_final: bool
 
 
 def settled(folder: Path) -> tuple[Recovered, str]:
-    """Return a stopped node's state as if all other members had died, and any known reason why it may be stale."""
+    """Load a stopped node's state, and commit its pending updates as if all other replicas had died.
+
+    Return the state, and the reason why it may be stale. The reason is empty if none is known.
+    """
     _identity(folder)
     with explained(folder):
         recovered, _ = recover(folder, Config(), NOBODY, 0.0)
@@ -257,7 +263,10 @@ def _why_stale(recovered: Recovered) -> str:
 
 
 def _settle(recovered: Recovered, is_final: bool = False) -> None:
-    """Commit all prepared records and end all update streams, as if the other members had died."""
+    """Detach a node's state from its replica group, as if the other replicas had died.
+
+    This commits all prepared records, and ends each replica's stream of updates.
+    """
     state = recovered.state
     found = sorted(state.prepared.ids())
     state.install_view(with_found(state.log.have, found), found, (), (), 0.0)
@@ -322,9 +331,9 @@ def _begin_alone(made: DataFolder, id: str, replica: int) -> None:
 
 
 def create(folder: Path, id: str, replica: int, cluster: str) -> None:
-    """Create the data folder of a node that starts as the only member of an empty group.
+    """Create an empty data folder for a node that starts as the only member of a new replica group.
 
-    Unlike with `--begin`, that can happen only once.
+    The node thus founds a group only once, whereas the `--begin` option applies at every start.
     """
     make_directory(folder.parent, parents=True)
     with explained(folder), staging_directory(folder) as between:

@@ -71,7 +71,8 @@ CREATE TABLE IF NOT EXISTS state (what TEXT PRIMARY KEY, value TEXT) WITHOUT ROW
 """
 """The SQL that creates a checkpoint's tables.
 
-In older files `records` is WITHOUT ROWID, which gives every row above 1 kB another page. The queries suit both.
+In older files, `records` is a WITHOUT ROWID table, where each row above 1 kB takes an extra page. The queries work with
+both layouts.
 """
 
 
@@ -112,7 +113,10 @@ def entries_of(content: bytes, where: Path) -> Iterator[Entry]:
 
 
 def _ascii_of_record(row: tuple[Any, ...]) -> bytes:
-    """Return exactly `ascii(row).encode()`, the input of stored checksums, but escape the value three times as fast."""
+    """A faster equivalent of `ascii(row).encode()`. It escapes the record's value three times as fast.
+
+    The result must be exactly the same, because stored checksums were computed from it.
+    """
     key, number, replica, value, id = row
     if not isinstance(value, str) or ("'" in value and '"' not in value):  # Python would use other quotes
         return ascii(row).encode()
@@ -145,16 +149,16 @@ def _for_reading(file: Path) -> sqlite3.Connection:
 
 
 class Checkpoint:
-    """An open checkpoint or backup file. Another process that writes to it waits up to `LOCK_TIMEOUT_SECONDS` for it to
-    be closed.
+    """An open checkpoint or backup file.
 
-    The methods block, and may raise sqlite3.Error.
+    While it is open, a writer in another process waits for up to `LOCK_TIMEOUT_SECONDS`. The methods block, and may
+    raise sqlite3.Error.
     """
 
     def __init__(
         self, folder: Path, config: Config, me: Member, now: float, file: str = FILE, changes: bool = True
     ) -> None:
-        """With `changes`, open the file for writing, and create it if it is missing."""
+        """Open the file. If `changes` is True, open it for writing, and create it if it is missing."""
         self._folder = folder
         self._file = folder / file
         if changes:
@@ -244,7 +248,8 @@ class Checkpoint:
     def _summed(self, table: str, rows: Iterable[_Row]) -> Iterator[_Row]:
         """Yield `rows`, and then XOR their CRCs into the table's checksum.
 
-        Reading a row in order to replace it thus removes it from the checksum, and writing one adds it.
+        XOR undoes itself. So the same call adds new rows to the checksum, and removes rows that are about to be
+        replaced.
         """
         found = 0
         is_ascii_record = table == "records" and self._text_of is ascii
@@ -258,7 +263,8 @@ class Checkpoint:
     def advance(self, upto: int) -> bool:
         """Merge the log segments before position `upto` into the checkpoint, and save it.
 
-        Return False, without saving, if the transfer of a snapshot continues past `upto`, or a restart has dropped it.
+        Return False, without saving, if `upto` is in the middle of a snapshot from another node. The same applies if a
+        restart has removed that unfinished snapshot from the log.
         """
         if self._ends_in_copy(upto):
             return False
@@ -281,9 +287,10 @@ class Checkpoint:
         return True
 
     def _ends_in_copy(self, upto: int) -> bool:
-        """Return True if the log before `upto` has a snapshot part with no later view or restart entry.
+        """Return True if the log position `upto` is in the middle of a snapshot from another node.
 
-        This is called after each segment of a snapshot, so it reads backwards, and no further than it must.
+        That is so if no view entry or restart entry follows the last snapshot part before `upto`. This runs after each
+        segment of a snapshot, so it reads backwards and stops early.
         """
         for start in reversed(segments(self._folder)):
             if self.position <= start < upto:
@@ -301,7 +308,7 @@ class Checkpoint:
         self._save(None, None, position=0)
 
     def _touched(self, entries: Iterable[Entry]) -> tuple[set[str], set[str]]:
-        """Return the keys and the sessions that entries may change."""
+        """Return the record keys and the client session names whose data these log entries may change."""
         state = self.recovery.recovered.state
         records = [*state.held.records.values(), *(each.record for each in state.prepared.by_key.values())]
         keys, names = set[str](), set[str]()
@@ -415,9 +422,9 @@ def loaded(file: Path, config: Config, me: Member, now: float) -> Iterator[Check
 def recover(folder: Path, config: Config, me: Member, now: float, is_starting: bool = False) -> tuple[Recovered, Found]:
     """Rebuild a node's state from the checkpoint and log in its folder. Return the state and the log's tail.
 
-    With `is_starting`, the caller is that node, and an unfinished snapshot is removed from the end of the log. A node
-    that has no room to back up the state it must discard exits before the snapshot's last part, so each restart would
-    otherwise add a snapshot.
+    `is_starting` means that the caller is the node itself. An unfinished snapshot is then removed from the end of the
+    log. Otherwise such snapshots could pile up, one per restart: a node exits before a snapshot's last part if it has
+    no room to back up its old state.
 
     Raises Rot if synced data is damaged, and OSError or sqlite3.Error if it cannot be read.
     """
@@ -435,7 +442,10 @@ def recover(folder: Path, config: Config, me: Member, now: float, is_starting: b
 
 
 def _drop_unfinished_copy(log: Survey, since: int) -> Survey:
-    """Truncate an unfinished snapshot, which a replay ignores, from the end of the log. Return the new survey."""
+    """Remove an unfinished snapshot from the end of the log, and return a new `Survey` of the log.
+
+    A replay would ignore that snapshot anyway.
+    """
     first = None
     for frame in log.newest_first():
         if not all(isinstance(entry, Copied) and not entry.view for entry in entries_of(frame.content, log.folder)):
