@@ -42,13 +42,15 @@ from dida.supervisor.reporter import Reporter
 
 MAX_RETRY_PAUSE = 60.0
 MAX_WATCH_PAUSE = 5.0
-"""The most seconds between two checks of a destination whose backup is awaited or has a defect."""
+"""The maximum seconds between checks of the backup destination, while a backup is still missing or has a defect."""
 REMEMBERED_BACKUPS = 10
 MIN_LATENESS = 10.0
-"""Seconds by which a backup may always be late, which is enough for a failover."""
+"""The minimum grace period, in seconds, before a backup counts as overdue. It is long enough for a failover."""
 MAX_CLOCK_LEAD = 300.0
-"""The most seconds by which a backup may be dated in the future. Beyond that, its clock was wrong, and it does not
-count as recent."""
+"""The maximum seconds by which a backup's date may lie in the future.
+
+A backup with a later date was made with a wrong clock, and does not count as recent.
+"""
 
 
 class Plan(NamedTuple):
@@ -198,8 +200,9 @@ class Schedule(Duty):
         return self._save(structs.replace(state, problem=problem))
 
     def _back_up(self, repository: Repository, plan: Plan, due: float) -> bool:
-        """Make the backup for the time `due`, unless it exists or another machine makes it. Return True
-        if made here.
+        """Make the backup for the time `due`, and return True.
+
+        Return False instead if that backup exists already, or if another machine is responsible for it.
         """
         if is_made(repository, system_name(self._folder), due, bool(self._passphrase)):
             self._done = plan, due

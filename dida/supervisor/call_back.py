@@ -25,7 +25,7 @@ RETRY_PERIOD = 30.0
 SLOW_ATTEMPT = 1.0
 """The seconds that a failed attempt to join must have taken to count as a timeout, and not as a refusal."""
 UNFINISHED_PERIOD = 120.0
-"""The seconds for which `dida join` repeats a request that a server has taken up, but not finished."""
+"""Seconds for which `dida join` keeps retrying when the server has begun the join, but not finished it."""
 
 
 @contextmanager
@@ -78,9 +78,10 @@ def _is_unfinished(problem: DidaError) -> bool:
 
 
 def retry_until_reached(join: Callable[[bool], None], reporter: Reporter) -> None:
-    """Repeat a join while the server cannot call back. After `RETRY_PERIOD`, join without the call, and warn.
+    """Call `join`, and retry while the server cannot connect back to this machine. Raises DidaError.
 
-    The argument of `join` says whether to ask for the call. Raises DidaError.
+    The argument of `join` says whether the server should try that connection. After `RETRY_PERIOD`, the machine joins
+    without it, and a warning is printed.
     """
     notice = WaitingNotice(reporter)
     deadline = None

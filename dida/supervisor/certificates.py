@@ -37,7 +37,11 @@ class RenewCertificates(Duty):
                 self._on_removed()
 
     def prepare_start(self, now: float) -> str:
-        """Renew the certificates if that is due. Return the error if the nodes cannot start with the old ones."""
+        """Renew the certificates before the nodes start, if that is due.
+
+        Return the error's text if the renewal fails and the old certificates are not enough for a start. Otherwise
+        return "".
+        """
         machine = self._folder.dated_machine()
         try:
             self.run_once(now)

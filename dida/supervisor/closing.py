@@ -19,10 +19,10 @@ from dida.supervisor.settings import own_blobs
 
 
 def enforceable_rules(project: Project, reporter: Reporter) -> str | None:
-    """Return the nodes' access rules for local accounts, or None if the system stays open whatever `[access]` says.
+    """Return the rules for which local accounts may access the nodes, or None if no rules can be applied.
 
-    That is so with DIDA_INSECURE_NETWORK, or if accounts cannot be identified. Raises UserError if the project requires
-    rules that cannot be enforced.
+    None means that the system stays open whatever `[access]` says. That happens with DIDA_INSECURE_NETWORK, or if
+    accounts cannot be identified. In the latter case, UserError is raised instead if the project requires the rules.
     """
     if os.environ.get("DIDA_INSECURE_NETWORK"):
         return None

@@ -49,11 +49,14 @@ LONG_DRAIN_SECONDS = 1.0
 GRACE = 2.0
 """Seconds for a reply to arrive after its request's deadline."""
 BUSY_TIMEOUT = 45.0
-"""Seconds to wait for the reply of a busy PCS, in requests whose timeout would fail a start or a restart."""
+"""Seconds to wait for a busy PCS to reply. It applies where a timeout would make a start or a restart fail."""
 LEDGER_TIMEOUT = 30.0
-"""The most seconds for which a start waits for a leading scheduler that makes no progress in loading its ledger."""
+"""Seconds without progress after which a start stops waiting for the leading scheduler to load its runs."""
 DEPLOYMENT_TIMEOUT = 3.0
-"""Seconds that a new worker with a failed import gets to learn of a deployment, which replaces its own code."""
+"""Seconds to wait before a new worker's failed import counts as an error.
+
+In that time the worker may learn of deployed code, which replaces its own.
+"""
 TAKEOVER_TIMEOUT = 30.0
 """The most seconds for which a restart waits until a new scheduler has its workers and a leader."""
 
@@ -151,11 +154,13 @@ class Control:
         app: App | None = None,
         strict: bool = True,
     ) -> list[Node]:
-        """Wait for newly started nodes, and report each as it becomes ready. Raises Unavailable if one fails.
+        """Wait for newly started nodes, and report each as it becomes ready. Return the nodes that are still not ready.
 
-        Nodes of the `optional` roles get only `patience` seconds after the others. The nodes that are still not ready
-        are returned. `app` is the application that the workers import. With `strict`, a late node is awaited while it
-        makes progress, and is an error after that. Otherwise it is named in a warning, and left to finish its start.
+        Raises Unavailable if a node fails. `app` is the application that the workers import. Nodes of the `optional`
+        roles get only `patience` seconds more than the others.
+
+        With `strict`, a late node is awaited while it makes progress, and is then an error. Without `strict`, it only
+        causes a warning, and continues to start.
         """
         waiting = {node.id: node for node in nodes}
         if not any(node.role == "worker" for node in nodes):
@@ -218,10 +223,10 @@ class Control:
                 ends = monotonic() + patience
 
     def await_ledger(self, scheduler: Node, storage: Sequence[Node] = ()) -> None:
-        """Wait until the leading scheduler has loaded its ledger of runs, for as long as the loading makes progress.
+        """Wait until the leading scheduler has loaded its ledger of runs. Give up if the loading stops making progress.
 
-        The leader is `scheduler`, or the one for which it is the standby. If the wait ends without a leader, the status
-        says so. `storage` are nodes that may know of a ledger before the scheduler does.
+        `scheduler` is the leader or its standby. If the wait ends without a leader, the system's status shows that. The
+        `storage` nodes are asked whether a ledger exists, since they may know before the scheduler does.
         """
         stores = list(filter(None, map(self.status_of, storage)))
         wait = LedgerWait(self._reporter, stores, stretched(LEDGER_TIMEOUT), monotonic())
@@ -245,10 +250,10 @@ class Control:
         return status
 
     def await_takeover(self, scheduler: Node) -> None:
-        """Wait until this machine's workers are known to a restarted scheduler, and have heard from the current leader.
+        """Wait until this machine's workers have reconnected after a scheduler's restart, for up to `TAKEOVER_TIMEOUT`.
 
-        It gives up after `TAKEOVER_TIMEOUT`. A worker retains its latest outcomes for the next leader, so if it stopped
-        earlier, those steps would run again.
+        The restarted scheduler must know each worker, and each worker must have heard from the current leader. A worker
+        holds its latest results for the next leader. If it stopped before delivering them, those steps would run again.
         """
         workers = [each for each in self.table().nodes if each.role == "worker" and each.state == "ready"]
         give_up = monotonic() + stretched(TAKEOVER_TIMEOUT)
@@ -270,9 +275,11 @@ class Control:
     def try_import(self, worker: Node, labels: Sequence[str], app: App) -> bool:
         """Have a running worker test a fresh import of the application, and return True if that succeeds.
 
-        The worker does it, beside the code that it runs, because its environment may differ from this command's. Raises
-        BadRequest if the import fails. The result is False if the worker has no working code to lose, is too old, or
+        Raises BadRequest if the import fails. Returns False if the worker has no working code to lose, is too old, or
         does not answer.
+
+        The test runs at the worker because its environment may differ from this command's. The worker's current code
+        keeps running.
         """
         seconds = stretched(NODE_START_TIMEOUT) + import_limit(app, import_timeout_on_worker(app, 0))
         line = grammar.encode(TryImport(tuple(labels), deadline=seconds)).decode().strip()
@@ -292,8 +299,8 @@ class Control:
     def require_import(self, node: Node) -> None:
         """Raise Unavailable if a worker that was just started cannot import its application.
 
-        The check waits briefly, since the failure no longer matters once a scheduler has told the worker of a
-        deployment.
+        The check waits briefly first. A scheduler may tell the worker of deployed code, which makes the failure
+        irrelevant.
         """
         give_up = monotonic() + stretched(DEPLOYMENT_TIMEOUT)
         while problem := (self.status_of(node) or {}).get("app_problem"):
@@ -333,9 +340,10 @@ class Control:
     ) -> str:
         """Stop a node, and return an error text or "".
 
-        It is an error if the node keeps running, or if a storage node or scheduler exits uncleanly. `on_long_drain` is
-        called once if a worker is slow to finish its steps. The `awaited` steps are reported, and extend the wait. The
-        worker's drain is never cut short.
+        It is an error if the node keeps running, or if a storage node or scheduler exits uncleanly.
+
+        A worker's drain is never cut short. `awaited` selects which of its running steps are reported and extend the
+        wait. `on_long_drain` is called once if the worker is slow to finish them.
         """
         if entry.state != "ended" or entry.restarting or forget:
             try:
@@ -417,7 +425,10 @@ class Control:
         return self._progress.errors
 
     def interrupt(self) -> bool:
-        """Hurry the workers after a further signal during `stop_all`. Return False if that cannot speed up the stop."""
+        """Make a running `stop_all` hurry the workers, because another stop signal has arrived.
+
+        Return False if this cannot speed up the stop.
+        """
         is_first = not self._is_interrupted
         self._is_interrupted = True
         self._forced = self._progress.waiting

@@ -86,14 +86,14 @@ class Duties:
                     self._start_thread(state)
 
     def wind_down(self) -> None:
-        """Begin no further rounds, except of the duties that running steps depend on."""
+        """Stop repeating the duties, except those that the workers' running steps depend on."""
         with self._lock:
             for state in self._states.values():
                 if not state.duty.serves_steps:
                     state.cancelled.set()
 
     def stop(self) -> None:
-        """Begin no further rounds. Those under way are not awaited, and end with the process."""
+        """Stop repeating all duties. A duty that is running now is not awaited, and ends with the process."""
         with self._lock:
             self._is_started = False
             for state in self._states.values():

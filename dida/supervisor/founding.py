@@ -50,7 +50,7 @@ PER_MACHINE_OPTIONS = {
     "public-certificate",
     "public-key",
 }
-"""Node options that describe one machine, so joining does not deliver them."""
+"""Node options that are specific to one machine. They are not passed on to machines that join the cluster."""
 PROBE_TIMEOUT = 2.0
 TWO_SERVERS = "two servers tolerate no loss, since the cluster stops when either one does: add a third"
 JOIN = "run dida invite --role server on a running server, and the line that it prints here"
@@ -106,9 +106,10 @@ def address_of(name: str) -> str | None:
 
 
 def listening_address(name: str, servers: tuple[str, ...]) -> str:
-    """Return the IP address that this machine's nodes should bind. Raises UserError if its name does not resolve.
+    """Return the IP address that this machine's nodes should bind. Raises UserError if `name` does not resolve.
 
-    The result is `0.0.0.0` if the name means loopback only on this machine, as on Debian, or belongs to a NAT router.
+    The result is `0.0.0.0` in two cases. The name resolves to loopback only on this machine, as on Debian. Or it
+    belongs to a NAT router.
     """
     if (address := address_of(name)) is None:
         raise UserError(f"the name {name} does not resolve: add it to DNS or /etc/hosts, or give --host an IP address")
@@ -198,7 +199,7 @@ def mark(data: Path, machine: MachineFolder) -> None:
 
 
 def founding_of(data: Path) -> str:
-    """Return the founding id with which a data directory is marked, if any."""
+    """Return the id of the cluster that a data directory belongs to, from its `FOUNDING_ID` file, or "" without one."""
     path = data / FOUNDING_ID
     return path.read_text(errors="replace") if path.exists() else ""
 

@@ -34,7 +34,10 @@ def node_folders(data: Path) -> list[Path]:
 
 
 class Exchange:
-    """Compares this machine's generation with those of servers. Several threads may use it."""
+    """Exchanges news of disaster recoveries with the cluster's servers. Several threads may use it.
+
+    Each recovery begins a new *generation* of the cluster.
+    """
 
     def __init__(self, folder: MachineFolder, peers: Peers) -> None:
         self._folder = folder
@@ -45,8 +48,9 @@ class Exchange:
         self._roster_of = self._generations.own().rank
 
     def former_servers(self) -> list[Address]:
-        """Return the servers of earlier generations. This server must contact them, as they may not
-        know its address.
+        """Return the servers that the cluster had before its recoveries, if this machine is a server.
+
+        This server must contact them, as they may not know its address.
         """
         machine = self._folder.machine
         names = self._generations.own().former if self._is_server else ()
@@ -71,9 +75,9 @@ class Exchange:
         return generation.rank == self._generations.highest().rank
 
     def shared_generation(self, server: Address) -> Generation | None:
-        """Return a server's generation if this machine may copy the server's roster of keys, or else None.
+        """Return the generation of `server` if it is safe to copy that server's roster of keys, or else None.
 
-        Different generations revoke each other's keys.
+        The server must belong to the latest known recovery, since different generations revoke each other's keys.
         """
         theirs, is_own = self.ask(server)
         if not is_own or not self.is_highest(theirs):
@@ -90,7 +94,7 @@ class Exchange:
 
 
 class NotifyFormerServer(Duty):
-    """Tells a server of an earlier generation that it has been superseded, should it ever come back."""
+    """Tells a server from before a recovery that it has been replaced, in case it ever comes back."""
 
     def __init__(self, exchange: Exchange, server: Address) -> None:
         self.name = f"compare its generation with that of {server.host}"
@@ -107,7 +111,10 @@ class NotifyFormerServer(Duty):
 
 
 class FollowRecovery(Duty):
-    """Restarts a worker machine's nodes after a recovery, since they might otherwise reject the new leader's term."""
+    """Restarts a worker machine's nodes after a disaster recovery.
+
+    Without a restart, they might reject the new leader because of its election term.
+    """
 
     name = "restart its workers for the recovered cluster"
     grace = 0.0

@@ -49,10 +49,11 @@ def join_with_nodes(
     reporter: Reporter,
     must_be_reached: bool = True,
 ) -> None:
-    """Join the project whose `.dida` is `folder` to a cluster, as a server or a worker machine, if it has not joined.
+    """Join a cluster as a server or a worker machine, unless this machine is a member already. Raises DidaError.
 
-    No node is started. Without a token, an existing member only updates its list of servers, if `server` is new to it.
-    If `must_be_reached` is False, the machine may join although the server cannot connect to it yet. Raises DidaError.
+    `folder` is the project's `.dida`. No node is started. Without a `token`, an existing member only updates its list
+    of servers, and only if `server` is new to it. If `must_be_reached` is False, the machine may join before the server
+    can connect to it.
     """
     known = facts.require(folder, Action.JOIN if token else Action.JOIN_WITHOUT_TOKEN)
     refuse_second_system(folder)
@@ -210,9 +211,9 @@ def _must_rejoin(folder: MachineFolder, server: Address) -> bool:
 
 
 def _adopt_generation(new: MachineFolder, old: MachineFolder, server: Address, data: Path, reporter: Reporter) -> None:
-    """Give a newly joined machine its server's generation, which identifies the cluster's latest recovery.
+    """Record on a newly joined machine which disaster recovery (generation) the cluster is in, according to `server`.
 
-    A server's data from any other generation is set aside.
+    If the machine is a server and has data from another generation, that data is moved aside.
     """
     with closing(membership.peers_of(new)) as peers:
         generation, _ = Exchange(new, peers).ask(server)

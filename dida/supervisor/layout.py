@@ -95,7 +95,10 @@ class Layout:
     expected_workers: Sequence[Node] = ()
     """The workers that a scheduler waits for when it starts. All workers register by themselves."""
     reserved: Mapping[str, str] = field(factory=dict)
-    """For each reserved worker's id, the NAME of its `[workers.NAME]` table. These workers have the highest numbers."""
+    """Maps the id of each worker defined by a `[workers.NAME]` table to that NAME.
+
+    These workers have the highest numbers.
+    """
 
     def of_role(self, role: str) -> list[Node]:
         """Return this machine's nodes of one role."""

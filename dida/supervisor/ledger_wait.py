@@ -13,13 +13,13 @@ FIRST_PROGRESS_SECONDS = 1.0
 INTERVAL = 3.0
 """Seconds between two progress messages."""
 LEDGER_DISCOVERY_FRACTION = 1 / 3
-"""The fraction of the `patience` timeout that a scheduler gets to discover that the storage holds a ledger."""
+"""How long to wait for a scheduler to notice the runs in storage, as a fraction of `LedgerWait`'s timeout."""
 
 
 class LedgerWait:
-    """One wait for a scheduler to load its ledger, which is given up after `patience` seconds without progress.
+    """One wait for a scheduler to load its stored runs (the ledger).
 
-    `stores` are the statuses of storage nodes.
+    The wait is given up after `patience` seconds without progress. `stores` are the statuses of storage nodes.
     """
 
     def __init__(self, reporter: Reporter, stores: Sequence[Mapping[str, Any]], patience: float, now: float) -> None:

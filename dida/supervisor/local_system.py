@@ -1,5 +1,7 @@
-"""Keeps the system of `dida up --local` apart from the project's cluster. `dida.machine.cluster.standing` has the
-rules."""
+"""Keeps the system of `dida up --local` apart from the project's cluster.
+
+`dida.machine.cluster.standing` has the rules.
+"""
 
 from __future__ import annotations
 
@@ -27,10 +29,12 @@ from dida.worker.runner.process.inspection import Check, check_code
 
 @contextmanager
 def kept_apart(folder: Path, project: Project, layout: Layout, reporter: Reporter) -> Iterator[None]:
-    """Direct the project's clients to a local system for the block. Raises UserError if a setting points elsewhere.
+    """Point the project's clients at the local system while the `with` block runs.
 
-    The block must cover the nodes' start and stop. Its marker file remains if the system is killed, since clients would
-    otherwise find the cluster in the user's profile.
+    Raises UserError if a setting points them elsewhere. The block must include the nodes' start and stop.
+
+    A marker file redirects the clients. It remains if the system is killed, since clients would otherwise fall back to
+    the cluster in the user's profile.
     """
     nodes = [str(node.address) for node in (layout.pcs, *layout.nodes)]
     standing.require_local_variables(os.environ, nodes)
@@ -57,7 +61,10 @@ def kept_apart(folder: Path, project: Project, layout: Layout, reporter: Reporte
 
 
 def _check_frameworks(root: Path, project: Project, reporter: Reporter) -> None:
-    """Import the application to see where it sends tasks. Workers repeat the check, and report any other error."""
+    """Import the application, and raise UserError if it would send tasks outside the local system.
+
+    Other import errors are ignored here. The workers repeat the check, and report those.
+    """
     if project.app is None or not project.app.adapters():
         return
     app = resolved(project.app, root, CONFIG)

@@ -212,10 +212,10 @@ def _answers(machine: Machine, folder: MachineFolder) -> bool:
 
 
 def _is_seen_by_servers(machine: Machine, folder: MachineFolder) -> bool:
-    """Return True if a server reports that a machine of this name is running.
+    """Return True if a server reports that a machine with this machine's name is running.
 
-    The servers are asked only if the name resolves to loopback here, as on Debian. A direct connection could not reach
-    the original machine then.
+    The servers are asked only if the name resolves to loopback here, as on Debian. In that case, this machine cannot
+    check by connecting to the name itself.
     """
     from dida.supervisor.founding import address_of
 
@@ -275,7 +275,7 @@ def end_leftovers(logs: Path) -> None:
 
 
 def _is_copied(entry: NodeEntry, logs: Path) -> bool:
-    """Return True if a node belongs to another directory, of which this one is a copy."""
+    """Return True if the node `entry` belongs to another project directory, from which this one was copied."""
     original = Path(entry.log).parent
     return os.path.isdir(original) and not original.samefile(logs)
 

@@ -247,7 +247,8 @@ class Replacer:
     def _require_import(self, node: Node) -> None:
         """Raise Unavailable if a new worker cannot import the application.
 
-        A conflict over a port or lock is tolerated if it was expected, and another worker has the application.
+        There is one exception, for an application that is known to take a port or a lock on import. A conflict over
+        that is tolerated if another worker has imported the application.
         """
         try:
             self._control.require_import(node)

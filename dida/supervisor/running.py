@@ -292,11 +292,13 @@ class Supervisor:
 
     @contextmanager
     def _until_interrupted(self, state: SystemState, stop: Callable[[], list[str]]) -> Iterator[Callable[[], None]]:
-        """Handle termination signals during the block, and call `stop` when it ends.
+        """Handle termination signals during the `with` block, and call `stop` when it ends.
 
-        Signals are deferred until the block calls the yielded function, and `stop` is called only if it has. Steps run
-        before the system is ready and while it stops, so the addresses and duties that they need remain until `stop`
-        returns.
+        The block must call the yielded function once it can be interrupted. Until then, signals are deferred and `stop`
+        would not be called.
+
+        The file of addresses, and the periodic tasks that steps need, remain until `stop` returns. Steps also run
+        before the system is ready, and while it stops.
         """
         early: list[int] = []
         numbers = [each for each in STOP_SIGNALS if each != signal.SIGHUP or signal.getsignal(each) != signal.SIG_IGN]

@@ -29,7 +29,10 @@ def node_lines(layout: Layout) -> list[str]:
 
 
 def check_after_nodes(script: Path, content: bytes, layout: Layout) -> None:
-    """Raise UserError if the script has lines that cannot succeed after the lines that start the nodes."""
+    """Check the script without running it, and raise UserError for lines that cannot succeed.
+
+    The check assumes that the nodes of `layout` have been started first.
+    """
     from dida.console.puppetmaster import checking
     from dida.console.puppetmaster.script import parse_script
     from dida.services.stock import stock_folder

@@ -22,8 +22,10 @@ from dida.supervisor.node_options import ROLES, node_options, reserved_projects
 SINGLE_MACHINE_SETTINGS = ("storage_nodes", "scheduler_nodes")
 """The settings that apply only to a single-machine system. In a cluster, the list of servers replaces them."""
 STORAGE_HANDOVER_SECONDS = 5
-"""Seconds for which a server's stopping storage node waits for others to take over. It is short, since the node has a
-disk, and too few others may be running."""
+"""Seconds for which a server's storage node waits at shutdown for other nodes to take over.
+
+The wait is short, since the node has a disk, and too few other nodes may be running.
+"""
 SAVED_FLAGS = ("worker_nodes", "operators", "data", "restart", "label")
 """The flags that a cluster's machine saves, so that a plain `dida up` starts it the same way."""
 SERVERS_FLAG = "servers"

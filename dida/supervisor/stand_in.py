@@ -23,10 +23,12 @@ from dida.supervisor.layout import FreePorts, Layout, Node, in_cluster, issue_ce
 
 
 def may_stand_in(id: str, entries: Sequence[NodeEntry], project: Project, reserved: Mapping[str, str] = {}) -> bool:
-    """Return True if worker `id` is the only one of its kind, and its `threads` setting allows a stand-in beside it.
+    """Return True if a temporary worker may run beside worker `id` while that worker drains.
 
-    An explicit `threads` forbids one, unless stops wait for tasks, which may take an hour. `threads = 1` always forbids
-    one, since it is there to run steps one at a time.
+    Worker `id` must be the machine's only ordinary worker, or come from a `[workers.NAME]` table.
+
+    An explicit `threads` setting forbids a stand-in, unless stops wait for running tasks, which may take an hour.
+    `threads = 1` always forbids a stand-in, since its purpose is to run steps one at a time.
     """
     workers = [entry.id for entry in entries if entry.role == "worker" and entry.state != "ended"]
     threads = (project.worker | (project.workers[reserved[id]] if id in reserved else {})).get("threads")

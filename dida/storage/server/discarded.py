@@ -75,7 +75,7 @@ class DiscardedStates:
             self._retry_later(0.0)
 
     def problems(self) -> list[str]:
-        """Return what makes the status `degraded` for as long as a state is only in memory."""
+        """Return a warning for the node's status while a discarded state is not backed up, or else an empty list."""
         if not self._unsaved:
             return []
         return [
@@ -84,7 +84,7 @@ class DiscardedStates:
         ]
 
     async def stop(self) -> bool:
-        """Try once more to save the states whose backups have failed. Return False if one is lost with this process."""
+        """Retry the failed backups one last time before the process exits. Return False if any fails again."""
         if self._retrying is not None:
             await self._retrying
         if self._timer is not None and self._timer.active():
@@ -112,7 +112,10 @@ class DiscardedStates:
         return copy.write(name, [self._disk.path])
 
     def _room_to_rejoin(self, lost: ReplicaState) -> int:
-        """Return the bytes that the next start writes until it has replaced a lost state with the group's."""
+        """Estimate the disk space, in bytes, that this node needs to rejoin the group after a restart.
+
+        It must back up the `lost` state, and then replace that state with the group's.
+        """
         from dida.storage.disk.archive import sizes_of  # a node without --data starts without SQLite
 
         now = self._reactor.seconds()
@@ -156,7 +159,10 @@ class DiscardedStates:
 
 
 def _last_backup(folder: Path) -> str:
-    """Return the backup that an earlier process wrote just before the newest orphans file, if it wrote one."""
+    """Return the path of the backup from the most recent discard in `folder`, or "" if that discard has none.
+
+    A backup is written just before the discard's `orphans` file, which lists the discarded record versions.
+    """
     files = [*folder.glob(f"*{DISCARDED_SUFFIX}"), *folder.glob("orphans-*")]
     files.sort(key=lambda file: (file.lstat().st_mtime_ns, file.suffix != DISCARDED_SUFFIX))
     return next((str(file) for file in reversed(files[-2:]) if file.suffix == DISCARDED_SUFFIX), "")

@@ -64,7 +64,7 @@ FULL_DISK_CHECK_SECONDS = 5.0
 MAX_BACKLOG_BYTES = 6 * SEGMENT_BYTES
 """The bytes of full log segments, apart from snapshots, at which the status warns that checkpoints are too slow."""
 TRIAL_INTERVAL = 1.0
-"""The minimum seconds between the last sync and one that only measures the disk's speed."""
+"""The minimum seconds after a sync before `try_sync` makes another one to measure the disk's speed."""
 SLOW_SYNC_SECONDS = 1
 """Seconds after which an unfinished batch causes a warning that the disk is slow."""
 
@@ -84,17 +84,18 @@ class DiskLog:
     ) -> None:
         """Prepare the log in `folder`, without starting the writer process.
 
-        With a `delay`, updates count as synced once they are written, and the real sync is put off for up to that many
-        seconds. With 0, every batch is synced. If a batch takes `longest` seconds, the disk counts as failed, and `die`
-        exits this process, since the disk's content is then unknown.
+        With a `delay`, updates count as synced once they are written. The real sync follows within that many seconds.
+        With 0, every batch is synced.
+
+        If a batch takes `longest` seconds, the disk counts as failed. `die` then exits this process, since the disk's
+        content is unknown.
         """
         self.name = folder.name
         """The random name that identifies the data folder across restarts."""
         self.replaces = folder.replaces
         self.delay = delay
         self.on_synced: Callable[[int, bool], None] = lambda mark, for_certain: None
-        """Called after each batch, with the position (`Persist.mark`) up to which the log is written, and whether it is
-        synced."""
+        """Called after each batch, with the log position written so far (`Persist.mark`) and whether it is synced."""
         self.on_full: Callable[[bool], None] = lambda full: None
         """Called when the disk is full, and when there is room again."""
         self.on_timed: Callable[[float], None] = lambda seconds: None
@@ -124,8 +125,7 @@ class DiskLog:
         self._at_once = False
         """True if the next batch is synced, whatever `delay` is."""
         self._under_way: tuple[int, int, bool] | None = None
-        """The batch that is being written: its position (`Persist.mark`), its number of entries, and whether it
-        includes a sync."""
+        """The batch being written: its position (`Persist.mark`), its entry count, and whether it includes a sync."""
         self._written = 0
         """The number of entries that are written but not synced."""
         self._unsynced_bytes = 0
@@ -176,9 +176,10 @@ class DiskLog:
             self._watch.reset(1)
 
     def fail_to_save(self, problem: str, needed_bytes: int = 0) -> None:
-        """Exit the process because a backup of discarded updates has failed, before a new view overwrites them.
+        """Exit the process because discarded updates could not be backed up.
 
-        If the disk lacks `needed_bytes`, the message says so.
+        Exiting keeps a new view from overwriting them. If the disk has less than `needed_bytes` free, the log message
+        says so.
         """
         remedy = "They are still in its data directory"
         if needed_bytes and (shortage := describe_shortage(self.path, needed_bytes)):
@@ -187,7 +188,10 @@ class DiskLog:
         self.fail(f"it cannot save the updates that its group lacks ({problem}). {remedy}")
 
     def last_discarded_at(self) -> float:
-        """Return when the newest file of discarded versions was written, by the reactor's clock, or -inf."""
+        """Return when discarded updates were last saved to a file, by the reactor's clock.
+
+        The result is -inf if no such file exists.
+        """
         files = [*self._folder.path.glob("orphans-*"), *self._folder.path.glob(f"*{DISCARDED_SUFFIX}")]
         times = [path.lstat().st_mtime for path in files]
         return max(times, default=-inf) - self._day
@@ -200,7 +204,7 @@ class DiskLog:
             self.fail(f"cannot upgrade the data format: {problem}")
 
     def write(self, persist: Persist) -> None:
-        """Append entries, and call `on_synced` for them."""
+        """Buffer entries for appending to the log. `on_synced` is called once they are written."""
         if persist.entries:
             self._content.append(grammar.encode_lines(persist.entries))
             self._waiting += len(persist.entries)
@@ -341,7 +345,10 @@ class DiskLog:
         }
 
     def problems(self, state_bytes: int) -> list[str]:
-        """Return what makes the status `degraded`. A node that has just joined has up to two snapshots in its log."""
+        """Return a warning for the node's status if checkpoints lag far behind the log, or else an empty list.
+
+        The limit grows by twice `state_bytes`, since a node that has just joined has up to two snapshots in its log.
+        """
         behind = backlog(self._folder.path) if self._folder.path.is_dir() else 0
         if behind < MAX_BACKLOG_BYTES + 2 * state_bytes:
             return []

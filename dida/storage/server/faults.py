@@ -47,7 +47,10 @@ class Faults:
         self._crashes: list[_Crash] = []
 
     def arm(self, request: CrashAt, connection: LineServer) -> Deferred[Reply]:
-        """Arm a crash. The connection cancels the result when it ends, which disarms the crash."""
+        """Set up the crash that `request` asks for, and return a Deferred that fires just before the crash.
+
+        When the connection closes, it cancels the Deferred, which calls off the crash.
+        """
         try:
             check_name(request.failpoint)
         except UserError as problem:
@@ -65,7 +68,10 @@ class Faults:
         self.is_armed = bool(self._crashes or self._failpoints)
 
     def at(self, message: Request, step: str) -> str | None:
-        """Return the action that is armed for this step of a message. A kill or a pause happens at once."""
+        """Trigger the fault that is set for this step in handling `message`, and return its action, if any.
+
+        A kill or a pause happens inside this call.
+        """
         name = name_of(type(message), step)
         self._crash_if_due(name)
         return self._hit_failpoint(name)

@@ -53,8 +53,9 @@ class Holds:
         self._has_logged_bug = False
 
     def observe(self, turn: Callable[[], list[Output]]) -> list[Output]:
-        """Call `turn`, which gives the replica an input, and return its outputs. Report what it held
-        back or released.
+        """Call `turn` and return its outputs. Report what the replica has held back or released meanwhile.
+
+        `turn` gives the replica one input.
         """
         state = self._replica.state
         queue, before = state.held, self._held()
@@ -107,7 +108,10 @@ class Holds:
         return f"until it has {timestamp(self._missing(needed) or needed, self._names)}"
 
     def _report_released(self, before: _Held, applied: list[Record]) -> None:
-        """Report the applied updates that were held back or awaited, and then the held updates that were dropped."""
+        """Report which held-back updates have now been applied, and then which were dropped.
+
+        An applied update is also reported if a held-back update or request was waiting for it.
+        """
         awaited = {place for record in before.updates.values() for place in record.prev.items()}
         awaited.update(place for request in before.requests.values() for place in request.after.items())
         still_held = self._replica.state.held.records
@@ -140,7 +144,10 @@ class Holds:
 
 
 def _is_user_request(request: ReplicaRequest) -> bool:
-    """Return False for a request about the ledger, and for one that only carries a part of a run's journal."""
+    """Return False for DIDA's internal requests, and True for all others.
+
+    An internal request concerns the scheduler's ledger of runs, or only carries a part of a run's journal.
+    """
     is_note = request.journal is not None and request.journal.verb == "n"
     return not (request.ledger or is_note)
 

@@ -144,8 +144,10 @@ class StorageNode(NodeCommands):
             self._disk.on_corrupt = self._on_corrupt
         self._shard = self.replica.shards.label(me.replica)
         self._identity = {"id": me.id, "replica": me.replica, "cluster": config.cluster, "shard": self._shard}
-        """The description of this node that goes into its backups. It has the plain cluster name, whereas the replica's
-        includes the shard."""
+        """The description of this node that goes into its backups.
+
+        It has the plain cluster name. The replica's own cluster name also includes the shard.
+        """
         self._discarded = DiscardedStates(reactor, self.replica, self._disk, self._identity)
         self._snapshots = Snapshots(self.replica)
         self._free_memory = FreeMemory()
@@ -368,7 +370,11 @@ class StorageNode(NodeCommands):
         return self._witness.answer(request)
 
     def cmd_scheduler(self, request: SchedulerAt) -> LineAnswer:
-        """Reply with the membership mode once the data is loaded, and with all schedulers if there is a ledger."""
+        """Note a scheduler's address, and reply with what the scheduler needs to know about the storage.
+
+        The reply has the membership mode once this node is in a view. It lists all live schedulers if the node stores a
+        ledger of runs.
+        """
         now, replica = self._reactor.seconds(), self.replica
         self._schedulers.note(request.where, now)
         ledger = {"ledger": list(map(str, self._schedulers.living(now)))} if replica.state.store.ledger_rows else {}

@@ -139,9 +139,10 @@ class Peers:
             _log.failure("a bug while processing a reply")
 
     def _on_timeout(self, send: Send, now: float) -> None:
-        """Handle a request's timeout: report a slow peer to the replica, or close the connection of a broken link.
+        """Handle a request to a peer that has timed out.
 
-        The connection is then replaced, because TCP would be late to notice a repair.
+        If the peer was heard from recently, tell the replica that it is slow. Otherwise, if the link is known to be
+        broken, close the connection. A new connection notices a repair sooner than TCP would.
         """
         link = self._links.get(send.url)
         client = link.client if link is not None else None
@@ -224,7 +225,7 @@ class Peers:
         return token.reply if token.reply is not None else token
 
     def _reply_with_faults(self, message: PeerMessage, token: Token) -> Answer:
-        """Return the answer to a peer's message, subject to the faults that are armed for its `reply` step.
+        """Return the answer to a peer's message, applying any faults that are set to be injected at the reply.
 
         The reply itself may still wait for the disk, a lock or other nodes.
         """
@@ -257,7 +258,10 @@ class Peers:
         )
 
     def _refuse(self, refusal: str) -> Reply:
-        """Return the error for an incompatible storage node, and have the replica put off starting a rival group."""
+        """Return the error reply for an incompatible storage node.
+
+        That node may already be in a group, so the replica also delays starting one of its own.
+        """
         self._replica.on_stranger(refusal, self._reactor.seconds())
         return Error(BAD_REQUEST, (refusal,), {"view": self._replica.context.view_name})
 

@@ -14,8 +14,10 @@ from dida.errors import UserError
 from dida.storage.replication.state.replica_state import ReplicaState
 
 DISCARDED_SUFFIX = ".discarded"
-"""The file suffix for the backup of a state that was discarded after a partition. It differs from `.backup`, because a
-node with a corrupt log recommends restoring such files."""
+"""The file suffix for the backup of a state that was discarded after a partition.
+
+It is not `.backup`, because a node with a corrupt log advises the user to restore `.backup` files.
+"""
 
 _log = Logger("dida.storage.rescue")
 
@@ -54,7 +56,10 @@ class StateCopy:
 
 
 def usual_directories() -> list[Path]:
-    """Return where a node without a data directory saves: the current directory, or else a temporary one."""
+    """Return where a node without a data directory tries to save a backup.
+
+    The current directory comes first, and then a temporary one.
+    """
     return [Path(), Path(os.environ.get("TMPDIR", "/var/tmp"))]  # noqa: S108
 
 

@@ -23,7 +23,10 @@ UNKNOWN_VIEW = "?"
 
 
 def is_exclusion(noted: View) -> bool:
-    """Return True if a node has noted this view because a link kept it out, and not because it shut down."""
+    """Return True if the view `noted` was recorded because a broken link kept the node out of it.
+
+    Otherwise it was recorded because it took over when the node shut down.
+    """
     return noted.previous == UNKNOWN_VIEW
 
 
@@ -66,9 +69,9 @@ class Exclusion:
         self.view = None
 
     def awaited(self, present: Iterable[Join]) -> tuple[Member, ...]:
-        """Return the excluding view's members, one of which must be present before this node begins a view.
+        """Return the members of the view that this node could not join, if it must still wait for one of them.
 
-        The result is empty if the node need not wait.
+        The result is empty once any of them is `present`, or if there is no such view.
         """
         if self.view is None:
             return ()

@@ -49,11 +49,14 @@ class FirstView:
     context: ReplicaContext
     joining: Joining
     era: int = 0
-    """The era of the view whose members were chosen last. A view of a higher era outranks all of a lower one."""
+    """The `View.era` for the view being formed. Views are ranked by era first, and then by number."""
     awaited: tuple[str, ...] = ()
     """The ids of the nodes that this node is waiting for before it begins a view."""
     endless_wait: str = ""
-    """The status message of a node that a broken link keeps out: whom it waits for, and how to proceed without them."""
+    """The status message while a broken link keeps this node out of the group, or else empty.
+
+    It says which nodes this node waits for, and how to proceed without them.
+    """
     _holders: tuple[Member, ...] = ()
     """The chosen members that have recovered the state of the previous view."""
     _is_complete: bool = False
@@ -61,7 +64,7 @@ class FirstView:
     _outranked: float = -FOREVER
     """When a node with a newer view on its disk was last present."""
     _excluded_at: float = -FOREVER
-    """When this node last waited for the members of a view that a broken link had kept it out of."""
+    """When this node last waited for members of a view that it could not join because of a broken link."""
 
     def returning(self) -> frozenset[str]:
         """Return the incarnations of the chosen members that were also members of the previous view."""
@@ -123,16 +126,20 @@ class FirstView:
         return {named.replica for named in self.joining.named if str(named.address) != self.context.me.url}
 
     def _is_outranked(self, others: Sequence[Join]) -> bool:
-        """Return True if another node has recovered a newer view than this node, and need not yield to a rival."""
+        """Return True if another node has recovered a newer view than this node has.
+
+        Nodes that must discard their state after a partition do not count.
+        """
         mine = self._recovered_view
         if any(each.counts is not None for each in others):
             others = _contenders([self.joining.request(), *others])
         return any(mine is None or view.rank > mine.rank for view in _views_of(others))
 
     def _is_leader_without_quorum(self, other: Join, others: Sequence[Join]) -> bool:
-        """Return True if `other` would lead the change instead of this node, but reports that it cannot reach a quorum.
+        """Return True if `other` would be the leader instead of this node, but reports that it cannot reach a quorum.
 
-        It then counts as absent. That is safe under `majority`, since its requests might as well have been lost.
+        The caller then treats `other` as absent. That is safe in `majority` mode, where its requests could equally have
+        been lost.
         """
         view = self._recovered_view
         if not other.unreached or other.member.replica > self.context.me.replica:
@@ -148,10 +155,11 @@ class FirstView:
     # --- a new group ----------------------------------------------------------------------------
 
     def _new_group(self, others: Sequence[Join], waited: float, fenced: bool) -> tuple[Member, ...] | None:
-        """Return the members of a new group: all configured nodes, or those present at the start deadline.
+        """Return the members of a new group, or None if this node must wait or does not lead.
 
-        Return None if this node must wait or does not lead. A fenced node waits for the deadline. A node with a disk
-        waits for all nodes whose disks may have a state.
+        The members are all configured nodes, or those present at the start deadline. `fenced` means that this node has
+        had to rejoin, and makes it wait for the deadline. A node with a disk waits for all nodes whose disks may have a
+        state.
         """
         context, joining = self.context, self.joining
         present = {request.member.replica: request.member for request in others}
@@ -186,9 +194,11 @@ class FirstView:
     # --- going on from the disks ----------------------------------------------------------------
 
     def _resume_with_any(self, requests: Sequence[Join], waited: float, now: float) -> tuple[Member, ...] | None:
-        """Under `available`, choose the members that resume from the newest recovered view that yields to no rival.
+        """Choose the members with which a stopped group resumes in `available` mode, which needs no quorum.
 
-        A new era begins if some members are missing, or if a higher view yields.
+        The group resumes from the newest recovered view, skipping views that have lost after a partition. The new view
+        gets a higher `era` if members are missing, or if a higher-ranking view was skipped. Return None if this node
+        must wait or does not lead.
         """
         contenders = _contenders(requests)
         newest = _views_of(contenders)[0]
@@ -235,10 +245,13 @@ class FirstView:
         return max(self.context.config.start_deadline, self.context.config.ping_timeout)
 
     def _go_on_with_quorum(self, requests: Sequence[Join], waited: float, now: float) -> tuple[Member, ...] | None:
-        """Under `majority`, choose the members that resume from the newest recovered view whose quorum is present.
+        """Choose the members with which a stopped group resumes in `majority` mode.
 
-        An older view may be chosen, since its quorum shows that no later one has served: a member of such a view would
-        be among the voters, and would have recovered that view instead.
+        The group resumes from the newest recovered view whose quorum is present. Return None if this node must wait or
+        does not lead.
+
+        A newer view without a quorum can be skipped, because it cannot have served. If it had, one of the older view's
+        voters would have recovered the newer view instead.
         """
         config = self.context.config
         views = _views_of(requests)
@@ -276,7 +289,7 @@ class FirstView:
         return _in_order([*members, *loaded]) if _has_quorum(view, requests, loaded) else None
 
     def _load(self, witnesses: Sequence[Join], now: float) -> list[Member]:
-        """Send snapshots to the nodes that break a tie (witnesses), and return the witnesses that are ready."""
+        """Send snapshots to the tie-breaking voters (`witnesses`), and return those that have loaded theirs."""
         joiners = self.joining.joiners
         ids = ", ".join(each.member.id for each in witnesses)
         self.context.note_once(f"goes on without the other half of its view once {ids} has a copy of the records")
@@ -289,7 +302,10 @@ class FirstView:
         return [member for member in joiners.ready() if member.component in self.joining.witnesses]
 
     def _lead(self, holders: Sequence[Join]) -> tuple[Member, ...] | None:
-        """Return the `holders` as members if this node leads, by having the lowest replica number; else None."""
+        """Return the senders of `holders` as the new view's members, or None if this node is not their leader.
+
+        The node with the lowest replica number leads.
+        """
         members = _in_order([each.member for each in holders])
         if members[0] is not self.context.me:
             return None
@@ -323,7 +339,10 @@ class FirstView:
         return False
 
     def _cannot_return(self, member: Member, view: View, requests: Sequence[Join]) -> bool:
-        """With `available`: return True if a member's state of that view no longer exists."""
+        """Return True if `member` has lost or replaced the state that it had in `view`.
+
+        In `majority` mode the result is always False.
+        """
         if self.context.config.majority:
             return False
         if not member.folder:
@@ -338,7 +357,10 @@ class FirstView:
         return [named.id for named in self.joining.named if named.replica in absent]
 
     def _wait_for_excluding(self, members: Sequence[Member], waited: float, now: float) -> None:
-        """Report that this node waits, without a deadline, for a member of the view that continued without it."""
+        """Report that this node waits indefinitely for one of `members`.
+
+        They continued as a group while a broken link kept this node out.
+        """
         remedy = "restart this node, which then has no records"
         if self.context.disk is not None and self.joining.last_view != NO_VIEW:
             remedy = "stop this node and run dida data force on its directory, without their later commits"
@@ -349,9 +371,9 @@ class FirstView:
         self.endless_wait = f"{self.context.me.id} waits for {', '.join(ids)}: {why}"
 
     def _reason_without_force(self, missing: Sequence[Member], now: float) -> str:
-        """Return the reason to report for a wait if a missing node may still be running, or else "".
+        """Return the text that explains the wait if a `missing` node may still be running, or else "".
 
-        It replaces the usual advice to force a start.
+        This text replaces the usual one, which advises the user to force a start.
         """
         reach = self.joining.detection.reach
         missing = [member for member in missing if not self.joining.is_back_damaged(member, now)]
@@ -364,9 +386,7 @@ class FirstView:
         return ""
 
     def _wait_for(self, missing: Sequence[str], why: str, waited: float) -> None:
-        """Record which nodes this one is waiting for, and log that once it has waited for
-        `WAIT_REPORT_DELAY_SECONDS`.
-        """
+        """Record which nodes this node is waiting for. Log them once the wait reaches `WAIT_REPORT_DELAY_SECONDS`."""
         self.awaited = tuple(missing)
         if missing and waited >= WAIT_REPORT_DELAY_SECONDS:
             self.context.note_once(f"waits for {', '.join(missing)}: {why}")
@@ -383,7 +403,7 @@ def _views_of(requests: Sequence[Join]) -> list[View]:
 
 
 def _contenders(requests: Sequence[Join]) -> list[Join]:
-    """Return the nodes that have recovered a view, except those whose state must yield to another's."""
+    """Return the JOIN requests of the nodes that have recovered a view, except the losers of a partition."""
     recovered = [each for each in requests if each.recovered is not None]
     return [each for each in recovered if not gives_way(each, recovered)] or recovered
 
@@ -395,7 +415,10 @@ def _members_without_state(view: View, requests: Sequence[Join]) -> list[Member]
 
 
 def _holders_of(view: View, requests: Sequence[Join]) -> list[Join]:
-    """Return the nodes that have recovered a view. A snapshot of it does not count, since it has nothing prepared."""
+    """Return the JOIN requests of the nodes that have recovered `view`.
+
+    A node with only a snapshot of the view does not count, since a snapshot has no prepared records.
+    """
     return [each for each in requests if each.recovered is not None and each.recovered.name == view.name]
 
 
@@ -413,19 +436,20 @@ def _witnesses_of(view: View, requests: Sequence[Join]) -> list[Join]:
 
 
 def _may_lack_updates(holder: Join, view: View) -> bool:
-    """Return True if a restarted member may have lost updates that it had confirmed, because it syncs lazily.
+    """Return True if a restarted member may have lost updates that it had confirmed.
 
-    That also holds if the view does not list its folder. In a tie-break, no other member could supply them.
+    That can happen if it delays its disk syncs, or if `view` does not list its data folder. A tie-break is then unsafe,
+    since no other member could supply the updates.
     """
     former_self = view.life_of(holder.member.folder)
     return not holder.kept_running and (former_self is None or former_self.lazy)
 
 
 def _may_witness(request: Join, view: View) -> bool:
-    """Return True if the sender of `request` may break a tie in a change of `view`, having entered no later view.
+    """Return True if the sender of `request` may cast a tie-breaking vote in a change of `view`.
 
-    Only the data folder that the view lists can attest to that, and an emptied volume has another name. A release
-    without tie-breaking does not report its last view, and so does not qualify.
+    The sender must have entered neither `view` nor a later one. Only the data folder that `view` lists can prove that,
+    and an emptied volume gets another name. Older releases do not report their last view, so they never qualify.
     """
     if request.member.folder not in view.tie_breakers:
         return False
@@ -439,6 +463,9 @@ def _missing(view: View, requests: Sequence[Join]) -> list[str]:
 
 
 def _absent_members(view: View, requests: Sequence[Join]) -> list[Member]:
-    """Return the members of a view from whose address no node asks to join, not even one with another directory."""
+    """Return the members of `view` from whose address no JOIN request has come.
+
+    Any request from that address counts, even one from a node with another data directory.
+    """
     urls = {each.member.url for each in requests}
     return [member for member in view.members if member.url not in urls]

@@ -33,7 +33,7 @@ class Losses:
     backups: int = 0
     """The number of backups of discarded states since the status began to report the loss."""
     alone: int = 0
-    """The number of updates that the current view has, and that replicas removed as unresponsive may lack."""
+    """The number of updates in the current view that may be missing on replicas removed as unresponsive."""
     _silent: set[int] = Factory(set)
     """The replicas that were removed as unresponsive and have not returned. They may be alive in another view."""
 
@@ -53,7 +53,7 @@ class Losses:
         self._silent -= {m.replica for m in view.members}
 
     def lacking_elsewhere(self, is_view_complete: bool) -> int:
-        """Return how many updates removed replicas may lack, or 0 once all are known to have rejoined."""
+        """Return how many updates may be missing on removed replicas. That is 0 once all are known to be back."""
         return self.alone if self._silent or not is_view_complete else 0
 
     def discard(self, updates: int, now: float) -> None:

@@ -8,10 +8,10 @@ from dida.storage.replication.base.entries import Promised
 
 
 class Promise:
-    """A node's promise to follow no lower ballot.
+    """A node's promise to follow no ballot lower than `ballot`.
 
-    Invariant: `ballot` never falls while this node has a vote. So it survives every new view, and with a disk every
-    restart. Only the leaders that it is bound to are forgotten with the view.
+    Invariant: `ballot` never falls while this node has a vote. It survives every new view, and with a disk every
+    restart. The class also tracks which leaders have the node's vote, but only for the current view.
     """
 
     def __init__(self, context: ReplicaContext) -> None:
@@ -21,21 +21,27 @@ class Promise:
         self.ballot = NO_BALLOT
 
     def make(self, ballot: Ballot) -> None:
-        """Promise to follow a ballot. With a disk, the messages that show this wait until it is synced."""
+        """Promise to follow `ballot`.
+
+        A node with a disk logs the promise. Messages that reveal the promise wait until the log is synced.
+        """
         self.ballot = ballot
         if self._context.disk is not None:
             self._context.disk.put(Promised(*ballot))
 
     def learn(self, ballot: Ballot) -> None:
-        """Raise the promise to a ballot that was seen elsewhere. Nobody relies on this, so it is not persisted."""
+        """Raise the promised ballot to one that was seen elsewhere.
+
+        No other node relies on this, so it is not written to disk.
+        """
         self.ballot = max(self.ballot, ballot)
 
     def forget(self) -> None:
-        """Drop the promise. That is safe only for a node without a disk that starts over, and so loses its vote."""
+        """Drop the promise. This is safe only when a diskless node rejoins, because it then loses its vote."""
         self.ballot = NO_BALLOT
 
     def bind(self, leader: str) -> None:
-        """Note that a leader has this node's vote for a change of the view in force."""
+        """Note that this node has voted for `leader`'s change of the current view."""
         self._bound.add(leader)
 
     def unbind(self, leader: str) -> None:
@@ -47,5 +53,5 @@ class Promise:
         return bool(self._bound - {besides})
 
     def on_view_left(self) -> None:
-        """Forget which leaders have this node's vote, because it has left the view that they were changing."""
+        """Forget which leaders this node has voted for. The votes applied only to the view that it has just left."""
         self._bound.clear()

@@ -20,7 +20,7 @@ class Refusals:
     _last_seen: dict[str, float] = Factory(dict)
 
     def report(self, text: str, now: float) -> None:
-        """Log a refusal. Under `available` both sides may be serving, so it is also a problem in the status."""
+        """Log a refusal. In `available` mode, also show it in the status, since both sides may be serving."""
         self.context.note_once(text)
         if self.context.config.majority:
             return

@@ -26,10 +26,10 @@ class Copy:
     view: View | None = None
     """The node's last view, if it was in one."""
     updates: Timestamp = Factory(dict)
-    """The timestamp of the node's log: how many updates it has from each stream of its last view."""
+    """The node's log position, as a vector timestamp: its number of updates from each source in its last view."""
     earlier_updates: Timestamp = Factory(dict)
     has_left: bool = False
-    """True if others continued after the node had shut down, or while a broken link kept it out."""
+    """True if the group continued without this node, because the node had shut down or a link was broken."""
     shard: str = UNSHARDED
     is_readable: bool = True
     prepared: frozenset[object] = frozenset()
@@ -55,7 +55,7 @@ class Refusal:
 
     reason: str
     advice: str = ""
-    """Advice for the user, or empty if it is enough to start and stop all nodes once more."""
+    """Advice for the user. It is empty if the remedy is simply to start and stop all nodes once more."""
 
 
 def plan_shrinking(copies: Sequence[Copy], staying: Collection[str], shards: int, is_clean: bool) -> Plan | Refusal:
@@ -111,7 +111,10 @@ def _partial(copy: Copy) -> Refusal:
 
 
 def _current(copies: Sequence[Copy], staying: Collection[str]) -> list[Copy]:
-    """Return the copies that have records, without those of a group that the staying nodes have replaced."""
+    """Return the copies that have records and belong to the same group as a `staying` node.
+
+    If no staying node has records, return all copies that do.
+    """
     members = [each for each in copies if each.view]
     lineages = {each.lineage for each in members if each.name in staying}
     return [each for each in members if each.lineage in lineages or not lineages]
@@ -128,10 +131,11 @@ def _can_resume(current: Sequence[Copy], staying: Collection[str]) -> bool:
 
 
 def _freshest(current: Sequence[Copy], copies: Sequence[Copy], is_clean: bool = True) -> Copy | Refusal:
-    """Return the first of the `current` copies that has all updates of the nodes that served last.
+    """Return the first of the `current` copies that has every update of the nodes that served last, or a `Refusal`.
 
-    The chosen copy commits what it has prepared. A commit is acknowledged only once every member has prepared it, so
-    none is lost. After a crash, the copy must not hold one that another member lacks, which may have been refused.
+    The chosen copy will commit its prepared records. That loses no acknowledged commit, since every member prepares a
+    commit before it is acknowledged. After a crash, the copy must hold no prepared record that another member lacks.
+    That commit may have been refused.
     """
     view = _last_view(current)
     if view is None:

@@ -20,15 +20,20 @@ from dida.storage.replication.state.replica_state import ReplicaState
 from dida.storage.replication.views.losses import beyond
 
 NOTHING, DOUBTFUL, CERTAIN = range(3)
-"""The levels of what one side has that the other lacks: nothing, only doubtful commits, or certain updates. A commit is
-doubtful if only its absent coordinator knows the outcome."""
+"""What one side has that the other lacks: nothing, only doubtful commits, or updates that certainly happened.
+
+A commit is doubtful if only its coordinator knows the outcome, and that node is absent.
+"""
 
 
 def are_rivals(one: View, other: View) -> bool:
-    """Return True if two views have diverged: they share no member, and differ in era or are unrelated.
+    """Return True if two views have diverged into separate groups.
 
-    A member that has merely missed changes of its group is no rival, even with a write that was never gossiped. Clients
-    may have been told that this write is lost.
+    They must share no member. They must also be unrelated, or differ in `era`, which rises when a group goes on without
+    a part of its state.
+
+    A member that has merely missed its group's view changes is no rival. That holds even if it has an unreplicated
+    write, since clients may have been told that the write is lost.
     """
     if any(other.member(each.component) is not None for each in one.members):
         return False
@@ -48,7 +53,10 @@ def logged_counts(state: ReplicaState) -> Counts:
 
 
 def own_counts(state: ReplicaState) -> Counts:
-    """Return a state's update counts including its prepared records, which may have been acknowledged."""
+    """Return a state's update counts, including records that are prepared but not yet committed.
+
+    Those records count because clients may already have been told that they succeeded.
+    """
     counts = logged_counts(state)
     for prepared in state.prepared.by_key.values():
         if prepared.record.is_heartbeat:
@@ -63,7 +71,10 @@ def own_counts(state: ReplicaState) -> Counts:
 
 
 def side_counts(state: ReplicaState) -> Counts:
-    """Return the update counts of a member's whole view, including plain writes that others have not yet gossiped."""
+    """Return the update counts of this node's whole side of the partition.
+
+    They include the non-transactional writes that other members have reported, but not yet sent to this node.
+    """
     counts = own_counts(state)
     for member in state.context.others():
         reported = state.table.known[member.component]
@@ -72,12 +83,16 @@ def side_counts(state: ReplicaState) -> Counts:
 
 
 def missing_from(other: Counts, mine: Counts) -> int:
-    """Return how many of my updates the other side lacks, at most."""
+    """Return an upper bound on the number of updates in `mine` that `other` lacks."""
     return beyond(_updates(mine), other.total)
 
 
 def possibly_missing_from(other: Counts, mine: Counts) -> int:
-    """Return how many of my updates the other side may lack, if its doubtful commits differ from mine."""
+    """Return how many updates in `mine` the side `other` may lack.
+
+    This is stricter than `missing_from`. If that finds none, `other`'s unconfirmed commits count only where their last
+    id matches the one in `mine`.
+    """
     known = dict(other.total)
     for stream, count in other.certain.items():
         last_id = mine.last_ids.get(stream)
@@ -87,19 +102,24 @@ def possibly_missing_from(other: Counts, mine: Counts) -> int:
 
 
 def prevails(mine: Counts, other: Counts) -> bool:
-    """Return True if the other side must give way to mine, whatever their ranks."""
+    """Return True if the side with the counts `mine` wins over `other`, regardless of their views' ranks.
+
+    It wins if it has updates that `other` lacks, while `other` has no such updates. Definite updates also win over
+    commits with an unknown outcome.
+    """
     return _stake(mine, other) > _stake(other, mine)
 
 
 def has_more(mine: Counts, other: Counts) -> bool:
-    """Return True if my side has more updates of its own than the other, and need not give way to it."""
+    """Return True if `mine` has more unshared updates than `other`, and `other` does not win by `prevails`."""
     return missing_from(other, mine) > missing_from(mine, other) and not prevails(other, mine)
 
 
 def has_gone_on_apart(state: ReplicaState, other: Counts) -> bool:
-    """Return True if the other side lacks an update that every member of this state's view had.
+    """Return True if the other side has diverged from `state`, rather than merely continued without this node.
 
-    A group that has only gone on without this node has all of those, since they were at the members that stayed.
+    It has diverged if it lacks an update that every member of `state`'s view had. A group that merely continued has all
+    of those updates, since its remaining members had them.
     """
     stable = merged(state.stream_ends.final_counts, {stream: state.log.truncated(stream) for stream in state.log.have})
     if len(other.total) >= KEPT_FINAL_COUNTS:  # it may have forgotten the oldest streams

@@ -12,7 +12,7 @@ from dida.storage.replication.base.context import ReplicaContext
 
 
 class Stall:
-    """Tracks for how long the view in force has lacked a quorum. Each view begins without a stall."""
+    """Tracks how long the current view has lacked a quorum (a stall). Each view begins without a stall."""
 
     def __init__(self, context: ReplicaContext) -> None:
         self._context = context
@@ -43,8 +43,8 @@ class Stall:
     def must_step_down(self, now: float) -> bool:
         """Return True if this node should leave its stalled view, to seek a quorum with nodes outside it.
 
-        The stall must have lasted for `reply_time`, and such a node must have been heard during it. A node that has no
-        disk or is shutting down never steps down.
+        The stall must have lasted for `reply_time`, and an outside node must have been heard since it began. A node
+        that has no disk or is shutting down never steps down.
         """
         context = self._context
         is_due = now - self._since >= context.reply_time and self._outsider_met >= self._since

@@ -34,7 +34,7 @@ from dida.storage.replication.state.replica_state import ReplicaState
 
 @define(eq=False)
 class ViewChange:
-    """One ballot: a change of the view that this node leads."""
+    """One attempt to change the view (a ballot), led by this node."""
 
     context: ReplicaContext
     state: ReplicaState
@@ -45,11 +45,14 @@ class ViewChange:
     """The members of the old view that are leaving gracefully. The new view includes their updates."""
     begun: float
     returning: Collection[str] = ()
-    """The incarnations of the old view's restarted members, which have recovered its state and join the new view."""
+    """The incarnations of old members that have restarted, recovered the old view's state, and join the new view."""
     promises: Mapping[str, Mapping[str, Epoch]] = Factory(dict)
-    """For each joiner's incarnation, the runs that were fenced since its snapshot, with their epochs."""
+    """For each joiner's incarnation, the fences that its snapshot may lack.
+
+    A fence maps a run to the epoch (execution number) below which the run's updates are refused.
+    """
     era: int = 0
-    """The era of the new view. A view of a higher era outranks all of a lower one."""
+    """The `View.era` of the new view. Views are ranked by era first, and then by number."""
     have: dict[str, Timestamp] = Factory(dict)
     """The log timestamp of each node that has stopped the old view, by incarnation."""
     prepared: dict[str, set[PreparedId]] = Factory(dict)
@@ -61,12 +64,15 @@ class ViewChange:
     asked: dict[str, float] = Factory(dict)
     """When each node was last sent a message of the current phase, by incarnation."""
     answered: set[str] = Factory(set)
-    """The heirs that have promised not to enter a view without this node, or cannot enter one. An heir is a member of
-    an earlier proposed view that leaves this node out."""
+    """The nodes outside this change that are known not to enter a competing view without this node.
+
+    They are members of an earlier proposed view that leaves this node out. Each has promised not to enter it, or
+    cannot.
+    """
     supports_transactions: bool = True
     """False if a node's reply to the FLUSH shows that its release does not support transactions."""
     outdated: set[str] = Factory(set)
-    """The nodes whose replies to the FLUSH did not confirm that they keep the cluster's list of servers in views."""
+    """The nodes whose release is too old to store the cluster's server list in a view, judging by their replies."""
     lost: bool = False
     """True if this change can never be completed, because one of its members has moved on to another view or ballot."""
 
@@ -86,8 +92,8 @@ class ViewChange:
     def advance(self, now: float, heirs: Sequence[Member] = ()) -> bool:
         """Send the messages that are due, and return True once all members have the new view's initial state.
 
-        `heirs` are nodes that may be in a view without this node, which is shutting down. They must promise to follow
-        this change.
+        This node may be shutting down, and `heirs` may have formed a view without it. They must then promise to follow
+        this change too.
         """
         if self.lost:
             return False
@@ -117,11 +123,11 @@ class ViewChange:
             self.outdated.add(peer)
 
     def on_heir_answered(self, peer: str) -> None:
-        """Note that `peer` will not enter a proposed view that leaves this node out."""
+        """Note that `peer` will not enter an earlier proposed view, which would have continued without this node."""
         self.answered.add(peer)
 
     def on_levelled(self, peer: str, has: Has) -> None:
-        """Note what a member has after a LEVEL, so that it gets the next part at once."""
+        """Record what `peer` holds after it was sent missing updates. The next batch can then be sent at once."""
         self.have[peer] = has.have
         self.prepared[peer] = set(has.prepared)
         self.asked.pop(peer, None)
