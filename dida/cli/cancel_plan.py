@@ -1,6 +1,6 @@
-"""Chooses which of the runs that match its filter `dida cancel` stops.
+"""Decides which of the runs that match the filter of `dida cancel` are really cancelled.
 
-A workflow must see its own cancellation before that of a call, which it would mistake for an ordinary error. So a
+A workflow must see its own cancellation first, or it would mistake a cancelled call for an ordinary error. So a
 workflow cancels its own calls, unless it has no worker to do so. Runs that clean up after other runs are spared.
 """
 
@@ -28,7 +28,10 @@ class CancellationPlan:
     runs: list[RunInfo] = Factory(list)
     """The runs to cancel."""
     spared: Counter[str] = Factory(Counter)
-    """The number of matching runs that are not cancelled because they clean up after others, by their purpose."""
+    """Counts the matching runs that are not cancelled because they clean up after other runs.
+
+    The key is the kind of cleanup: COMPENSATION or EPILOGUE.
+    """
     continuing: set[str] = Factory(set)
     """The ids of the outermost workflows that keep running although one of their calls is cancelled."""
     skipped: dict[str, list[str]] = Factory(dict)
@@ -40,8 +43,8 @@ class CancellationPlan:
     def stranded(self, calls: Iterable[str], status_of: Callable[[str], Status]) -> list[str]:
         """Return the runs to cancel directly, because the workflow that should cancel them has not reacted yet.
 
-        They are those of the skipped `calls` below a workflow whose code has not seen its cancellation. The workflows
-        in between precede each call, so that every one still sees its own cancellation first.
+        `calls` are keys of `skipped`. A call is returned if a workflow above it has not yet seen its own cancellation.
+        Any workflows between the two are listed before the call, so that they are cancelled first.
         """
         runs = []
         for call in calls:
@@ -75,10 +78,10 @@ class CancellationPlan:
 def plan_cancellation(
     matches: Sequence[RunInfo], status_of: Callable[[str], Status], are_named: bool
 ) -> CancellationPlan:
-    """Decide whether to cancel each matching run, spare it, or leave it to its workflow.
+    """Decide whether to cancel each matching run, spare it, or let its workflow cancel it.
 
-    `are_named` is True if the filter has a task or a key. `status_of` is called for the workflows that do not match,
-    and returns an empty mapping for one that is gone.
+    `are_named` is True if the user's filter names a task or a key. `status_of` looks up a workflow that is not in
+    `matches`. It returns an empty mapping if the workflow no longer exists.
     """
     known: dict[str, Status] = {run.run: run for run in matches}
     matching = set(known)

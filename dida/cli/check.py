@@ -32,8 +32,8 @@ def check(file: Path | None) -> None:
 
     FILE defaults to the dida.toml of the project around the working directory.
 
-    An operator file is imported, in a separate process. For dida.toml all the project's operators are, and the inputs
-    of its schedules must fit them.
+    An operator file is imported in a separate process. For dida.toml, all the project's operators are imported, and
+    each schedule's input is checked against them.
     """
     file = file or _own_config()
     if file.suffix.lower() == ".toml":
@@ -151,7 +151,11 @@ def _hint(operator: str, found: Manifest) -> str:
 
 
 def _check_operators(file: Path) -> None:
-    """Import the file as a part of its operators folder, in the directory of its project."""
+    """Check a Python file of tasks by importing it in a separate process.
+
+    The file is imported as a module of its application or operators folder. If it belongs to a project, the import runs
+    in the project's directory.
+    """
     path = file.parent.resolve() / file.name
     config = config_around(path.parent)
     folder = next((each for each in path.parents if each.name == "operators"), path.parent)
@@ -189,9 +193,10 @@ def _imported(
     inputs: tuple[tuple[str, str, str], ...] = (),
     config: Path | None = None,
 ) -> Manifest:
-    """Import a folder's code, or only its `file`, in a separate process, and return the manifest.
+    """Import a folder's code in a separate process, and return a description of the tasks found.
 
-    `config` is the `dida.toml` whose `[app]` describes the code. Prints the warnings of the import. Raises UserError.
+    If `file` is given, only that file is imported. `config` is the `dida.toml` whose `[app]` describes the code. Prints
+    any warnings from the import. Raises UserError.
     """
     from dida.worker.runner.code.source import CodeSource, search_path
     from dida.worker.runner.process.inspection import Check, check_code

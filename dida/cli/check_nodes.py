@@ -27,8 +27,8 @@ from dida.supervisor.node_options import ROLES, node_options, reserved_projects
 def check_nodes(project: Project, file: Path) -> None:
     """Raise UserError if a node's options are invalid or contradict each other.
 
-    Any other reason why a node would not start is only a warning, because a flag such as `--tls`, or another machine,
-    may supply what is missing.
+    Other problems that would keep a node from starting only cause a warning. A flag such as `--tls`, or another
+    machine, may still supply what is missing.
     """
     _check_tables(project, file, ROLES)
     for name, alone in reserved_projects(project, str(file)).items():

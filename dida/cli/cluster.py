@@ -37,9 +37,9 @@ MAX_INVITATION_SECONDS = 365 * 86_400
 
 
 def _membership() -> MachineFolder:
-    """Return the folder that records this machine's cluster membership: the project's, or else the user's.
+    """Return the folder that records this machine's cluster membership.
 
-    If neither records one, return the project's empty folder.
+    The project's folder is preferred to the user's. If neither records a membership, the project's folder is returned.
     """
     root = project_root(Path.cwd()) or Path.cwd()
     own = MachineFolder(StateFolder(root / FOLDER).membership)
@@ -122,7 +122,7 @@ def join(server: str, token: str | None, role: Role | None, detach: bool, **give
 
 
 def _become_up(flags: Mapping[str, Any], detach: bool) -> NoReturn:
-    """Replace this process with `dida up`, whose command line and environment do not have the token."""
+    """Replace this process with `dida up`, without passing on the join token."""
     words = ["--detach"] * detach
     for name, value in flags.items():
         words += [f"--{name.replace('_', '-')}={each}" for each in (value if isinstance(value, tuple) else [value])]
@@ -136,7 +136,8 @@ def _become_up(flags: Mapping[str, Any], detach: bool) -> NoReturn:
 def remove(name: str) -> None:
     """Take a machine or client out of the cluster.
 
-    Every node refuses its keys within seconds, on open connections too. A server that the majority needs is refused.
+    Every node refuses its keys within seconds, on open connections too. A server cannot be removed if the cluster needs
+    it for a majority.
     """
     from dida.supervisor import leaving
 
@@ -150,8 +151,8 @@ def remove(name: str) -> None:
 def leave() -> None:
     """Take this machine out of its cluster.
 
-    Its workers finish their steps, its nodes stop, and its key is revoked. The data directory stays. A server that the
-    majority needs is refused.
+    Its workers finish their steps, its nodes stop, and its key is revoked. The data directory stays. A server cannot
+    leave if the cluster needs it for a majority.
     """
     from dida.supervisor import leaving
 

@@ -88,9 +88,9 @@ def _announce_local(root: Path) -> None:
 
 
 def _own_nodes_first(found: Location, root: Path) -> list[str]:
-    """Return the URLs that `dida up` has recorded, with those that answer for this project first.
+    """Return the node URLs that `dida up` has recorded, in the order in which to try them.
 
-    Raises Unavailable if the system is gone.
+    Nodes that confirm that they belong to this project come first. Raises Unavailable if the system is gone.
     """
     if running_pid(root / FOLDER) is not None:
         own = _identify(found.urls, found.owner, IDENTIFY_TIMEOUT / 4)  # a dead node's port may have been taken
@@ -102,8 +102,8 @@ def _own_nodes_first(found: Location, root: Path) -> list[str]:
 def _identify(urls: list[str], project: str, timeout: float, guessed: bool = False) -> list[str]:
     """Return the URLs whose nodes reply and belong to `project`.
 
-    Raises Unavailable if a node belongs to another project. If the URLs are only `guessed`, a timeout raises it too,
-    and a node without a project causes a warning.
+    Raises Unavailable if a node belongs to another project. `guessed` means that the URLs are only a guess. In that
+    case a timeout also raises Unavailable, and a node without a project causes a warning.
     """
     from dida.base.addresses import Address
     from dida.client.connections.sockets import Connections
@@ -132,9 +132,9 @@ def _identify(urls: list[str], project: str, timeout: float, guessed: bool = Fal
 
 
 def system(url: str | None, search: bool = True, **options: Any) -> Client:
-    """Return a client of the running system, for one command.
+    """Return a client that one command can use to reach the running system.
 
-    Without `search`, no node is contacted to discover the others yet. `options` are keyword arguments of
+    The client discovers the system's nodes at once, unless `search` is False. `options` are keyword arguments of
     `dida.connect`.
     """
     from dida.client.sync import unconnected

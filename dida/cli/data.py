@@ -75,7 +75,8 @@ def restore(file: Path, folder: Path, id: str | None, replica: int | None) -> No
     """Restore the backup in FILE to a new data FOLDER.
 
     Start one node with it, and the rest of its group with empty directories. In a project, FOLDER is the node's
-    directory under the data directory, such as data/s1. A history is restored to the FOLDER of a stopped scheduler.
+    directory under the data directory, such as data/s1. If FILE holds a scheduler's history of runs, FOLDER is the
+    directory of a stopped scheduler.
     """
     from dida.machine.pcs.launch import data_folder
     from dida.protocols.clock import time_of_day

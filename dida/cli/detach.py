@@ -65,9 +65,10 @@ def continue_in_background(flags: Mapping[str, Any], script: Path | None, browse
 
 
 def switch_to_log(folder: Path) -> None:
-    """Redirect the background process's output to its log, and release the command's standard streams.
+    """Redirect this background process's output to its log file.
 
-    Call it once the process has locked the `.dida` directory `folder`.
+    This releases the standard streams inherited from the foreground command. `folder` is the `.dida` directory, which
+    the process must have locked already.
     """
     sys.stdout.flush()
     with open(StateFolder(folder).up_log, "wb", opener=private) as log, open(os.devnull, "rb") as nothing:
@@ -78,7 +79,10 @@ def switch_to_log(folder: Path) -> None:
 
 
 def _await_switch(child: subprocess.Popen[bytes]) -> bool:
-    """Print the child process's output until it switches to the log. Return False if it exits before that."""
+    """Print the child process's output until the child redirects it to the log file.
+
+    Return False if the child exits before that.
+    """
     assert child.stdout is not None
     try:
         with child.stdout as output:

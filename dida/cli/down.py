@@ -94,7 +94,7 @@ def _refuse_other_account(pid: int) -> None:
 def _wait_for_runs(seconds: float) -> list[RunInfo]:
     """Wait up to `seconds` for the system to become idle, and return the runs that are still unfinished.
 
-    Runs that their workers will finish before they stop are left out.
+    Active runs that cannot be repeated are left out, because workers finish them before stopping.
     """
     give_up = monotonic() + seconds
     with system(None, deadline=max(stretched(QUERY_TIMEOUT), min(seconds, stretched(30.0)))) as client:
@@ -133,7 +133,11 @@ def _unfinished(client: Client, phase: Phase | None = None) -> Iterator[RunInfo]
 
 
 def _is_busy(client: Client) -> bool:
-    """Return True unless every unfinished run waits for a time, a signal, `dida retry` or a paused queue."""
+    """Return True if some run is executing, or is ready to execute.
+
+    A run does not count if it is waiting for a set time, a signal, `dida retry` or a paused queue. A run in a retry
+    backoff does count, unless its queue is paused.
+    """
     for _ in range(3):  # between two steps, a flow looks idle for a moment
         runs = client.runs(state="running", limit=200).runs
         if not runs:

@@ -63,9 +63,9 @@ def app_of(folder: Path, celery: str = "") -> App:
 
 
 def app_by_manage_script(folder: Path, celery: str = "") -> App:
-    """Return the `[app]` settings of an existing project, with the Django settings that `manage.py` uses.
+    """Return the `[app]` settings of an existing project, taking the Django settings module from `manage.py`.
 
-    Releases up to 0.9 always chose those, even if the Celery application names others.
+    Releases up to 0.9 always chose that module, even if the Celery application named a different one.
     """
     env_file = ".env" if (folder / ".env").is_file() else ""
     default = _default_root(folder)
@@ -83,7 +83,10 @@ def app_by_manage_script(folder: Path, celery: str = "") -> App:
 
 
 def packaged_app(folder: Path, celery: str = "") -> App:
-    """Return the settings of a project that has no `manage.py`, without looking for a Celery application."""
+    """Return the `[app]` settings of a project that has no `manage.py`.
+
+    `celery` names the project's Celery application, if any. This function does not search for one.
+    """
     root = _root_of_package(folder)
     settings = _exported_settings()
     modules = _task_modules(folder, root, must_find=not (celery or settings))
@@ -105,7 +108,10 @@ def avoids_forking(folder: Path) -> bool:
 
 
 def has_thread_pool(folder: Path) -> bool:
-    """Return True if some file of a project gives Celery a pool whose tasks DIDA runs in threads."""
+    """Return True if a file of the project configures Celery with a thread, gevent or eventlet pool.
+
+    DIDA runs the tasks of such a project in threads.
+    """
     return _is_in_source(folder, _THREAD_POOL)
 
 
@@ -118,7 +124,11 @@ def _is_in_source(folder: Path, pattern: re.Pattern[bytes]) -> bool:
 
 
 def warn_of_foreign_settings(folder: Path, app: App) -> None:
-    """Warn if DJANGO_SETTINGS_MODULE is not importable here, or the chosen settings differ from manage.py's."""
+    """Warn if the Django settings module chosen for `app` may be the wrong one.
+
+    There is a warning if it differs from the module that `manage.py` uses. There is also one if DJANGO_SETTINGS_MODULE
+    is not a module name, or was chosen but cannot be found.
+    """
     value = os.environ.get("DJANGO_SETTINGS_MODULE", "")
     if app.django and (usual := app_by_manage_script(folder, app.celery).django) != app.django:
         warn(f"note: the workers get {app.django}, as Celery's do, although manage.py uses {usual}: check {CONFIG}")

@@ -23,9 +23,9 @@ class TakesNumbers(click.Command):
     argument = re.compile(r"-\.?\d")
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Parse the command line, hiding arguments that look like options behind a NUL prefix meanwhile.
+        """Parse the command line without mistaking an argument such as `-1` for an option.
 
-        No real argument can contain a NUL.
+        Such arguments get a NUL prefix while click parses them. No real argument can contain a NUL.
         """
         valued = {
             name for each in self.params if isinstance(each, click.Option) and not each.is_flag for name in each.opts

@@ -177,7 +177,8 @@ def ask(run: str, name: str, value: str, key: str | None, timeout: float, url: s
 def upgrade(run: str | None, everything: bool, dry_run: bool, url: str | None, form: str) -> None:
     """Move open flows to the current code (verb: upgrade).
 
-    RUN includes its child flows. A flow whose replay would diverge stays on its code, and the exit status is 1.
+    The child flows of RUN are moved too. A flow whose replay would diverge stays on its old code, and the exit status
+    is 1.
     """
     from dida.console.live import upgrade_line
 

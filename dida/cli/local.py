@@ -62,7 +62,7 @@ def up(script: Path | None, browser: bool, detach: bool, quiet: bool = False, **
 
     Flags override the settings in dida.toml. With [cluster] there, this is one machine of a cluster.
 
-    SCRIPT is checked first, and played once the nodes are ready. Its system restarts no nodes.
+    SCRIPT is checked first, and played once the nodes are ready. With a SCRIPT, nodes that die are not restarted.
 
     State and logs are kept in .dida.
     """
@@ -181,7 +181,7 @@ def play(script: Path, keep: bool, diagram: str | None) -> None:
 
 
 def check_script(script: Path) -> None:
-    """Replace this process with a puppetmaster that checks the script."""
+    """Check a script for errors, by replacing this process with the script interpreter (the puppetmaster)."""
     _become_puppetmaster(script, "--check")
 
 

@@ -72,7 +72,10 @@ SECTIONS = {
 
 
 def _summary(command: click.Command) -> str:
-    """Return the first sentence of a command's help without the protocol's verb, which only its own help shows."""
+    """Return a command's summary for the list of commands in `dida --help`.
+
+    This is the first sentence of the command's own help, without the "(verb: ...)" note.
+    """
     return re.sub(r" \(verb: [\w-]+\)", "", command.get_short_help_str(sys.maxsize))
 
 

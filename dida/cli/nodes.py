@@ -28,7 +28,10 @@ PID_TIMEOUT = 1.0
 MAX_SILENT_WORKERS = 3
 """How many workers may fail to report their status before `dida workers` stops asking the others."""
 DRAIN_REPLY_TIMEOUT = 130.0
-"""How many seconds to wait for the reply to `drain`. A worker gives its steps 120 (`dida.protocols.wire.runs`)."""
+"""How many seconds to wait for the reply to `drain`.
+
+This exceeds the 120 seconds for which a draining worker waits for its steps (`dida.protocols.wire.runs`).
+"""
 
 
 def _table(nodes: Sequence[dict[str, Any]], page: Page, verbose: bool = True) -> list[str]:
@@ -146,7 +149,11 @@ def top(url: str | None) -> None:
 
 
 def _statuses(d: Client, workers: Sequence[Mapping[str, Any]]) -> dict[str, Mapping[str, Any]]:
-    """Return the status of each worker that answers, by its id. The scheduler does not know their pids."""
+    """Ask the workers for their status, and return the replies by worker id.
+
+    The workers are asked directly because the scheduler does not know their pids. After MAX_SILENT_WORKERS have failed
+    to answer, the rest are skipped.
+    """
     from dida.protocols.wire.messages import Status
 
     found = {}

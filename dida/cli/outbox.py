@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from dida.console.style import Page
 
 CHANGE_TIMEOUT = 60.0
-"""The deadline of `drop`, `resend` and `adopt`, in seconds. They may affect a week's rows."""
+"""The timeout for `drop`, `resend` and `adopt`, in seconds. These commands may change a whole week of rows."""
 WEEK = 7 * 86_400
 
 
@@ -53,7 +53,10 @@ def _lines(found: Mapping[str, Any], page: Page) -> Iterator[str]:
 
 
 def _details(found: Mapping[str, Any]) -> Iterator[str]:
-    """Yield an outbox's rows and problems. They are not in a table, which would cut ids and errors."""
+    """Yield lines of text that list an outbox's unsent rows and its problems.
+
+    A table is not used, because it would truncate ids and error messages.
+    """
     if rows := found.get("rows"):
         yield ""
         yield f"unsent in {found['database']}:"

@@ -22,7 +22,7 @@ _RAW_CONTROLS = re.compile(r"[\x7f-\x9f]")
 
 
 def is_terminal(stream: TextIO | None) -> bool:
-    """Return True if a standard stream is a terminal. A closed one is None."""
+    """Return True if a standard stream is a terminal. `stream` is None if it is closed."""
     return stream is not None and stream.isatty()
 
 
@@ -54,7 +54,7 @@ def report(text: str, error: bool = False) -> None:
 
 
 class ConsoleReporter:
-    """Prints the supervisor's lines on the standard streams."""
+    """Prints the messages of the supervisor, which manages this machine's nodes, on stdout and stderr."""
 
     def say(self, text: str) -> None:
         report(text)

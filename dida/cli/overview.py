@@ -24,7 +24,10 @@ if TYPE_CHECKING:
 Members = Mapping[str, Any]
 
 TIMEOUT = 2.0
-"""How many seconds to wait for each reply. A scheduler itself waits 1.5 for its workers to report their slots."""
+"""How many seconds to wait for each reply.
+
+A scheduler may itself wait 1.5 seconds for its workers to report their slots.
+"""
 FAILURE_HOURS = 24
 
 

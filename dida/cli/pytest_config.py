@@ -21,7 +21,10 @@ _SHARED_FILES = ("pyproject.toml", "tox.ini", "setup.cfg")
 
 
 def has_pytest_config(folder: Path) -> bool:
-    """Return True if pytest may find a configuration in a directory, which need not exist yet, or above it."""
+    """Return True if pytest may find a configuration in `folder` or one of its parents.
+
+    `folder` need not exist yet.
+    """
     start = Path(os.path.realpath(folder))
     for directory in (start, *start.parents):
         if any(os.path.lexists(directory / name) for name in _OWN_FILES):

@@ -140,7 +140,10 @@ def chain_of(operators: Sequence[str], app: str | None) -> tuple[Sequence[str], 
 
 
 def _warn_of_plain_run(options: Mapping[str, Any]) -> None:
-    """Warn about each option that would have made the run durable if it had not been zero or empty."""
+    """Warn about each option that is zero or empty, and therefore does not make the run durable.
+
+    Only options that normally imply `--durable` are checked.
+    """
     for name, option in sent(RunOptions).items():
         value = options.get(name)
         if name == "durable" or not option.durable or value is None:
@@ -265,7 +268,10 @@ def wait_for(run: Run, timeout: float | None) -> Outcome:
 
 
 def follow(run: Run, detach: bool, timeout: float | None, form: str) -> None:
-    """Wait for a run and print its output, or with `detach` only its id. Exit if it fails or is parked."""
+    """Wait for a run and print its output. With `detach`, print only its id, without waiting.
+
+    Exit with status 1 if the run fails or is parked. A parked run is a workflow that cannot be replayed.
+    """
     if detach:
         emit(form, {"run": run.id}, lambda page: [run.id], [run.id])
         return
@@ -392,7 +398,10 @@ def _queue(lines: Sequence[tuple[int, str]], source: str, start: Callable[[str],
 
 
 def _print_ids(lines: Sequence[tuple[int, str]], queued: Iterator[Run | Outcome], source: str, form: str) -> None:
-    """Print a line for each input: the id of its run, or why it has none. Exit if one has none."""
+    """Print the run id for each input line, or the reason why no run was started for it.
+
+    At the end, exit with status 1 if any line got no run.
+    """
     from dida.client.outcomes import Outcome
 
     failed = False
@@ -565,10 +574,10 @@ def show(run: str | None, key: str | None, wait: float, stack: bool, url: str | 
 
 
 def run_named(d: Client, name: str) -> str:
-    """Resolve a name that the user gave for a run: an id, a number such as `r1`, or a task id.
+    """Resolve the user's name for a run, which may be a run id, a number such as `r1`, or a task id.
 
-    Return the id of the newest matching run, or `name` itself if it is unambiguous or unknown. The search for a task id
-    is for schedulers of release 0.6, which do not accept one in place of a run's id.
+    Return the id of the newest matching run. If `name` is unambiguous or unknown, return it unchanged. Task ids are
+    looked up here because schedulers of release 0.6 do not accept them as run ids.
     """
     from dida.protocols.wire.run_ids import is_run_id
     from dida.protocols.wire.runs import TASK_ID

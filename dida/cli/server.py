@@ -16,7 +16,10 @@ from dida.protocols.security.variables import drop_secret, take_secret
 from dida.supervisor.stopping import interrupt
 
 CLIENT_TOKENS = ("DIDA_TOKEN", "DIDA_WORKER_TOKEN", "DIDA_RUNNER_TOKEN", "DIDA_ADMIN_TOKEN")
-"""The token variables that a server drops, so that its nodes do not inherit them if it got all of `dida.env`."""
+"""The environment variables with tokens that a server removes, so that its nodes do not inherit them.
+
+They are set if the server was given the whole of `dida.env`.
+"""
 
 
 @click.command()
@@ -24,7 +27,8 @@ def server() -> None:
     """Run one server of a cluster, as in a container.
 
     Give every server the same DIDA_SERVERS (their host names, separated by commas) and DIDA_SERVER_SECRET (from dida
-    secrets). They found or join the cluster by themselves, and run no workers. DIDA_HOST says which of them this is.
+    secrets). The servers create or join the cluster by themselves, and run no workers. DIDA_HOST says which server this
+    is.
 
     State is kept in the working directory. Port 10001 answers /healthz and /readyz.
     """

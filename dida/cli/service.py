@@ -117,10 +117,10 @@ def _check_name(directory: str) -> None:
 
 
 def _link_to_follow(project: Project) -> ReleaseLink | None:
-    """Return the symbolic link, such as `current`, through which the unit should name this directory.
+    """Return the symbolic link, such as `current`, that the systemd unit should use to reach this directory.
 
-    Return None if there is no link. If data or state is inside the release directory, warn and return None too, since
-    the next release would start without it.
+    Return None if there is no link. Also return None, with a warning, if data or state is stored inside the link's
+    target. The next release would otherwise start without that data.
     """
     link = release_link()
     if link is None:

@@ -101,7 +101,7 @@ def unedited_settings(folder: Path) -> Project | None:
 
 
 def _is_generated(app: App, folder: Path, defaults: str) -> bool:
-    """Return True if `dida init` could have generated this `[app]`, so that the user has set no value in it."""
+    """Return True if `dida init` could have generated this `[app]` table without any edit by the user."""
     if app.defaults != defaults or app.env_file not in ("", ".env"):
         return False
     may_fork = bool(app.celery) and not avoids_forking(folder)

@@ -118,8 +118,9 @@ NEXT_WITH_SAMPLES = (
 def init(folder: Path, celery: str | None = None) -> None:
     """Create a project with a sample flow and its tests, or add DIDA to an existing one.
 
-    Beside a manage.py, a pyproject.toml or a Celery application it writes only dida.toml, and adds to .gitignore.
-    Beside a Dockerfile it also adds to .dockerignore. With --celery it replaces a dida.toml that nobody has edited.
+    If the folder has a manage.py, a pyproject.toml or a Celery application, the command writes only dida.toml, and adds
+    to .gitignore. If there is a Dockerfile, it also adds to .dockerignore. With --celery it replaces a dida.toml that
+    nobody has edited.
     """
     from dida.cli.existing_project import (
         app_of,

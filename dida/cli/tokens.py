@@ -90,7 +90,10 @@ def _token_store(file: Path | None, url: str | None) -> Path | _Servers:
 
 
 def _own_server(file: Path) -> _Servers | None:
-    """Return this machine's process-creation service (PCS) as the server to ask, if `file` is a cluster's."""
+    """Return this machine as the server to ask, if `file` is a cluster's token file. Otherwise return None.
+
+    Requests then go to the machine's process-creation service (PCS).
+    """
     folder = MachineFolder(file.parent)
     machine = folder.read()
     if machine is None or file.name != TOKENS:

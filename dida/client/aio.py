@@ -229,7 +229,10 @@ class _Connections:
         return connection
 
     def _close_idle(self) -> None:
-        """Close the idle connections, since a NAT that has forgotten one connection has forgotten them too."""
+        """Close all idle connections.
+
+        If a NAT has dropped one connection, it has probably dropped the idle ones too.
+        """
         for connection in self._connections:
             connection.close_if_idle()
 
@@ -322,7 +325,10 @@ async def _connect(address: Address, access: Access, timeout: float) -> _Connect
 
 
 def drive_beside(blocking: Driver, talk: Conversation) -> Drive:
-    """Return a function that runs a blocking client's calls on asyncio, sharing the lock of its driver."""
+    """Return a function that runs a blocking client's calls on the asyncio event loop.
+
+    The function shares a lock with the driver `blocking`, so both can safely serve the same client.
+    """
     connections = _Driver(talk.nodes.urls, blocking.access())
     connections.take_turns_with(blocking)
     return connections.drive

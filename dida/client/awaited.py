@@ -60,14 +60,17 @@ class Storage(AsyncListableStorage):
         on_disconnect: Callable[[DidaError], object] | None = None,
         on_gap: Callable[[str], object] | None = None,
     ) -> AsyncIterator[Change]:
-        """Return an iterator over future changes to a record, or with `P*` to all keys with the prefix P:
+        """Return an endless iterator over future changes to a record.
+
+        A `key` that ends in `*` matches all keys with that prefix:
 
             async for change in await d.storage.watch("orders/*"):
 
-        It never ends. Each key's versions rise, and its last change is its current value or its deletion.
-        `on_gap` is called with an explanation before changes that skip versions, repeat records or go back. It may
-        be a coroutine function.
-        `on_disconnect` is called once per outage, while the watch reconnects; it must not use this client.
+        Each key's versions rise. The last change yielded for a key is its current value or its deletion.
+
+        `on_gap` is called with an explanation before any changes that skip versions, repeat records or go back to older
+        versions. It may be a coroutine function. `on_disconnect` is called once per outage, while the watch reconnects.
+        It must not use this client.
         """
         watch = Watch(self._talk, key, on_disconnect)
         await self._drive(watch.start())
@@ -88,8 +91,8 @@ class Run(BaseRun[R], Awaited):
     def retry(self, fresh: bool = False, *, continue_: bool = False) -> Awaitable[Run[R]]:
         """Continue a failed, cancelled or parked run, and return it.
 
-        `fresh` ignores what the earlier attempts recorded. `continue_` resumes a flow at its failed call even if it has
-        cleaned up.
+        A parked run is a flow that could not be replayed. `fresh` ignores the results that earlier attempts recorded.
+        `continue_` resumes a flow at its failed call, even if the flow has cleaned up since that failure.
         """
         retried: Awaitable[Run[R]] = self._drive(calls.retry(self._talk, self._started, fresh, continue_, self))
         return retried
@@ -118,7 +121,10 @@ class Client(BaseClient, Awaited):
     """An awaitable client of a system. Call `close` when you are done, or use it in an `async with` statement."""
 
     def __init__(self, talk: Conversation, drive: Drive, close: Callable[[], Awaitable[None]]) -> None:
-        """`drive` starts a call at once, and returns an awaitable that can be cancelled."""
+        """Create a client that uses `drive` to perform its I/O.
+
+        `drive` starts a call at once, and returns an awaitable that can be cancelled.
+        """
         self.close = close
         self.storage = Storage(talk, drive)
         self.state = AsyncState(self.storage.call)
@@ -186,10 +192,11 @@ class Client(BaseClient, Awaited):
         application: str = "",
         deadline: Duration | None = None,
     ) -> Awaitable[Run]:
-        """Start a run. `key` is an idempotency key: repeating it returns the same run.
+        """Start a run that passes `input` through a chain of operators.
 
-        `deadline`: seconds in which the run must end, waiting included; by default the scheduler's applies.
-        An input that is not a `str` is sent as JSON.
+        An input that is not a `str` is sent as JSON. `key` is an idempotency key: repeating it returns the same run.
+        The run must end within `deadline` seconds, including any time spent waiting. By default, the scheduler's
+        deadline applies.
         """
         return self._drive(self._run(self._talk.run(input, operators, key, application, deadline)))
 

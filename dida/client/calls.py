@@ -39,9 +39,9 @@ P = ParamSpec("P")
 
 
 def with_members(talk: Conversation, members: Mapping[str, Any]) -> Conversation:
-    """Return a copy of a client's conversation whose default run options are overridden by `members`.
+    """Return a copy of the client state `talk` with different default options for its runs.
 
-    `members` must be validated already.
+    `members` has the options to override, which must be validated already.
     """
     other = copy(talk)
     other.options = {**talk.options, **members}
@@ -144,7 +144,8 @@ class BaseRun(Generic[R]):
     def outcome(self, timeout: Duration | None = 60.0, *, fetch: bool = True) -> Call[Outcome]:
         """Wait for the run to succeed or fail. Raises `TimedOut` after `timeout` seconds (None: no limit).
 
-        Without `fetch`, a large output is not read from the blob store, and the outcome has its reference.
+        If `fetch` is False, a large output is not downloaded from the blob store. The outcome then holds a reference to
+        that output.
         """
         return (self._talk.result if fetch else self._talk.ended)(self._started, timeout)
 
@@ -215,13 +216,14 @@ class BaseClient(QueuesAndSchedules, CodeDeployment):
 
     @documented(RunOptions)
     def options(self, **options: Unpack[RunOptions]) -> Self:
-        """Return a client whose runs have these options. It shares this one's connections::
+        """Return a client that starts its runs with these options. It shares this client's connections::
 
             d.options(queue="mail", delay="10m").submit(send, user)
 
-        ``durable`` stores a run before it is acknowledged. ``queue``, ``priority`` and ``delay`` say where and when it
-        starts. Repeating a ``key`` returns the same run, and ``unique`` joins an open one. ``deadline`` limits it, and
-        ``tags`` label it. A duration is a number of seconds, a timedelta, or a text such as ``"10m"``.
+        ``durable`` stores a run before it is acknowledged. ``queue``, ``priority`` and ``delay`` say where and when the
+        run starts. Repeating a ``key`` returns the same run. Repeating ``unique`` does so only while that run is
+        unfinished. ``deadline`` limits the run's time, and ``tags`` label the run. A duration is a number of seconds, a
+        timedelta, or a text such as ``"10m"``.
         """
         other = copy(self)
         other._talk = with_options(self._talk, options)
@@ -249,9 +251,10 @@ class BaseClient(QueuesAndSchedules, CodeDeployment):
 
     @driven
     def delete_runs(self, *runs: str, all: bool = False, **filters: Unpack[RunFilters]) -> Call[int]:
-        """Erase ended runs by their ids, by the filters of `runs`, or `all` of them, and return their number.
+        """Erase finished runs, and return how many were erased.
 
-        A flow's calls are erased with the flow. This needs the admin role.
+        Select them by id, by the filters of the `runs` method, or with `all=True`. A flow's calls are erased with the
+        flow. This needs the admin role.
         """
         if filters.keys() & {"limit", "start"}:
             raise TypeError("delete_runs has no pages: narrow it with since and until, not limit or start")
@@ -284,8 +287,10 @@ class BaseClient(QueuesAndSchedules, CodeDeployment):
 
     @driven
     def operators(self) -> Call[list[OperatorInfo]]:
-        """Return the operators that the workers have, sorted by name, each with its `operator`, `file` and
-        `workers`."""
+        """Return the operators (tasks) that the workers have, sorted by name.
+
+        Each entry has the fields `operator`, `file` and `workers`.
+        """
         return self._talk.operators()
 
     @driven

@@ -20,13 +20,16 @@ from dida.protocols.wire.settings import Duration, as_seconds
 AnyRun = TypeVar("AnyRun", bound=Run[Any])
 
 BATCH_WAIT_SECONDS = 0.1
-"""How many seconds one request waits for a run to finish, if polling all runs takes several requests."""
+"""How many seconds one polling request waits for a run to finish.
+
+This limit applies only if the runs do not all fit in one request.
+"""
 
 
 def as_completed(runs: Iterable[AnyRun], timeout: Duration | None = None) -> Iterator[AnyRun]:
     """Iterate over runs as they succeed or fail. Call `value` on each one for its result.
 
-    Raises `TimedOut` if some have not ended `timeout` after this call (None: no limit).
+    Raises `TimedOut` if some runs are still unfinished `timeout` seconds after this call (None: no limit).
     """
     seconds = inf if timeout is None else as_seconds(timeout, "timeout")
     by_system: dict[Hashable, dict[Started, AnyRun]] = {}
@@ -39,9 +42,9 @@ def as_completed(runs: Iterable[AnyRun], timeout: Duration | None = None) -> Ite
 
 
 def _completed(systems: list[dict[Started, AnyRun]], ends: float, timeout: float) -> Iterator[AnyRun]:
-    """Yield the runs of each system as they finish, and raise TimedOut if some remain at the time `ends`.
+    """Yield runs as they finish. Raise TimedOut if some are still unfinished at the time `ends`.
 
-    The oldest runs usually finish first, so every other request asks about them.
+    `systems` has the runs, grouped by system. The oldest runs usually finish first, so every second request polls them.
     """
     if bulk := open_bulk.get():
         bulk.flush()
@@ -63,12 +66,16 @@ class _Group:
         any_run = next(iter(runs.values()))
         self._drive, self._awaiter = any_run._drive, Awaiter(any_run._talk)
         self._later: deque[Started] = deque()
-        """The runs still to be polled in this round. The oldest batch is not among them, since it is always polled."""
+        """The runs that have not been polled yet in the current pass over all runs.
+
+        The oldest batch is left out, because it is polled every time.
+        """
 
     def take_ended(self, seconds: float, asks_all: bool) -> Iterator[Any]:
-        """Yield and forget the runs that have finished, waiting up to `seconds` for the oldest batch.
+        """Yield the runs that have finished, and remove them from the group.
 
-        One further batch is polled too, or all of them with `asks_all`.
+        First wait up to `seconds` for a run in the oldest batch. Then poll one more batch, or all remaining batches if
+        `asks_all` is True.
         """
         yield from self._ask(list(islice(self.open, MAX_RUNS)), seconds)
         if asks_all or not self._later:

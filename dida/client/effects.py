@@ -1,5 +1,8 @@
-"""The I/O actions of a client. Each client call is a generator that yields them to a driver, which sends it their
-results."""
+"""The I/O actions of a client.
+
+Each client call is a generator that yields these actions. A driver performs each action, and sends the result back into
+the generator.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +32,7 @@ class Ask(Struct, frozen=True):
     token: str = ""
     """In a gateway, the access token of the HTTP client on whose behalf the request is sent."""
     is_brief: bool = False
-    """True if `timeout` includes the time for connecting, since the caller can do without the reply."""
+    """True if `timeout` also covers the time spent connecting. This suits a caller that can do without the reply."""
     ahead: tuple[Ask, ...] = ()
     """Read-only requests that the call will probably make next, which a driver may send in advance."""
 

@@ -10,9 +10,10 @@ T = TypeVar("T")
 
 
 class PerProcess(Generic[T]):
-    """Holds one value per process, created on first use. A forked child passes the inherited one to `discard`.
+    """Holds one value per process, created on first use.
 
-    It compares process ids, because servers that fork in C (uWSGI) do not run Python's fork hooks.
+    In a forked child, the value inherited from the parent is passed to `discard`. A fork is detected by comparing
+    process ids, because servers that fork in C (uWSGI) do not run Python's fork hooks.
     """
 
     def __init__(self, make: Callable[[], T], discard: Callable[[T], object] = lambda inherited: None) -> None:

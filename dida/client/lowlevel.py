@@ -51,7 +51,10 @@ def check_queue_limits(client: Client, change: ChangeQueue) -> None:
 def deploy_with_queues(
     client: Client, folder: Path, queues: tuple[ChangeQueue, ...], progress: Callable[[str, str], object]
 ) -> DeploymentInfo:
-    """Deploy a folder as `Client.deploy` does, and apply the limits in `queues` to queues that never had any."""
+    """Deploy a folder like `Client.deploy`, together with the queue limits in `queues`.
+
+    The limits are applied only to queues that never had any.
+    """
     from dida.client.deploying.deployments import deploy_folder  # a sender does without
 
     return client._drive(deploy_folder(client._talk, folder, progress, queues))
@@ -96,7 +99,7 @@ def store_input(client: Client, input: str) -> str:
 
 
 def store_packed(client: Client, value: Packed) -> None:
-    """Save the large contents to which a packed value refers in the blob store.
+    """Upload a value's large parts, `value.contents`, to the blob store.
 
     Raises InvalidValue if there is no blob store.
     """
@@ -115,9 +118,10 @@ def offer_operators(client: Client, operators: Sequence[Operator]) -> None:
 
 
 def cancel_all(client: Client, runs: Sequence[RunInfo]) -> Iterator[Mapping[str, bool | BadRequest]]:
-    """Cancel runs in sequence, in batches where possible.
+    """Cancel runs in the given order, in batches where possible.
 
-    After each request, yield a mapping from the ids of its runs to what `Run.cancel` would return or raise.
+    Yield one mapping after each request. It maps the id of each handled run to the result or error that `Run.cancel`
+    would give.
     """
     from dida.client.requests.batches import MAX_CHANGES, BatchChanger  # a sender does without
     from dida.protocols.wire.batches import CancelRuns

@@ -39,7 +39,10 @@ def _with_schedule_keywords(method: F) -> F:
 
 
 def start_schedule(talk: Conversation, name: str) -> Call[Started]:
-    """Start one run of a schedule, which sees what this client has written. Raises DidaError."""
+    """Start one run of a schedule now. Raises DidaError.
+
+    The run sees everything that this client has written.
+    """
     check_outside_sql_step()
     for option, value in talk.options.items():
         if value and option not in ("key", "durable", "wait_parked"):
@@ -104,10 +107,11 @@ class QueuesAndSchedules:
     ) -> Call[QueueInfo]:
         """Create a queue, or change the given limits. A limit of 0 removes that limit.
 
-        `rate` is the number of starts per second, or a text like `100/m`. `per_key_rate` is a rate for each
-        `queue_key`. With `fair`, the keys take turns within a priority. With `on`, only workers with that label execute
-        the queue's runs; an empty text removes the label. `declared` marks the queue as part of `dida.toml`, so that no
-        `dida worker` changes it.
+        `rate` is the number of starts per second, or a text like `100/m`. `per_key_rate` is a separate rate for each
+        value of the run option `queue_key`. With `fair`, runs of equal priority take turns by `queue_key`.
+
+        `on` is a worker label: only workers with that label execute the queue's runs. An empty text removes the label.
+        `declared` marks the queue as part of `dida.toml`, so that no `dida worker` changes it.
         """
         limits = {"concurrency": concurrency, "rate": rate, "per_key": per_key, "per_key_rate": per_key_rate}
         change = build(ChangeQueue, action="set", name=name, **limits, fair=fair, on=on, declared=declared)
@@ -164,8 +168,8 @@ class QueuesAndSchedules:
     ) -> Call[None]:
         """Create or replace a schedule, with either `cron` or `every`. An `input` that is not a `str` becomes JSON.
 
-        `declared` marks it as part of `dida.toml`, so that `dida deploy` names it if the file lacks it.
-        `declared_by` is that file, as HOST:PATH.
+        `declared` marks the schedule as coming from a `dida.toml`. `dida deploy` then reports the schedule if it is
+        missing from the file. `declared_by` identifies that file, as HOST:PATH.
         """
         whole = input_of(input)
         reply = yield from self._change(

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from dida.client.sync import Client
 
 DEPLOYED = " (deployed)"
-"""The suffix of a schedule's `declared_by` if `dida deploy` has applied its file."""
+"""The suffix that `dida deploy` adds to a schedule's `declared_by` field, which names the schedule's file."""
 NOT_APPLIED = f"note: {{}} does not apply {{}} of {CONFIG}: run dida deploy, or dida restart on a server"
 QUEUE = ("concurrency", "rate", "per-key", "per-key-rate", "fair", "on")
 NO_LIMITS = {"concurrency": 0, "rate": 0, "per_key": 0, "per_key_rate": 0, "fair": False, "on": ""}
@@ -43,9 +43,10 @@ SCHEDULE_OPTIONS = tuple(name.replace("_", "-") for name in sent(ScheduleOptions
 class Declared:
     """The queues and schedules that a project's `dida.toml` declares.
 
-    Creating it validates them without a running system, and raises UserError. `config` is the path of the file. A
-    schedule belongs to the file that set it last. Depending on the project's `defaults`, it is deleted when its table
-    leaves that file.
+    The constructor validates them without a running system, and may raise UserError. `config` is the path of the file.
+
+    A schedule belongs to the file that set it last. If it is removed from that file, the `defaults` setting in `[app]`
+    decides whether `apply` deletes it.
     """
 
     def __init__(self, project: Project, config: Path | None = None) -> None:
@@ -59,8 +60,10 @@ class Declared:
         self._has_django = bool(project.app and project.app.django)
         self.is_empty = not (self.queues or self.schedules or self._reserved or self._ends_schedules)
         self.warnings: list[str] = []
-        """Warnings about settings that are valid but probably mistaken. The scheduler repeats them when they are
-        applied."""
+        """Warnings about settings that are valid but probably mistaken.
+
+        The scheduler repeats these warnings when the settings are applied.
+        """
         for name, settings in self.queues.items():
             with _located("queues", name):
                 build(ChangeQueue, action="set", name=name, **settings)
@@ -97,7 +100,7 @@ class Declared:
         return _checked_schedule(name, **self.schedules[name])
 
     def check(self, client: Client) -> None:
-        """Raise UserError before a deployment if the queues and schedules could not be applied after it."""
+        """Raise UserError if the queues and schedules cannot be applied. Call this before deploying code."""
         self._check_limits(client)
         if not self._has_framework:  # otherwise the new code may name further queues
             self._check_queues(client)
@@ -124,16 +127,26 @@ class Declared:
         return {name for settings in self.schedules.values() for name in settings["operators"]}
 
     def left_behind(self, client: Client) -> list[str]:
-        """Return the system's schedules that are not declared, except periodic tasks and those made by hand."""
+        """Return the names of the system's schedules that this file does not declare.
+
+        Schedules that were created by hand, or from an application's periodic tasks, are left out.
+        """
         from_files = (each for each in client.schedules() if not (each.manual or application_of(each.declared_by)))
         return [each.name for each in from_files if each.name not in self.schedules]
 
     def _queues_in_code(self, client: Client) -> set[str]:
-        """Return the queues that the workers' tasks and their framework's settings name."""
+        """Return the names of the queues that the workers' code uses.
+
+        A queue may be named by a task, or by the settings of a framework such as Celery.
+        """
         return {name for operator in client.operators() for name in operator.queues or ()}
 
     def _create_named_queues(self, client: Client, is_deployment: bool) -> list[str]:
-        """Create the missing queues that only a reserved worker or a schedule names, and return a line for each."""
+        """Create the missing queues that are used but not declared. Return a line of output for each.
+
+        These are the queues that a worker is reserved for, and those that both a schedule and the code name. When a
+        Celery application is deployed, every queue that its code names is included.
+        """
         named = set(self._reserved)
         scheduled = {each["queue"] for each in self.schedules.values() if each.get("queue")}
         if is_deployment and self._has_framework:  # a leader of release 0.8 does not create Celery's queues
@@ -166,7 +179,10 @@ class Declared:
         return {each.name: each for each in client.queues()} if self.queues else {}
 
     def note_unapplied(self, client: Client, command: str) -> str:
-        """Return a note that `command` does not apply the declared queues, if the system's queues differ from them."""
+        """Return a note for the user if a declared queue is missing from the system, or differs there.
+
+        The note says that `command` does not apply the queue's settings. It is empty if all queues match.
+        """
         existing = self._in_system(client)
         tables = [
             f"[queues.{queue.name}]"
@@ -176,8 +192,9 @@ class Declared:
         return NOT_APPLIED.format(command, ", ".join(tables)) if tables else ""
 
     def unapplied_change(self, schedule: ScheduleInfo) -> str:
-        """Return a warning if a running schedule came from this `dida.toml`, and its task or input
-        there has changed.
+        """Return a warning if a running schedule's task or input has been changed in this `dida.toml`.
+
+        There is no warning unless this file was the last to set the schedule.
         """
         if schedule.name not in self.schedules or not self.has_set(schedule, is_deployment=True):
             return ""
@@ -205,7 +222,7 @@ class Declared:
     def apply(self, client: Client, is_deployment: bool = False) -> list[str]:
         """Create or update the declared queues and schedules, and return a line of output for each one.
 
-        If the project's `defaults` say so, also delete the schedules that this file no longer declares.
+        Schedules that were removed from this file are deleted, if the `defaults` setting in `[app]` enables that.
         """
         self._check_limits(client)
         created = self._create_named_queues(client, is_deployment)
@@ -232,17 +249,20 @@ class Declared:
         return [name for name in own if name not in self.schedules]
 
     def doubts_about_queues(self, named: Collection[str]) -> list[str]:
-        """Return a warning for each queue that a worker is reserved for, but that nothing else seems to use.
+        """Return a warning for each seemingly unused queue that a worker is reserved for.
 
-        A queue counts as used if it has a table, a schedule names it, or it is among those `named` by the code.
+        A queue counts as used if `dida.toml` declares it, or a schedule names it. So do the queues in `named`, which
+        the code uses.
         """
         known = {*self.queues, *named, *(each["queue"] for each in self.schedules.values() if each.get("queue"))}
         doubts = ((table, doubt_about(name, known)) for name, table in self._reserved.items())
         return [f"{CONFIG} {table}: {doubt}" for table, doubt in doubts if doubt]
 
     def doubts_in_system(self, client: Client) -> list[str]:
-        """Return a warning for each queue that a worker is reserved for, but that nothing in the
-        running system names.
+        """Return a warning for each seemingly unused queue that a worker is reserved for.
+
+        The running system is asked which queues the code uses. There are no warnings for a Django project, or for a
+        Celery application that no worker has imported yet.
         """
         if not self._reserved or self._has_django:  # only `dida check` knows the queues of Django's settings
             return []
@@ -252,7 +272,11 @@ class Declared:
         return self.doubts_about_queues(named)
 
     def warnings_about_others(self, client: Client) -> list[str]:
-        """Return a warning for each schedule that this file lacks, and that `dida up` applied from another file."""
+        """Return a warning for each schedule that keeps running although this file does not declare it.
+
+        Only schedules that `dida up` applied from another file count. There are no warnings unless the `defaults`
+        setting in `[app]` enables the deletion of removed schedules.
+        """
         return [
             f"warning: schedule {each.name} came from {each.declared_by}, so it goes on although {CONFIG} lacks it:"
             f" if it is not needed, run dida schedule delete {each.name}"
@@ -263,9 +287,10 @@ class Declared:
 
 
 def compare_with_table(client: Client, name: str) -> tuple[bool, str]:
-    """Compare a running schedule with its table in the `dida.toml` around the working directory.
+    """Compare a running schedule with its definition in the current project's `dida.toml`.
 
-    Return whether the schedule exists only in the file, and a warning if a change to its table has not been applied.
+    Return a pair. The first item is True if the schedule exists only in the file. The second is a warning about an edit
+    that has not been applied yet, or an empty string.
     """
     config = config_around(Path.cwd())
     if config is None:

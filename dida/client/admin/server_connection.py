@@ -1,5 +1,7 @@
-"""Connects to the process-creation service (PCS) of a cluster's server, given the address of that PCS, or of the
-server's scheduler or storage node."""
+"""Connects to the process-creation service (PCS) on one of a cluster's servers.
+
+The given address may be that of the PCS, or of the same server's scheduler or storage node.
+"""
 
 from __future__ import annotations
 
@@ -12,11 +14,14 @@ from dida.protocols.wire.cluster import Ports
 CONNECT_TIMEOUT = 1.5
 _DEFAULT = Ports()
 _CONSECUTIVE = Ports(*range(5))
-"""Each node's offset from the first port, in a cluster that has the setting `ports`."""
+"""The offset of each node's port from the first port, if the cluster's `ports` setting is used."""
 
 
 def connect_to_server(address: Address, access: Access) -> Connection:
-    """Return an authenticated connection. Raises UserError if the address is not a server's, and other DidaErrors."""
+    """Return an authenticated connection to a server's process-creation service (PCS).
+
+    Raises UserError if the address does not belong to a server. Other DidaErrors are possible too.
+    """
     wrong_port = UserError(f"{address} is not a server's PCS: set DIDA_URL to the servers, as dida invite names them")
     try:
         connection = Connection(address, access, CONNECT_TIMEOUT)

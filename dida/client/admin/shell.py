@@ -73,9 +73,9 @@ class _Shell:
         return lines[-1].partition(" ")[0] == "ok"
 
     def _monitor(self) -> str:
-        """Print a monitor's events until the next line of input, and return that line.
+        """Print the events that follow a `monitor` request, until a line of input arrives. Return that line.
 
-        The end of piped input does not stop the events.
+        If piped input ends, the events are still printed.
         """
         next_line = _in_background(_read_typed_line if self._is_typed else sys.stdin.readline)
         while not (next_line.done() and (next_line.result() or self._is_typed)):
@@ -97,9 +97,9 @@ class _Shell:
         return next_line.result()
 
     def _end_monitor(self) -> None:
-        """Stop the monitor and print its remaining events.
+        """Stop the stream of `monitor` events, and print the remaining ones.
 
-        Any line stops a monitor. This sends a tagged `ping`, whose reply marks the end of the events.
+        Any request stops the stream. This method sends a tagged `ping`, whose reply marks the end of the events.
         """
         with self._connection_errors():
             lines = list(self._connection.say("#end ping", REPLY_TIMEOUT))

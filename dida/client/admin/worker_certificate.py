@@ -49,7 +49,7 @@ class FolderFull(UserError):
 class WorkerCertificate:
     """Obtains and renews the certificate of one `dida worker`.
 
-    Without `host`, the certificate is for the local address of its connection to a server.
+    The certificate is issued for `host`. The default is the local address of the worker's connection to a server.
     """
 
     def __init__(self, folder: Path, urls: Sequence[str], token: str, host: str = "") -> None:
@@ -90,7 +90,7 @@ class WorkerCertificate:
         return self._view.generation if self._view else (0, "")
 
     def obtain(self) -> None:
-        """Update the folder from the first server that answers successfully.
+        """Update the worker's certificate and revocation files from the first server that answers successfully.
 
         Raises Unavailable, FolderFull, or the error with which a server refuses the worker.
         """
@@ -174,10 +174,11 @@ class WorkerCertificate:
         self._written[name] = text
 
     def _write_revocations(self, view: WorkerView) -> None:
-        """Write the files of revoked keys and valid tokens. A failed write must not leave anyone with access.
+        """Write the files that list the revoked keys and the valid tokens.
 
-        If the tokens cannot be written, their file is deleted. If an update of the revoked keys cannot be written, a
-        plain UserError is raised, which counts as a refusal by the cluster.
+        A failed write must not leave revoked credentials usable. So if the token file cannot be written, it is deleted.
+        If the file of revoked keys cannot be updated, a plain UserError is raised. That error counts as a refusal by
+        the cluster.
         """
         try:
             self._write(REVOKED, "".join(f"{key}\n" for key in view.revoked))
@@ -193,10 +194,10 @@ class WorkerCertificate:
             raise
 
     def start(self, on_refused: Callable[[DidaError], None], on_recovery: Callable[[], None]) -> None:
-        """Start a thread that keeps the folder up to date.
+        """Start a thread that keeps the certificate and the revocation files up to date.
 
-        The thread calls `on_recovery` when the cluster's generation changes. After a final refusal, it calls
-        `on_refused` and exits.
+        The thread calls `on_recovery` when it learns that the cluster was recovered. After MAX_REFUSALS consecutive
+        refused updates, it calls `on_refused` and exits.
         """
         self._thread = threading.Thread(
             target=self._keep_current, args=(on_refused, on_recovery), name="certificate", daemon=True

@@ -32,7 +32,10 @@ T_co = TypeVar("T_co", covariant=True)
 
 
 class Blocking:
-    """A base class for blocking clients: `help` and type checkers show its `driven` methods as returning values."""
+    """A base class for blocking clients.
+
+    It makes `help` and type checkers show that the methods decorated with `@driven` return plain values.
+    """
 
     def __init_subclass__(cls) -> None:
         super().__init_subclass__()
@@ -40,7 +43,10 @@ class Blocking:
 
 
 class Awaited:
-    """A base class for async clients: `help` and type checkers show its `driven` methods as returning awaitables."""
+    """A base class for async clients.
+
+    It makes `help` and type checkers show that the methods decorated with `@driven` return awaitables.
+    """
 
     def __init_subclass__(cls) -> None:
         super().__init_subclass__()
@@ -68,9 +74,10 @@ def driven(call: Callable[Concatenate[Any, P], Call[T_co]]) -> _Method[P, T_co]:
 
 
 def _declare(kind: type, returns: Callable[[str], object]) -> None:
-    """Give a class its own copies of the `driven` methods, with the return types that callers really get.
+    """Correct the return annotations of a class's `@driven` methods.
 
-    `help` and `inspect` would otherwise show `Call[...]`.
+    The class gets its own copy of each method, annotated with the type that callers really receive. `help` and
+    `inspect` would otherwise show `Call[...]`.
     """
     for name, shared in inspect.getmembers(kind, inspect.isfunction):
         declared = str(shared.__annotations__.get("return")) if hasattr(shared, "__wrapped__") else ""
@@ -144,9 +151,10 @@ class Driver(ABC):
                 each.cancel()
 
     async def _reply_together(self, step: Ask, begun: dict[tuple[Address, type], Begun]) -> Reply | DidaError:
-        """Return the reply or error for a request, and meanwhile send those in `step.ahead` in advance.
+        """Send a request, and return its reply or error.
 
-        `begun` holds the requests in flight until the call asks for them.
+        The requests in `step.ahead` are started in the background, if the driver supports that. `begun` holds them
+        until their replies are needed. A request that is already in `begun` is not sent again.
         """
         own = begun.pop((step.address, type(step.request)), None)
         for ask in step.ahead:

@@ -1,5 +1,7 @@
-"""The blocking requests with which a machine joins a cluster, renews its certificates, and copies the roster (the list
-of the cluster's members)."""
+"""Blocking requests that manage a machine's membership in a cluster.
+
+They join the cluster, renew certificates, and copy the roster (the list of the cluster's members).
+"""
 
 from __future__ import annotations
 
@@ -52,7 +54,7 @@ class Removed(Forbidden):
 
 
 class Introduction(msgspec.Struct, frozen=True):
-    """The description of its cluster that a server gives to any caller.
+    """A server's public description of its cluster.
 
     Only `authority`, the CA certificate, is verified.
     """
@@ -104,7 +106,10 @@ def _wrong_port(server: Address) -> Unavailable:
 def join(
     folder: MachineFolder, server: Address, token: str, name: str, workers: int, authority: str, nonce: str = ""
 ) -> Machine:
-    """Join a cluster with a new key. `authority` is from `introduction_of`. Raises DidaError."""
+    """Join a cluster with a new key. Raises DidaError.
+
+    `authority` is the cluster's CA certificate, as returned by `introduction_of`.
+    """
     from dida.machine.cluster.registrar import join_request, make_key
     from dida.protocols.security.authority import key_hash
     from dida.protocols.security.files import write
@@ -135,7 +140,10 @@ def finishing_join() -> Iterator[None]:
 
 
 def with_time_for_change(request: Request) -> Request:
-    """Return the request with a deadline long enough for the server to change its list of servers, or say why not."""
+    """Return a copy of the request with a deadline that allows for a change to the cluster's list of servers.
+
+    The server then has time to make that change, or to report why it cannot.
+    """
     return msgspec.structs.replace(request, deadline=CHANGE_TIMEOUT + stretched(TIMEOUT))
 
 
@@ -156,9 +164,10 @@ def _ask(server: Address, authority: str, request: Request) -> object:
 
 
 def renew(folder: MachineFolder, workers: int | None = None, server: Address | None = None) -> None:
-    """Get new certificates for this machine and its workers. Raises Removed, and other DidaErrors.
+    """Get new certificates for this machine and its workers.
 
-    `workers` is their number, by default the same as before.
+    `workers` is the number of workers, which by default stays the same. Raises Removed if the cluster has revoked this
+    machine's key. Other DidaErrors are possible too.
     """
     require_tls()
     from dida.machine.cluster.registrar import Registrar, renew_request
@@ -201,10 +210,10 @@ def _time_of_issue(enrolment: Enrolment, server: Address) -> float:
 
 
 def renewing(access: Access, servers: KnownServers | None = None) -> Access:
-    """Set up automatic renewal of the client certificate in `access`, if `dida join` has issued it.
+    """Make `access` renew its client certificate automatically, and return `access`.
 
-    A certificate that is due is then renewed before connecting, and changes to the list of `servers` are saved beside
-    it. Returns `access`.
+    This applies only to a certificate that `dida join` has issued. The certificate is renewed before connecting, if
+    renewal is due. Changes to the list `servers` are saved in the certificate's folder.
     """
     if access.files is not None and access.files.is_file() and os.path.isfile(access.files.with_name("machine.json")):
         access.before_connecting = partial(_renew_if_due, MachineFolder(access.files.parent), [0.0])
@@ -296,7 +305,8 @@ class RosterSync:
     def pull(self, may_merge: Callable[[], bool] = lambda: True) -> None:
         """Merge the server's roster into this machine's copy. Raises Removed, and other DidaErrors.
 
-        `may_merge` is called while the roster is locked, since a recovery may become known during the request.
+        The merge is skipped if `may_merge` returns False. That check is made after the reply, while the roster is
+        locked. The reason is that this machine may learn of a cluster recovery during the request.
         """
         request = ShowRoster(self._digest, self._folder.machine.settings.server_list)
         try:
@@ -314,7 +324,10 @@ class RosterSync:
         self._digest = reply.words[0] if may_merge() else ""
 
     def _check_server(self, roster: Roster) -> None:
-        """Raise Forbidden if the server has been removed: all its keys in `roster` are revoked in the local roster."""
+        """Raise Forbidden if the server has been removed from the cluster.
+
+        The server counts as removed if this machine's roster revokes every key that `roster` lists for it.
+        """
         keys = {key for key, it in roster.members.items() if (it.name, it.role) == (self._server.host, "server")}
         if keys and keys.issubset(self._folder.roster().revoked()):
             raise Forbidden(f"{self._server.host} has been removed from the cluster")

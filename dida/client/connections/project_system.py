@@ -48,7 +48,7 @@ def required_urls(found: Location) -> list[str]:
 def tries_default_port(root: Path) -> bool:
     """Return True if clients fall back to the default port while the project's system is stopped.
 
-    That depends on `defaults` in its `dida.toml`. Mistakes in other settings are ignored.
+    The `defaults` setting in the project's `dida.toml` decides this. Errors in its other settings are ignored.
     """
     import tomllib  # a sender does without these while its system runs
 
@@ -64,8 +64,11 @@ def tries_default_port(root: Path) -> bool:
 def locate_running(search: Callable[[], Location], wait: Callable[[], bool], default_url: str) -> Location:
     """Return the location of the system to which tasks are sent.
 
-    While the project's system is stopped, call `wait` and `search` again. Raises Unavailable once `wait` returns False.
-    A project with older `defaults` gets a warning instead, and a location without URLs.
+    While the project's system is stopped, call `wait` and then repeat `search`. Raise Unavailable once `wait` returns
+    False.
+
+    A project that falls back to the default port (see `tries_default_port`) does not wait. A warning is logged instead,
+    and the returned location has no URLs.
     """
     while True:
         found = search()
@@ -105,7 +108,11 @@ class StopWatcher:
         self._written = self._time_of_file()
 
     def has_stopped(self) -> bool:
-        """Return True if the sender must look for the system again. That costs one `stat` while it runs."""
+        """Return True if the system has stopped or restarted, so that the sender must look up its address again.
+
+        While the system is running, this check costs one `stat` call. A project that falls back to the default port
+        gets False, because a new lookup could find another system.
+        """
         if self._written is None or self._time_of_file() == self._written:
             return False
         if tries_default_port(self._root):  # its next search could end at another system

@@ -1,5 +1,7 @@
-"""Wraps line-protocol requests in HTTP (`POST /v1/lines`), for clients that can reach only a gateway. It does no
-I/O."""
+"""Wraps line-protocol requests in HTTP (`POST /v1/lines`), for clients that can reach only a gateway.
+
+This module does no I/O.
+"""
 
 from __future__ import annotations
 

@@ -22,11 +22,14 @@ from dida.protocols.wire import grammar
 from dida.protocols.wire.messages import Auth, Error, Reply, Request
 
 ACCEPT_TIMEOUT = 3.0
-"""How many seconds a host gets to accept a connection. Its kernel does so even while the node gets no CPU time."""
+"""How many seconds a host gets to accept a connection.
+
+The host's kernel accepts connections even while the node's process gets no CPU time.
+"""
 MAX_IDLE_CONNECTIONS = 8
 """The maximum number of idle connections to one node that are retained for reuse."""
 TLS_MISMATCH = "tls_mismatch"
-"""The field that marks an `Unreachable` error whose port answered, but not with the TLS that the client expects."""
+"""The name of a field in an `Unreachable` error. It is set if the peer answered, but TLS negotiation failed."""
 SILENT_NODE = "silent_node"
 """The field of a `timed-out` error that holds the address of the node which did not reply."""
 
@@ -146,7 +149,10 @@ class Connection:
         return self._socket.makefile("rb")
 
     def say(self, line: str, timeout: float) -> Iterator[str]:
-        """Send a raw line, and yield the lines of its reply. `help` has many, of which the last is `ok`."""
+        """Send a raw line, and yield the lines of the reply.
+
+        The reply to `help` has many lines, and ends with `ok`.
+        """
         self._socket.settimeout(timeout)
         self._socket.sendall(line.encode("utf-8", "surrogateescape") + b"\r\n")
         yield from self.next_reply()

@@ -45,9 +45,9 @@ class Driver(driver.Driver):
             self.blob_access.find = partial(_find_store, talk, ref(self))
 
     def is_held_by_caller(self) -> bool:
-        """Return True if the calling thread holds the driver, so that calls from other threads would block.
+        """Return True if the calling thread has exclusive use of the driver, so that other threads would block.
 
-        Only the in-process system of a test can return True.
+        Only the driver of an in-process test system can return True.
         """
         return False
 

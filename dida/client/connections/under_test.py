@@ -1,6 +1,7 @@
-"""Decides whether `connect()` reaches the system of a test, and announces it when a test reaches a real one.
+"""Redirects `connect()` to a test's own system, or warns when a test connects to a real system.
 
-The pytest plugin fills in `session`. Nothing here imports pytest or `dida.testing`, since every client asks.
+The pytest plugin fills in `session`. Nothing here imports pytest or `dida.testing`, since every client uses this
+module.
 """
 
 from __future__ import annotations
@@ -32,9 +33,9 @@ session = Session()
 
 
 def redirected_client(urls: Sequence[str]) -> Any:
-    """Return the `LocalClient` whose system the calling `connect` must use, or None if it may use a real one.
+    """Return the test client whose system `connect` must use, or None if `connect` may use a real system.
 
-    Raises UserError if it must use a test system, and none is open.
+    The test client is a `LocalClient`. Raises UserError if a test system is required but none is open.
     """
     from dida.client.connections.driver import is_debugging, open_test_client  # the pytest plugin does without
 

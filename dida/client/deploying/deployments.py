@@ -29,7 +29,10 @@ from dida.protocols.wire.deployments import (
 from dida.protocols.wire.durable import ChangeQueue
 
 MAX_DEPLOY_ATTEMPTS = 30
-"""The maximum number of deploy requests while the workers are still importing the code. They time out sooner."""
+"""The maximum number of deploy requests to send while the workers are still importing the code.
+
+The workers' own import timeout expires before this limit is reached.
+"""
 
 
 def bundle_of(root: Path, warn: Callable[[str], None] = lambda text: None) -> bytes:
@@ -85,10 +88,11 @@ def _upload(talk: Conversation, bundle: bytes) -> Call[str]:
 def _install(
     talk: Conversation, version: str, progress: Callable[[str, str], object] | None, is_app: bool
 ) -> Call[float]:
-    """Wait until the workers have installed a bundle's requirements, and return its `import-timeout`, or 0.
+    """Wait until the workers have installed a bundle's requirements.
 
-    Each worker has its own deadline for the installation. Raises Unavailable if they are still at it after the polling
-    has lasted at least MAX_INSTALL_TIMEOUT.
+    Return the bundle's `import-timeout` setting, or 0 if it has none. Each worker has its own deadline for the
+    installation. Raises Unavailable if a worker is still installing after at least MAX_INSTALL_TIMEOUT seconds of
+    polling.
     """
     shown: dict[str, str] = {}
     for _ in range(int(MAX_INSTALL_TIMEOUT / INSTALL_POLL_SECONDS)):
@@ -126,7 +130,10 @@ def change(talk: Conversation, request: Deploy) -> Call[DeploymentInfo]:
 def deploy_folder(
     talk: Conversation, root: Path, progress: Callable[[str, str], object] | None, queues: tuple[ChangeQueue, ...] = ()
 ) -> Call[DeploymentInfo]:
-    """Upload a folder's code and make it current, together with the queue limits in `queues` (`Deploy.queues`)."""
+    """Upload a folder's code, and make it the current version.
+
+    `queues` has queue limits that come with the code. They are applied only to queues that never had any limits.
+    """
     from dida.protocols.wire import bundles
 
     version = yield from _upload(talk, bundle := bundle_of(root, talk.warn_once))

@@ -22,7 +22,10 @@ class Rule:
 
 
 class GitIgnore:
-    """The `.gitignore` rules that apply in a project's directory, which must be absolute. Methods raise OSError."""
+    """The `.gitignore` rules that apply in a project's directory.
+
+    `project` must be an absolute path. The methods may raise OSError.
+    """
 
     def __init__(self, project: Path) -> None:
         above = (project, *project.parents)
@@ -33,7 +36,7 @@ class GitIgnore:
                 self._rules[rule.file.parent].remove(rule)
 
     def rule_for(self, path: Path, is_directory: bool) -> Rule | None:
-        """Return the rule that ignores a path, given that its parents are not ignored."""
+        """Return the rule that ignores a path, or None. This assumes that no parent directory is ignored."""
         for directory in path.parents:
             if directory not in self._rules:
                 self._rules[directory] = list(_rules_in(directory / ".gitignore"))

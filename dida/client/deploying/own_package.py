@@ -27,10 +27,10 @@ def project_name(folder: Path) -> str:
 
 
 def with_project_as_dot(requirements: bytes, name: str, project: Path) -> bytes:
-    """Return a requirements file's content with each line that names the project itself replaced by `.`.
+    """Return the content of a requirements file, with `.` in place of each line that names the project itself.
 
-    Workers skip a dot. They would otherwise look for the path on their own machine, or clone an older commit of the
-    project. `name` is the file's name for messages. Raises UserError.
+    Workers skip a line that is just `.`. They would otherwise look for the project's path on their own machine, or
+    clone an older commit. `name` is the file's name, for use in messages. Raises UserError.
     """
     lines = decode_text(requirements, name).splitlines()
     changed = ["." if _is_project(re.sub(r"\s#.*", "", line).strip(), project) else line for line in lines]

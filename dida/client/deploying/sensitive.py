@@ -18,7 +18,7 @@ _KEY_HEADER = re.compile(rb"^[ \t]*" + _HEADER + rb"|" + _HEADER + rb"(?:\\r)?\\
 _TOKEN_HASHES = re.compile(rf"\s*(?:#.*\n\s*)*[0-9a-f]{{64}} +(?:{'|'.join(USER_ROLES)}|worker) ".encode())
 _TOKEN = re.compile(rb"(?:dida2\.[\w-]{43}\.)?[\w-]{43}\s*")
 _SECRET = re.compile(rb"dida(?:-secret|2\.[\w-]{43})\.[\w-]{43}")
-"""Matches a server secret, or an access token that pins its certificate authority."""
+"""Matches a DIDA server secret, or an access token that includes the fingerprint of a certificate authority."""
 _BACKUP_FILE = re.compile(r"([0-9]{6,}-[0-9a-f]{6})\.(json|records-[0-9]+|history|blobs|open|pruning)")
 _SQLITE = b"SQLite format 3\0"
 _DATABASE_SUFFIXES = (".sqlite", ".sqlite3")
@@ -60,9 +60,10 @@ def is_database(path: Path) -> bool:
 
 
 def is_backup(path: Path) -> bool:
-    """Return True for a directory of DIDA's backups, or for a part of a backup in a directory with other files.
+    """Return True if a path holds DIDA backups.
 
-    `dida.supervisor.backup.repository` has the layout.
+    The path may be a whole directory of backups. It may also be one part of a backup, in a directory that has other
+    files too. See `dida.supervisor.backup.repository` for the layout.
     """
     if _BACKUP_FILE.fullmatch(path.name):
         return os.path.isdir(path.parent / "contents")

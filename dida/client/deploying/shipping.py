@@ -1,4 +1,8 @@
-"""Selects the files to deploy: a whole plain operators folder, or what an application needs and may safely ship."""
+"""Selects the files to deploy.
+
+A plain folder of operators (task code) is shipped whole. For an application, only the files that are needed and safe to
+ship are selected.
+"""
 
 from __future__ import annotations
 
@@ -55,7 +59,10 @@ def folder_files(folder: Path) -> dict[str, bytes]:
 
 
 def _files(folder: Path, above: tuple[Path, ...]) -> Iterator[Path]:
-    """Yield the files to ship. `above` are the real paths of the folder and its parents, from the root down."""
+    """Yield the files to ship from a folder and its subfolders.
+
+    `above` has the resolved paths of the directories being walked, from the deployed folder down to `folder`.
+    """
     for path in sorted(folder.iterdir()):
         if path.name.startswith(".") or path.name == "__pycache__" or not path.exists():
             continue
@@ -91,7 +98,7 @@ def app_files(directory: Path, app: App) -> dict[str, bytes]:
 class AppFiles:
     """Collects the files to deploy for the application in a project's directory.
 
-    Creating it raises BadRequest and UserError.
+    The constructor may raise BadRequest or UserError.
     """
 
     def __init__(self, directory: Path, app: App) -> None:
@@ -161,9 +168,10 @@ class AppFiles:
                         yield name
 
     def _missed(self) -> dict[str, list[str]]:
-        """Return the first few git-ignored files that the code may need, grouped by the line that ignores them.
+        """Return the first few git-ignored files that the code may need, grouped by their `.gitignore` line.
 
-        They are the files in shipped packages, and compiled translations, which Django also reads from elsewhere.
+        A file may be needed if it is inside a shipped package. Compiled translations count too, because Django also
+        reads them from outside packages.
         """
         packages = self._packages()
         found: dict[str, list[str]] = {}
@@ -178,7 +186,11 @@ class AppFiles:
         return {place: names for place, names in found.items() if names}
 
     def _packages(self) -> set[str]:
-        """Return the directories that have a shipped `__init__.py`, or lead to a module that the settings name."""
+        """Return the directories that count as the application's packages.
+
+        These are the directories with a shipped `__init__.py`, and the top-level package of each module that the
+        settings name.
+        """
         found = {str(path.parent) for path in map(PurePosixPath, self.files) if path.name == "__init__.py"}
         labelled = [module for modules in self._app.labels.values() for module in modules]
         for module in filter(
@@ -202,7 +214,10 @@ class AppFiles:
         return False
 
     def _walk(self, name: str, enters: Callable[[str], bool], above: tuple[Path, ...] = ()) -> Iterator[str]:
-        """Yield the files at a path, whether git ignores them or not, in the directories that `enters` accepts."""
+        """Yield the file at the path `name`, or the files below it, including those that git ignores.
+
+        A directory is entered only if `enters` returns True for it.
+        """
         path = self._project / name
         if self._reason_to_skip(name, ignorable=False):
             return
@@ -229,9 +244,10 @@ class AppFiles:
         raise BadRequest(f"{APP} {setting}: {path} is outside the project, so it cannot be shipped: move it inside")
 
     def _add_named(self, name: str, place: str, ignorable: bool = False) -> None:
-        """Add a file or directory that the setting or requirements line `place` names, or raise BadRequest.
+        """Add a file or directory that the configuration names. Raise BadRequest if it cannot be shipped.
 
-        Unless it is `ignorable`, it is added even if git ignores it.
+        `place` identifies the setting or requirements line, for the error message. A git-ignored path is added too,
+        unless `ignorable` is True.
         """
         if all(self._admits(each, ignorable) for each in _parents_and_self(name)):
             self._add(name, ())
@@ -334,7 +350,10 @@ class AppFiles:
                     raise BadRequest(f"{APP} {setting}: {module} needs {name}, which cannot be shipped: {why}")
 
     def _code_in(self, package: PurePosixPath) -> list[str]:
-        """Return one Python file of a package if none of the package's files is shipped, or else an empty list."""
+        """Return a list with one Python file from a package that is not shipped at all.
+
+        The list is empty if any file of the package is shipped.
+        """
         if any(name.startswith(f"{package}/") for name in self.files):
             return []
         return [path.relative_to(self._project).as_posix() for path in (self._project / package).glob("*.py")][:1]

@@ -43,13 +43,16 @@ def input_of(value: object, what: str = "the input") -> Input:
 
 
 class BlobCalls(LeaderCalls):
-    """The methods of `Conversation` that use the blob store, whose location they get from the leading scheduler."""
+    """The client methods that use the blob store.
+
+    They get the store's location from the leading scheduler. This is a base class of `Conversation`.
+    """
 
     def with_blobs(self, work: Callable[[BlobStore], T], new_value: bool = False, wait: bool = True) -> Call[T]:
         """Call `work` with the blob store, and return its result. Raises InvalidValue if there is no store.
 
-        For a `new_value`, the store also counts as missing until all workers support references. With `wait`, an
-        unreachable gateway is retried until the deadline.
+        Set `new_value` if `work` stores a new value. InvalidValue is then also raised until all workers support
+        references to blobs. If `wait` is True, an unreachable gateway is retried until the deadline.
         """
         try:
             found = (yield from self.ask_leader(FindBlobs())).object

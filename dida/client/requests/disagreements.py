@@ -40,7 +40,7 @@ def split_storage(nodes: Sequence[Node]) -> Iterator[str]:
 
 
 def awaiting(servers: Sequence[str]) -> str:
-    """Return the rest of a message after "waits for": the servers' names, and advice on starting them."""
+    """Return the end of a "waits for ..." message: the servers' names, and advice on starting them."""
     *others, last = servers
     if not others:
         return f"{last}: start it with its data, or use dida recover if that is gone for good"
@@ -50,8 +50,8 @@ def awaiting(servers: Sequence[str]) -> str:
 def stalled_storage(nodes: Sequence[Node]) -> Iterator[str]:
     """If no storage node of a cluster is ready, yield a message that names the servers they wait for.
 
-    A node that is behind also waits for running nodes that are waiting themselves. So the silent ones are named. If all
-    answer, as when one has lost its data, those that the most nodes wait for are named.
+    The message names only servers that do not answer, since a running node may just be waiting itself. If all answer,
+    it names the servers that the most nodes wait for. That can happen when a node has lost its data.
     """
     storage = {node["id"]: node for node in nodes if node["role"] == "storage"}
     is_cluster = any("servers" in node for node in nodes if node["role"] == "pcs")

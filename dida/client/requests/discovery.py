@@ -76,7 +76,10 @@ def is_slow(problem: DidaError) -> bool:
 
 
 class Discovery:
-    """A client's state, and the calls that discover a system's nodes. `deadline` is the seconds for one call."""
+    """Holds a client's state, and discovers the nodes of its system.
+
+    `deadline` is the timeout for one call, in seconds.
+    """
 
     def __init__(
         self, urls: Iterable[str] | None, session: str, now: Callable[[], float], deadline: Duration = DEFAULT_DEADLINE
@@ -98,7 +101,10 @@ class Discovery:
         self.options: Mapping[str, Any] = {}
         """Default options for this client's runs, as `dida.protocols.wire.options.to_members` returns them."""
         self.token = ""
-        """In a gateway, the caller's token. It is sent with admin verbs, which a gateway may not use itself."""
+        """In an HTTP gateway, the access token of the HTTP caller.
+
+        It is sent with admin requests, which the gateway may not make on its own authority.
+        """
         self._warned: set[str] = set()
         self.slow_nodes = 0
         """The number of nodes that accepted a connection in the last discovery, but answered too late."""
@@ -111,9 +117,10 @@ class Discovery:
         return self.deadline is not DEFAULT_DEADLINE
 
     def after(self, after: Timestamp) -> Self:
-        """Return a copy for another client that has seen all updates up to the timestamp `after`.
+        """Return a copy of this state for use by another client.
 
-        The copy shares this one's known nodes and connections.
+        `after` is the timestamp up to which that client has seen all updates. The copy shares the known nodes and
+        connections with the original.
         """
         other = copy(self)
         other.seen = CausalContext(after)
@@ -131,7 +138,7 @@ class Discovery:
     def new_call_id(self) -> str:
         """Return a unique id for a request that changes something but starts no run.
 
-        Its number is random, so that the ids of runs stay consecutive.
+        The id has a random number instead of the next sequence number, so that run ids stay consecutive.
         """
         return f"{self._ids.session}:{int.from_bytes(os.urandom(6))}"
 
@@ -151,10 +158,11 @@ class Discovery:
             logging.getLogger("dida").warning("dida: warning: %s", escape_controls(text))
 
     def find(self, everywhere: bool = False, timeout: float | None = None) -> Call[None]:
-        """Discover nodes until storage nodes and a scheduler are known, or with `everywhere` until all were asked.
+        """Discover the system's nodes. Raises an `unavailable` error if no node replies.
 
-        Raises unavailable if none replies. Slow nodes are asked again within the deadline, unless the caller gives its
-        own `timeout` for one node.
+        The search stops once storage nodes and a scheduler are known. With `everywhere`, it goes on until all nodes
+        have been asked. If it finds nothing because nodes are slow, it is repeated within the client's deadline. If
+        `timeout` is given, that limits the wait for each node, and the search is not repeated.
         """
         if timeout is not None:
             return (yield from self._ask_around(everywhere, timeout))
@@ -258,7 +266,8 @@ class Discovery:
     def _refresh_servers(self) -> Call[None]:
         """Ask one server for the cluster's current list of servers.
 
-        This is done periodically, since nobody could be asked once all known servers have gone.
+        This is done periodically. Otherwise the client would have no server to ask once all the servers that it knows
+        have left the cluster.
         """
         servers = self.nodes.servers
         servers.refresh_at = self._now() + REFRESH_INTERVAL_SECONDS
@@ -274,9 +283,9 @@ class Discovery:
             yield from self._find_again()
 
     def _add_nodes_of_servers(self, nodes: KnownNodes) -> None:
-        """Add the storage nodes and schedulers of the listed servers to the known nodes.
+        """Remember the storage nodes and schedulers in `nodes` that run on the cluster's servers.
 
-        A client that knows no other node would wait for a silent one until its deadline.
+        They are alternatives for when a node stops answering. Without them, the client would wait until its deadline.
         """
         listed = {each.host for each in self.nodes.servers.pcs}
         for member in nodes.storage:
@@ -321,10 +330,11 @@ class Discovery:
         ahead: Sequence[Address] = (),
         asked: float | None = None,
     ) -> Call[dict[str, Any]]:
-        """Ask one node for its status, and return its entry for the list of nodes.
+        """Ask one node for its status, and return a dictionary that describes the node.
 
-        Without a timely reply, its state is "silent", and it has a `problem`. The nodes `ahead` are asked in parallel.
-        `asked` is the earliest time at which the request to this node may have been sent.
+        If there is no reply in time, `state` is "silent" and `problem` says why. The nodes in `ahead` are asked in
+        parallel, so that their replies are ready when needed. `asked` is the earliest time at which the request to this
+        node may have been sent.
         """
         node = {"id": id, "role": role, "url": f"http://{address}"}
         if address.host in self.nodes.unreachable:

@@ -24,12 +24,18 @@ def _ask(talk: Conversation, request: Request) -> Call[dict[str, Any]]:
 
 
 def failures(talk: Conversation, selection: ListRuns) -> Call[dict[str, Any]]:
-    """Return the commonest causes among the selected runs as `failures`, and the `total` number of causes."""
+    """Return the most common causes of failure among the selected runs.
+
+    The result lists them under `failures`. Its `total` is the number of causes.
+    """
     return _ask(talk, ListFailures(**asdict(selection)))
 
 
 def operators(talk: Conversation, since: float) -> Call[dict[str, Any]]:
-    """Return statistics for each operator that has run since a Unix time, as `operators`, the busiest first."""
+    """Return statistics for each operator (task) that has run since the Unix time `since`.
+
+    The result lists them under `operators`, the busiest first.
+    """
     total = TimesPage()
     request = OperatorTimes(since)
     while True:

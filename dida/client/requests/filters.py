@@ -45,9 +45,9 @@ class RunFilters(TypedDict, total=False):
 
 
 def time_filter(name: str, value: Duration | date, flag: str = "") -> dict[str, float | None]:
-    """Return the request fields for a `since` or `until` that is an age, a date or a Unix time.
+    """Convert the filter `since` or `until` into request fields.
 
-    Raises BadRequest for an invalid value.
+    `value` may be an age, a date or a Unix time. Raises BadRequest if it is invalid.
     """
     if isinstance(value, date) or (isinstance(value, str) and re.match(r"\d{4}-", value)):
         try:

@@ -60,11 +60,12 @@ class Health(Struct, frozen=True):
 
 
 def with_the_dead(nodes: Sequence[Node]) -> list[Node]:
-    """Return the nodes, plus those that a process-creation service (PCS) reports as dead, with the state `dead`.
+    """Return the node statuses, completed with what each process-creation service (PCS) knows.
 
-    A gateway's entry gets the status that it has reported to its PCS. A silent `dida worker` that no scheduler can
-    reach either is left out. A worker in a planned restart gets the field `restarting`, and counts as `starting` while
-    it is away.
+    - A node that its PCS reports as dead is listed with the state `dead`.
+    - A gateway's entry gets the status that the gateway has reported to its PCS.
+    - A worker in a planned restart gets the field `restarting`. While it is down, its state is `starting`.
+    - A `dida worker` is left out if neither this client nor any scheduler can reach it.
     """
     alive = {id for node in nodes if node["role"] == "scheduler" for id in node.get("alive", ())}
     nodes = [node for node in nodes if node["state"] != "silent" or node["id"] in alive or not is_transient(node["id"])]
@@ -144,9 +145,10 @@ def _stops(nodes: Sequence[Node]) -> Iterator[str]:
 
 
 def _without_worker_waits(node: Node) -> Node:
-    """Return a node's status without its problems about waiting for a worker.
+    """Return a node's status without the problems that say that runs are waiting for a worker.
 
-    The leader advises starting a worker, because it does not know that one is restarting.
+    This is used while a worker restarts. The leading scheduler does not know of the restart, so it would wrongly advise
+    starting a worker.
     """
     problems = node.get("problems", ())
     waits = node.get("worker_waits")
@@ -156,14 +158,20 @@ def _without_worker_waits(node: Node) -> Node:
 
 
 def _ignored_defaults(nodes: Sequence[Node]) -> list[str]:
-    """If the application sets `defaults`, return a note that names any workers too old to apply them."""
+    """Return a note that names the workers which are too old to apply the `defaults` setting in `[app]`.
+
+    The list is empty if there are no such workers, or if the application does not use that setting.
+    """
     workers = [node for node in nodes if node["role"] == "worker" and "pid" in node]
     old = [node["id"] for node in workers if "defaults" not in node]
     return [OLD_WORKERS.format(", ".join(old))] if old and any(node.get("defaults") for node in workers) else []
 
 
 def _is_scaled_to_zero(nodes: Sequence[Node]) -> bool:
-    """Return True for a cluster that neither runs workers of its own nor has work for one."""
+    """Return True for a cluster that has no permanent workers, and no work that needs a worker.
+
+    Workers started with `dida worker` do not count as permanent.
+    """
     is_cluster = any("servers" in node for node in nodes if node["role"] == "pcs")
     has_own_workers = any(node["role"] == "worker" and not is_transient(node["id"]) for node in nodes)
     needs = [node.get("needs_workers", True) for node in nodes if node["role"] == "scheduler" and "pid" in node]
