@@ -19,7 +19,10 @@ def copy_file(source: Path, target: Path, mode: int) -> None:
 
 
 def move_tree(source: Path, target: Path, owner: Owner | None) -> None:
-    """Move a file or directory like `shutil.move`, but give a copy on another disk to `owner` instead of root."""
+    """Move a file or directory, like `shutil.move`.
+
+    A move to another disk makes a copy. If this process is root, that copy belongs to `owner` instead of root.
+    """
     if not is_for_another_account(target, owner):
         shutil.move(source, target)
         return

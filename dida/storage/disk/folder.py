@@ -41,9 +41,10 @@ FORMAT = 1
 TRANSACTIONS_FORMAT = 2
 """The format version of a storage node's directory once its group has enabled transactions."""
 REFERENCES_FORMAT = 4
-"""The format version of a directory whose log has `Committed` entries, which refer to earlier prepared records.
+"""The format version of a directory whose log has `Committed` entries.
 
-Format 3 changed only the ledger's rows.
+These entries refer to earlier prepared records instead of repeating them. Format 3 changed only the rows that the
+scheduler stores.
 """
 
 

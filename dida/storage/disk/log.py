@@ -61,7 +61,7 @@ class Found(NamedTuple):
     """The contents of a log, as read after a stop or a crash."""
 
     content: bytes = b""
-    """The content that is known to have been synced, unless it has already been replayed."""
+    """The content that is known to have been synced. It is empty if the reader has already replayed it."""
     beyond: bytes = b""
     """The content after the last known sync. It may not have reached the disk."""
     mark: int = 0
@@ -97,7 +97,10 @@ def frames(data: bytes, start: int, position: int) -> Iterator[Frame]:
 
 
 def later_mark(data: bytes, start: int, position: int) -> int:
-    """Return the highest synced position recorded in the valid frames that follow the bad one at `position`, or 0."""
+    """Return how far the log was synced, according to the valid frames after the bad one at `position`.
+
+    Each frame records a synced position. The result is the highest of them, or 0 if there is no such frame.
+    """
     found = 0
     for at in range(position - start + ALIGNMENT, len(data) - HEADER.size + 1, ALIGNMENT):
         if int.from_bytes(data[at + 8 : at + 16], "little") == start + at:
@@ -117,8 +120,9 @@ def path_of(folder: Path, start: int) -> Path:
 
 
 def _newest(folder: Path) -> int:
-    """Return the start of the segment that the `NEWEST_SEGMENT_FILE` file names, or -1 if that file is missing or
-    invalid.
+    """Return the start position of the newest segment, as recorded in `NEWEST_SEGMENT_FILE`.
+
+    Return -1 if that file is missing or invalid.
     """
     try:
         name = (folder / NEWEST_SEGMENT_FILE).read_text(errors="replace")
@@ -163,7 +167,10 @@ class Survey(NamedTuple):
         return (self.content(start, upto=self.mark) for start in self.ends)
 
     def beyond(self) -> bytes:
-        """Return the content after the last known sync. It is at most a segment's worth, since a full one is synced."""
+        """Return the content that was written after the last known sync.
+
+        It is no larger than one segment, because every full segment is synced.
+        """
         return b"".join(self.content(start, since=self.mark) for start in self.ends)
 
 
@@ -238,7 +245,10 @@ def truncate(folder: Path, position: int) -> None:
 
 
 class Log:
-    """Appends to a running node's log, in a new segment after the ones in `found`. It is not thread-safe."""
+    """Appends frames to a running node's log. It is not thread-safe.
+
+    It starts a new segment after the existing ones, which `found` describes.
+    """
 
     def __init__(
         self, folder: Path, found: Found, segment: int = SEGMENT_BYTES, on_full: Callable[[], bool] = lambda: False

@@ -1,4 +1,4 @@
-"""Prepares the data directory of a stopped system for fewer storage nodes, or for the founding of a cluster.
+"""Prepares the data directory of a stopped system for fewer storage nodes, or for starting a new cluster.
 
 The chosen copy is first written to a staging directory. A journal then records the choice, and only after that are
 directories renamed. The next start completes an interrupted change instead of choosing again among the copies that
@@ -72,7 +72,10 @@ def shrink(data: Path, nodes: int, factor: int | None, is_clean: bool, report: R
 
 
 def prepare_founding(data: Path, cluster: str, report: Report) -> None:
-    """Leave `s1` as the only storage node, able to serve alone."""
+    """Prepare the data directory for starting a new cluster: `s1` becomes its only storage node.
+
+    That node can then serve without any others.
+    """
     _resume(data, report)
     folders = _folders(data)
     if not folders:
@@ -154,7 +157,10 @@ def _switch(data: Path, journal: _Journal, report: Report) -> None:
 
 
 def _resume(data: Path, report: Report) -> None:
-    """Complete an interrupted change, unless it had renamed nothing or a new directory has been installed since."""
+    """Complete an interrupted replacement of the storage nodes' directories, if there is one.
+
+    The replacement is dropped instead if it had renamed nothing yet, or if a new directory has been installed since.
+    """
     with archive.explained(data):
         if not (data / JOURNAL).exists():
             return

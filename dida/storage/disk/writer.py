@@ -33,7 +33,10 @@ MAX_RESERVE_BYTES = 2**26
 On a small disk, the file takes an eighth of the disk instead.
 """
 IDLE_MILLISECONDS = 100
-"""The milliseconds without a batch after which an empty frame is written, to record that the last one is synced."""
+"""The idle time after which the writer appends an empty frame to the log.
+
+The empty frame records that the previous frame has been synced.
+"""
 FAILED = 74
 """The exit status after a disk failure. Data that was not synced by then cannot be trusted."""
 
@@ -95,7 +98,10 @@ def _write(folder: Path, mark: int, end: int) -> None:
 
 
 def _read(length: int) -> bytes | None:
-    """Read `length` bytes from the node, or return None if it has exited. Nothing depends on a partial batch."""
+    """Read `length` bytes from the node, or return None if the node has exited.
+
+    An incomplete batch is safe to drop, since it was never acknowledged.
+    """
     try:
         data = sys.stdin.buffer.read(length)
     except ConnectionError:
@@ -143,7 +149,8 @@ class _Reserve:
     def look(self) -> str:
         """Recreate the reserve file if it is missing and fits, and return a status line for the node.
 
-        The line is "room" if the file is back, "full MIB" if it has gone, and empty if nothing has changed.
+        The line is "room" if the file is back, and empty if nothing has changed. If the file has gone, the line is
+        "full N", where N is the free space in MiB that is needed to recreate it.
         """
         if not self._exists:
             self._take()
@@ -189,8 +196,8 @@ class _Checkpoints:
     def look(self, start: int, is_trial: bool) -> str:
         """Poll the checkpoint process, and start one if it is due. Return a line that reports a failure, or "".
 
-        `start` is the position of the segment being written. A failed checkpoint is retried with the next segment, or
-        with a trial: an empty batch, which the node sends as long as the disk is full.
+        `start` is the position of the segment being written. `is_trial` is True for an empty batch, which the node
+        keeps sending while the disk is full. Such a batch retries a failed checkpoint, and so does a new segment.
         """
         note = ""
         if self._process is not None:

@@ -1,5 +1,4 @@
-"""Gossip between replicas: tracks which updates each member has, sends members what they lack, and fetches what this
-replica lacks.
+"""Gossip between replicas: tracks which updates each member has, and sends or fetches the missing ones.
 
 A replica answers a plain write at once, and tells the others later. It sends each member the part of its own streams
 that the member has not confirmed, one message at a time. A write is sent:
@@ -33,19 +32,20 @@ from dida.storage.replication.base.streams import incarnation_of
 from dida.storage.replication.records.log import Log
 
 COMMIT_GOSSIP_DELAY_SECONDS = 0.25
-"""The minimum age in seconds at which an unconfirmed commit of the scheduler's ledger is resent by gossip.
+"""How long gossip waits, at least, before it resends an unconfirmed commit of the scheduler's own data.
 
-A busy member confirms late, but already has the record.
+The wait avoids needless messages: a busy member confirms late, but already has the record.
 """
 FETCH_RETRY_SECONDS = 0.3
 """The seconds after which updates that a client waits for are fetched again."""
 
 
 class TimestampTable:
-    """What this replica and each of the others have logged, as vector timestamps.
+    """The vector timestamps of the updates that this replica and each other member have logged.
 
-    Invariant: an entry never exceeds what its member really has, because only that member's own reports raise it. A new
-    view starts the table afresh. A timestamp is replaced and never changed, so `is` tells whether it has grown.
+    Invariant: an entry never exceeds what its member really has, because it grows only from that member's own reports.
+    A membership change resets the table. A timestamp is replaced instead of mutated, so an `is` test tells whether it
+    has grown.
     """
 
     def __init__(self, context: ReplicaContext, log: Log) -> None:
@@ -53,7 +53,10 @@ class TimestampTable:
         self._log = log
         self._known: dict[str, Timestamp] = {}
         self._synced: dict[str, Timestamp] = {}
-        """What each lazy member has synced. Such a member reports updates before they are on its disk."""
+        """For each member that syncs lazily, the updates that are on its disk.
+
+        Such a member confirms updates before it has synced them.
+        """
         self.known: Mapping[str, Timestamp] = self._known
         """The vector timestamp of the updates that each other member or joining node is known to have."""
         self.needs_check = False
@@ -77,7 +80,7 @@ class TimestampTable:
     # --- the others -----------------------------------------------------------------------------
 
     def confirm(self, peer: str, have: Mapping[str, int]) -> bool:
-        """Raise a peer's entry to what it has reported. Return True if that is more than was known."""
+        """Record that a peer has the updates in `have`. Return True if that was not known before."""
         known = self._known.get(peer)
         if known is None or covers(known, have):
             return False
@@ -86,12 +89,15 @@ class TimestampTable:
         return True
 
     def confirm_synced(self, peer: str, synced: Timestamp) -> None:
-        """Record which updates are on the disk of a lazy member, one that confirms updates before it syncs them."""
+        """Record which updates a peer has synced to its disk.
+
+        This is needed for a peer that syncs lazily, and so confirms updates before they are on its disk.
+        """
         if synced:
             self._synced[peer] = merged(self._synced.get(peer, {}), synced)
 
     def add_joiner(self, peer: str, have: Timestamp) -> None:
-        """Keep all records beyond `have` in the log for a node that is joining."""
+        """Start tracking a joining node that has the updates in `have`, so that the log retains all later ones."""
         self._known[peer] = dict(have)
 
     def remove_joiner(self, peer: str) -> None:
@@ -103,7 +109,7 @@ class TimestampTable:
         self.needs_check = True
 
     def on_checked(self) -> None:
-        """Note that the write concerns have been checked."""
+        """Clear `needs_check`, because the writes that wait for their write concern have just been checked."""
         self.needs_check = False
 
     def logged_by_all(self, ts: Mapping[str, int]) -> bool:
@@ -170,7 +176,7 @@ class TimestampTable:
 class GossipSender:
     """Decides when each member gets a `gossip` message. At most one is in flight to a member.
 
-    A membership change resets it, except for the updates that replies still wait for.
+    A membership change resets the sender. Only the updates that clients' replies are waiting for remain scheduled.
     """
 
     def __init__(self, context: ReplicaContext, log: Log, table: TimestampTable) -> None:
@@ -180,22 +186,28 @@ class GossipSender:
         self._due: dict[str, float] = {}
         """For each member that lacks updates, the time at which the gossip delay is over."""
         self._in_flight: dict[str, Timestamp] = {}
-        """For each member whose reply is awaited, the timestamp of this node's own updates when the message was
-        sent."""
+        """The members with an unanswered `gossip` message.
+
+        Each maps to the timestamp of this node's own updates at the time of sending.
+        """
         self._hurried: Timestamp = {}
         """The updates that replies wait for. They are sent without delay until all members have them."""
         self._early: dict[str, None] = {}
         self._after_reply: set[str] = set()
         """The members that get another message as soon as they reply, because `send_early` found one in flight."""
         self._old_commits = 0
-        """The number of this node's commits that are old enough for gossip. The coordinator still announces newer
-        ones."""
+        """The number of this node's commits that are old enough for gossip.
+
+        Two-phase commit still announces the newer commits.
+        """
         self._aging_commits = 0
         """The number of this node's commits at the last periodic check. It becomes `_old_commits` at the next one."""
         self._aged_at = 0.0
         self.urgent_commit = 0
-        """The sequence number of this node's last commit with a user's key. A member keeps that key locked until it
-        learns of the commit."""
+        """The sequence number of this node's last commit that involves a user's key.
+
+        Each member leaves that key locked until it learns of the commit.
+        """
         self.early: Mapping[str, None] = self._early
         """The members that get the newest updates at the next `flush`, regardless of the gossip delay."""
 
@@ -226,7 +238,8 @@ class GossipSender:
     def _due_updates(self, now: float) -> Timestamp:
         """Return the timestamp of this node's updates that are due for gossip.
 
-        Commits become due with a delay, which this also advances.
+        Writes are due at once, but commits normally only after a delay. This call also advances the count of commits
+        that are due.
         """
         writes, commits = self.context.incarnation, self.context.commits
         due = {writes: self._log.have.get(writes, 0), commits: self._old_commits}
@@ -241,7 +254,10 @@ class GossipSender:
         self.urgent_commit = seq
 
     def hasten(self, ts: Mapping[str, int]) -> None:
-        """Send these updates at once, and sync them here, because a reply waits until members have them."""
+        """Send the updates in `ts` to the other members at once, and request a sync of the local log.
+
+        Call this when a client's reply has to wait until the members have these updates.
+        """
         if self.context.disk is not None:
             self.context.disk.wanted = self.context.disk.last
         live = _of_members(self.context, ts)
@@ -291,10 +307,10 @@ class GossipSender:
         self.context.send(member, Gossip(**self.context.stamp(), ranges=ranges, have=have, hurry=hurry))
 
     def on_reply(self, peer: str, have: Timestamp | None, has_grown: bool, now: float) -> None:
-        """Handle a peer's reply to a `gossip`, and send it more if more is due.
+        """Handle a peer's reply to a `gossip` message, and send it further updates if any are due.
 
-        `have` is the peer's timestamp, or None if the message was lost. The table already includes it, and `has_grown`
-        says whether it raised the peer's entry.
+        `have` is the peer's timestamp, or None if no reply came. The caller has already recorded it in the timestamp
+        table. `has_grown` is True if it showed new updates.
         """
         sent = self._in_flight.pop(peer, {})
         if have is None or peer not in self._table.known:
@@ -312,7 +328,7 @@ class GossipSender:
     def on_new_view(self, streams: Collection[str]) -> None:
         """Reset the sender after a membership change.
 
-        The updates that replies wait for are still sent without delay, if they belong to `streams`.
+        Updates that clients' replies are waiting for are still sent at once, provided that they belong to `streams`.
         """
         self._hurried = {s: n for s, n in self._hurried.items() if s in streams}
         self._in_flight.clear()
@@ -323,7 +339,10 @@ class GossipSender:
 
 
 class Fetcher:
-    """Asks other members for updates that a request waits for. A membership change resets it."""
+    """Fetches missing updates from other members when a request is waiting for them.
+
+    A membership change resets it.
+    """
 
     def __init__(self, context: ReplicaContext, log: Log, table: TimestampTable) -> None:
         self.context = context
@@ -335,7 +354,10 @@ class Fetcher:
         """The members to ask again as soon as they reply, because more updates are needed since they were asked."""
 
     def fetch(self, wanted: Mapping[str, int], now: float) -> None:
-        """Request the missing updates of `wanted` from the member that made them, and from all known to have them."""
+        """Request the updates in `wanted` that this replica lacks.
+
+        The request goes to the member that made each update, and to every member that is known to have it.
+        """
         sources = set()
         for stream, count in sorted(wanted.items()):
             if self._log.have.get(stream, 0) >= count:
@@ -359,7 +381,10 @@ class Fetcher:
             self.context.send(member, Fetch(**self.context.stamp(), have=self._table.advertised_ts))
 
     def on_reply(self, peer: str, has_more: bool, now: float) -> None:
-        """Ask a peer again after its reply, if more updates are needed by now or did not fit (`has_more`)."""
+        """Handle a peer's reply to a `fetch`, and ask that peer again if necessary.
+
+        It is asked again if its reply was incomplete (`has_more`), or if more updates became necessary meanwhile.
+        """
         self._in_flight.pop(peer, None)
         if peer in self._after_reply or has_more:
             self._ask(peer, now)
@@ -375,7 +400,7 @@ class Fetcher:
 
 
 def _of_members(context: ReplicaContext, ts: Mapping[str, int]) -> Timestamp:
-    """Return a timestamp without the streams of incarnations that are not in the view."""
+    """Return a copy of a vector timestamp with only the entries of the current members."""
     return {stream: count for stream, count in ts.items() if context.member(incarnation_of(stream)) is not None}
 
 

@@ -27,22 +27,30 @@ class Config:
     """
     start_deadline: float = 30.0
     begin: bool = False
-    """True if a node with a disk may start its group at `start_deadline` without waiting for missing nodes.
+    """True if a node with a disk may start its group without the nodes that are still missing.
 
-    A missing node may have the group's state.
+    It waits for them until `start_deadline`. This is risky, because a missing node may have the group's data.
     """
     damaged: bool = False
-    """True if the node's folder replaces a damaged one. The group had a state, so this node starts no empty group."""
+    """True if the node's data folder was created to replace a damaged one.
+
+    The group therefore had data before, so this node does not start a new, empty group.
+    """
     older_deadline: float = 600.0
-    """How long nodes with outdated state wait for the members that continued without them, before they start a group
-    with what they have."""
+    """How long nodes with outdated data wait for the members that kept running without them.
+
+    After that, they start a group with the data that they have.
+    """
     day: float = 0.0
     """The Unix time at which the node's clock read 0."""
     session_ttl: float = 3600.0
     max_log: int = 100_000
-    """The number of log records not yet confirmed by all members at which writes are refused."""
+    """The limit on log records that not all members have confirmed. At this limit, writes are refused."""
     max_log_bytes: int = 2**28
-    """The approximate total size of log records not yet confirmed by all members at which writes are refused."""
+    """The approximate size limit for log records that not all members have confirmed.
+
+    At this limit, writes are refused.
+    """
     max_waiting: int = 10_000
     max_memory: int | None = None
     """The node's memory limit, beyond which writes that need more are refused. None means no limit."""
@@ -51,7 +59,10 @@ class Config:
 
     @property
     def lease(self) -> float:
-        """The seconds after sending a heartbeat for which this node may rely on the reply to serve clients."""
+        """The length of a lease in seconds: how long a heartbeat's reply lets this node serve clients.
+
+        It counts from when the heartbeat was sent.
+        """
         return LEASE_TIMEOUTS * self.ping_timeout
 
     @property

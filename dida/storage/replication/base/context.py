@@ -1,5 +1,4 @@
-"""What one replica's state machines share: its identity, configuration, outputs and *view*, which is the agreed list of
-its group's members."""
+"""What one replica's state machines share: its identity, configuration, outputs and *view* (the agreed member list)."""
 
 from __future__ import annotations
 
@@ -33,18 +32,21 @@ class ReplicaContext:
     serving: bool = False
     """True while the view is in force; False while it is being changed."""
     complete: bool = False
-    """True if all members are known to have entered the view, by answering a heartbeat in it. This node has either had
-    all those replies, or learned that from another member."""
+    """True if all members are known to have entered the view.
+
+    A member shows that by answering a heartbeat in the view. This node has either received all these replies itself, or
+    learned of them from another member.
+    """
     oldest: int = 0
-    """The number below which all transactions that this node coordinates have finished."""
+    """A transaction number: all of this coordinator's transactions with lower numbers have finished."""
     out: list[Output] = Factory(list)
     disk: Durable | None = None
     """Tracks the log entries that are not synced yet. None if the node has no disk."""
     notes: list[str] = Factory(list)
     own_ids: dict[Any, int] = Factory(dict)
-    """Maps the token of each pending update that came without an id to the sequence number of the id generated for it.
+    """The ids that this node has generated for pending updates that arrived without an id.
 
-    The lowest number is first.
+    It maps each request's token to the sequence number in its id, lowest number first.
     """
     stops: dict[str, float] = Factory(dict)
     """Maps each member that is shutting down, possibly this node, to the time at which this node learned that."""
@@ -53,22 +55,34 @@ class ReplicaContext:
     cut_off: frozenset[str] = frozenset()
     """The members that must leave the view because of broken links. They may include this node."""
     kept_out_from: dict[str, float] = Factory(dict)
-    """Maps each URL whose latest reply to `join` showed a broken link to the time from which the break is certain."""
+    """The nodes whose latest reply to this node's `join` request showed a broken network link.
+
+    It maps each node's URL to the time from which the link counts as certainly broken.
+    """
     speeds: SlowDisks = Factory(lambda self: SlowDisks(self.config.ping_timeout), takes_self=True)
     log_corrupt: bool = False
     """True if the log on disk cannot be read back."""
     refused_for_room: bool = False
     """True if a write was refused for lack of memory, and no log message has reported that yet."""
     outdated: set[str] = Factory(set)
-    """Members whose replies to heartbeats in this view show a release without transactions."""
+    """The members that run a software release too old for transactions.
+
+    Their replies to heartbeats in this view show that.
+    """
     coordinator: Member | None = None
     """The member that coordinates the commits of all keys if the view has transactions enabled, and otherwise None."""
     ring: Ring = Ring(())
     view_name: str = ""
     recovered_view: str = ""
-    """The name of the view that this node was in before it restarted. It answers for that view until it joins one."""
+    """The name of the view that this node was in before it restarted.
+
+    The node uses this name in its messages until it joins a view.
+    """
     lineage: str = ""
-    """The id that tells this node's group from separately started ones. It comes from the current or recovered view."""
+    """The id of this node's group, which distinguishes it from groups that were started separately.
+
+    It comes from the current view, or from the view that was recovered from disk.
+    """
     machine_servers: ServerList | None = None
     """In a cluster, the list of servers as this node's machine knows it."""
     leaver: str = ""
@@ -97,10 +111,13 @@ class ReplicaContext:
         return self.me.component in self.stops
 
     def rank(self, incarnation: str) -> int:
-        """Return 0 for a member that stays, 2 if it is shutting down, and 1 if it should leave for another reason.
+        """Return how strongly a member should leave the view, from 0 to 2.
 
-        Those reasons are a full or slow disk, a broken link, and the removal of its server. The lowest-numbered member
-        of the lowest rank leads. Members of a higher rank than the leader are removed, if enough others stay.
+        Rank 0 stays. Rank 1 has a full or slow disk, a broken link, or a server that is being removed. Rank 2 is
+        shutting down.
+
+        The lowest-numbered member of the lowest rank leads view changes. Members with a higher rank than the leader are
+        removed, if enough others stay.
         """
         if incarnation in self.stops:
             return 2
@@ -111,7 +128,7 @@ class ReplicaContext:
         return int(incarnation in self.full or incarnation in self.speeds.slow_peers)
 
     def is_kept_out(self, now: float) -> bool:
-        """Return True if others have a view that this node cannot join until a link is repaired."""
+        """Return True if a broken network link prevents this node from joining the other nodes' view."""
         return self.view is None and any(now >= since for since in self.kept_out_from.values())
 
     def is_only_slow(self, incarnation: str) -> bool:
@@ -192,7 +209,10 @@ class ReplicaContext:
         return Error(OTHER_VIEW, (), {"view": self.view, "base": self.base, **self.completeness()})
 
     def completeness(self) -> dict[str, Any]:
-        """Return the reply field that says that all members have entered the view. It is sent only in majority mode."""
+        """Return the `complete` field for a reply, which says that all members have entered the view.
+
+        The result is empty unless that is known and the group uses `--membership majority`.
+        """
         return {"complete": True} if self.complete and self.config.majority else {}
 
     def stamp(self) -> dict[str, Any]:
@@ -202,9 +222,9 @@ class ReplicaContext:
         return {**stamp, "disks": True} if self._disks or self.recovered_view else stamp
 
     def is_of_another_group(self, message: PeerMessage) -> bool:
-        """Return True if the sender's group was started separately from this node's, and either group has disks.
+        """Return True if the sender belongs to a separately started group that must stay separate.
 
-        If neither has disks, one group gives way to the other instead.
+        That is so if either group stores its data on disk. If neither does, one group gives way to the other instead.
         """
         differs = message.lineage != self.lineage and message.view != "" != (self.view_name or self.recovered_view)
         return differs and (message.disks or self._disks or self.recovered_view != "")
@@ -217,8 +237,8 @@ class ReplicaContext:
     def send(self, to: Member, message: Request) -> None:
         """Queue a message to a member.
 
-        `Flush`, `Load` and `Install` wait until the log is synced, since they reveal a promise, the whole state or a
-        view.
+        Three messages of a view change wait until the log is synced, since their content must survive a crash. `Flush`
+        reveals a promise, `Load` the whole state, and `Install` a view.
         """
         send = Send(to.url, to.component, message, self.reply_time)
         if self.disk is not None and isinstance(message, Flush | Load | Install):
@@ -233,10 +253,13 @@ class ReplicaContext:
     def answer(
         self, token: Any, reply: Reply, mark: int | None = None, deadline: float = FOREVER, soon: bool = True
     ) -> None:
-        """Queue a reply, to be sent once the log is synced up to entry `mark`, by default the newest.
+        """Queue a reply, to be sent once the log is synced up to entry number `mark` (default: the newest).
 
-        An error is sent at once, unless it reveals a deletion or the view, which others may enter. A reply that still
-        waits at `deadline` becomes `unknown-outcome`. Without `soon`, no immediate sync is requested.
+        A reply that still waits at `deadline` becomes `unknown-outcome`. If `soon` is False, no immediate sync is
+        requested.
+
+        Most errors are sent at once. An error waits if it reveals a deletion, or a view that other nodes might then
+        enter.
         """
         self.own_ids.pop(token, None)
         if self.disk is not None and isinstance(reply, Error) and reply.code == OTHER_VIEW:
@@ -248,9 +271,10 @@ class ReplicaContext:
             self.disk.say(Answer(token, reply), mark, self.out, deadline, deadline != FOREVER, soon)
 
     def answer_with_view(self, token: Any, reply: Reply, deadline: float) -> None:
-        """Queue a reply that waits only until the current view is on disk. Its other content must be synced already.
+        """Queue a reply, to be sent once the current view is on disk.
 
-        The sender gets some reply by `deadline` in any case, so that it does not remove this node for a slow disk.
+        Any other state in the reply must be synced already. The requester gets some reply by `deadline` in any case.
+        Otherwise, it might remove this node just because the disk is slow.
         """
         if self.disk is None or says_nothing(reply):
             self.out.append(Answer(token, reply))

@@ -29,7 +29,10 @@ AWAITED_ENTRY_TYPES = (*SYNCED_AT_ONCE, Held)
 
 
 def says_nothing(reply: Reply) -> bool:
-    """Return True for an error that reveals no state, such as a view or a deletion, and so needs no sync first."""
+    """Return True if a reply is an error that reveals no state, and so need not wait for a sync.
+
+    An error reveals state if it reports this node's view, or that a record was deleted.
+    """
     return isinstance(reply, Error) and reply.code != OTHER_VIEW and "deleted" not in reply.object
 
 
@@ -72,9 +75,15 @@ class Durable:
     _entries: list[Entry] = Factory(list)
     """The entries that the current input has added, for the next `Persist`."""
     _states: deque[tuple[int, Timestamp, Timestamp]] = Factory(deque)
-    """For each unsynced mark, the timestamps of the updates that were logged and applied at that point."""
+    """The replica's timestamps at each batch of entries that is not synced yet.
+
+    Each item has the batch's last entry number, the timestamp of the logged updates, and that of the applied updates.
+    """
     _unsynced: deque[tuple[int, Timestamp]] = Factory(deque)
-    """The marks that count as synced but are not on disk yet, each with the timestamp of the updates logged by then."""
+    """The batches of entries that lazy syncing counts as synced, although they are only written.
+
+    Each item has the batch's last entry number, and the timestamp of the updates logged by then.
+    """
     _waiting: list[_Waiting] = Factory(list)
     _keys: dict[str, int] = Factory(dict)
     """Maps each key that has an unsynced version to the number of its newest entry."""
@@ -85,7 +94,10 @@ class Durable:
         return bool(self._waiting)
 
     def put(self, entry: Entry, keys: Iterable[str] = ()) -> int:
-        """Add a log entry, and return its number. Reads of `keys` wait for it, since it has new versions of them."""
+        """Add a log entry, and return its number.
+
+        `keys` are the keys of which the entry has new versions. Reads of these keys wait until the entry is synced.
+        """
         self.last += 1
         self._entries.append(entry)
         for key in keys:
@@ -114,9 +126,9 @@ class Durable:
         to_client: bool = False,
         soon: bool = True,
     ) -> None:
-        """Append an output to `out`, or hold it back until the log is synced up to `mark`.
+        """Append an output to `out`, or hold it back until the log is synced up to entry number `mark`.
 
-        A reply is held until `deadline` at most. Without `soon`, no immediate sync is requested.
+        A reply is held until `deadline` at most. If `soon` is False, no immediate sync is requested.
         """
         if mark <= self.synced:
             out.append(output)

@@ -29,9 +29,9 @@ class Logged(Struct, frozen=True, tag="log"):
 
 
 class Committed(Struct, frozen=True, tag="committed"):
-    """Records the commit of records that were prepared here, by reference, instead of repeating them in `Logged`.
+    """Records that updates which were prepared here have been committed.
 
-    It needs format 4 of the data directory.
+    It only refers to the prepared records, whereas `Logged` would repeat them. It needs format 4 of the data directory.
     """
 
     places: tuple[tuple[str, Counter], ...]
@@ -100,12 +100,19 @@ class Entered(Struct, frozen=True, tag="view"):
     view: View
     base: Timestamp
     found: tuple[PreparedId, ...]
-    """The prepared records that the change to this view commits, and that no earlier view has committed."""
+    """The ids of the prepared records that are committed on entering this view.
+
+    Records that an earlier view has committed are not included.
+    """
     copied: str
-    """The name of the view whose snapshot this replica enters with, or empty if it continues with its own state."""
+    """The name of the view that this replica's snapshot came from, if it enters with a snapshot.
+
+    It is empty if the replica continues with its own state.
+    """
     keep: bool
-    """True if the prepared records that this view does not commit are retained, because this replica has reported them
-    to another view change.
+    """True if this replica retains the prepared records that this view does not commit.
+
+    It does so if it has reported them to another view change.
     """
 
 

@@ -13,13 +13,14 @@ from dida.storage.replication.base.entries import Entry
 OTHER_VIEW = "other-view"
 """Error code for a peer that is in another view than this node; the reply carries this node's view."""
 CHANGING = "changing"
-"""Error code for a peer while the view is being changed: it retries."""
+"""The error code that tells a peer to retry later, because the membership is being changed."""
 
 
 class Send(Struct, frozen=True):
-    """Send `message` to the storage node at `url`, and pass the reply to `on_answer`, or None after `timeout` seconds.
+    """Tells the node to send `message` to the storage node at `url`.
 
-    With a `token`, the message is a forwarded client request, and the reply goes to `on_forwarded`.
+    The node passes the reply to `on_answer`, or None if there is no reply within `timeout` seconds. With a `token`, the
+    message is a forwarded client request, and the reply goes to `on_forwarded` instead.
     """
 
     url: str
@@ -42,14 +43,19 @@ class LogMessage(Struct, frozen=True):
     text: str
     is_new_view: bool = False
     committed: tuple[Record, ...] = ()
-    """The prepared records that a new view commits. They contain users' data, so only monitors see them, not the
-    log."""
+    """The prepared records that a membership change commits.
+
+    They contain users' data, so they are shown only to monitoring clients, and are not written to the log.
+    """
     dropped: tuple[Record, ...] = ()
-    """The prepared records that a new view drops, which are also only for monitors."""
+    """The prepared records that a membership change drops. They are shown only to monitoring clients."""
 
 
 class Discarded(Struct, frozen=True):
-    """Back up `state` before continuing: it is being replaced, and has updates that the group lacks."""
+    """Tells the node to back up `state` before it continues.
+
+    That state is being replaced, and has updates that the rest of the group lacks.
+    """
 
     state: Any
     """The `ReplicaState` to back up. It is typed `Any` because this module may not import that class."""
@@ -67,10 +73,10 @@ class FlushRequested(Struct, frozen=True):
 
 
 class Persist(Struct, frozen=True):
-    """Append `entries` atomically to the on-disk log, and call `on_synced` with `mark` once they are synced.
+    """Tells the node to append `entries` atomically to the on-disk log.
 
-    Without `soon`, nothing waits for them yet, so the sync may be put off for some milliseconds to include later
-    entries.
+    Once they are synced, the node calls `on_synced` with `mark`. If `soon` is False, nothing waits for them yet. The
+    sync may then be delayed by some milliseconds, to include later entries.
     """
 
     mark: int
@@ -79,10 +85,11 @@ class Persist(Struct, frozen=True):
 
 
 class Left(Struct, frozen=True):
-    """Stop the node once the earlier replies are sent: it has left its group, gracefully if it could.
+    """Tells the node to stop once the earlier replies are sent, because it has left its group.
 
-    `kept` is True if a remaining member has the whole state. `rescue` is True if a successor was expected, but this
-    node's memory may hold the only copy, which must be saved.
+    It has left gracefully if it could. `kept` is True if a remaining member has the whole state. `rescue` is True if
+    the node must save an emergency backup: another node was expected to take over, but this node's memory may hold the
+    only copy.
     """
 
     kept: bool

@@ -1,4 +1,4 @@
-"""Decides when a member's disk is so slow that the member should step out of the view, and when it may return.
+"""Decides when a member's disk is so slow that it should leave the *view* (member list), and when it may return.
 
 Every commit waits for every member, so one slow disk slows them all. Members tell each other in their heartbeats how
 long their syncs take, because on a busy machine they would all exceed any fixed threshold. A member that is far slower
@@ -24,20 +24,23 @@ REPORTED_SYNC_SAMPLES = 3
 HARMLESS_SYNC_SECONDS = 0.1
 """The sync time in seconds up to which a disk never counts as slow, however quick the others are."""
 STEP_OUT_FACTOR = 10
-"""The factor by which a member's syncs must be slower than a majority's for it to step out."""
+"""How many times slower than a majority of the members a disk must sync before its member leaves."""
 RETURN_FACTOR = 3
-"""The factor by which a member's syncs may be slower than a majority's for it to return.
+"""How many times slower than a majority of the members a disk may sync when its member returns.
 
 It is well below `STEP_OUT_FACTOR` to prevent flapping.
 """
 PROBATION_TIMEOUTS = 5
-"""The number of ping timeouts for which a member's trial syncs must be quick before it returns.
+"""For how many ping timeouts a slow disk must sync quickly again before its member returns.
 
-It doubles with each relapse, up to `MAX_PROBATION_TIMEOUTS`.
+This wait doubles each time that the disk soon becomes slow again, up to `MAX_PROBATION_TIMEOUTS`.
 """
 MAX_PROBATION_TIMEOUTS = 300
 RELAPSE_WINDOW_SECONDS = 3600.0
-"""The seconds for which a returned member must stay in the view for its probation to be reset instead of doubled."""
+"""The time after a member's return in which becoming slow again doubles its next wait to return.
+
+After this time, the wait goes back to `PROBATION_TIMEOUTS`.
+"""
 ALARMING_SYNC_SECONDS = 1.0
 """The sync time in seconds from which a disk is reported as slow, even if all members' disks are equally slow."""
 
@@ -47,14 +50,20 @@ class SlowDisks:
     """What one replica knows about the speed of its own disk, and of the other members' disks."""
 
     period: float
-    """The seconds for which a member must be far slower before it steps out. This is --ping-timeout."""
+    """The seconds for which a disk must be far slower than the others before its member leaves the view.
+
+    It equals `--ping-timeout`.
+    """
     is_slow: bool = False
     """True while this node's disk is so slow that it should be left out of the view."""
     slow_peers: set[str] = Factory(set)
     longest_anywhere: float = 0.0
     """The longest recent sync time of any member, in seconds. Timeouts must allow for it."""
     worst: float = 0.0
-    """Roughly this node's longest sync time within the last probation period, in seconds, once it has stepped out."""
+    """This node's longest recent sync time in seconds, tracked after a slow disk has made it leave.
+
+    "Recent" roughly means the time for which the disk must be quick before the node may return.
+    """
     _worst_at: float = -inf
     _own: deque[float] = Factory(lambda: deque([0.0] * MEDIAN_SYNC_SAMPLES, MEDIAN_SYNC_SAMPLES))
     _peers: dict[str, float] = Factory(dict)
@@ -62,7 +71,10 @@ class SlowDisks:
     _usual: float = 0.0
     """The last known sync time that a majority of the members achieves, in seconds."""
     _since: float = inf
-    """The time since which this node's sync times have contradicted `is_slow`. It is infinite while they agree."""
+    """When this node's disk began to seem slow or, if `is_slow` is set, quick again.
+
+    It is infinite while the sync times agree with `is_slow`.
+    """
     _probation: float = PROBATION_TIMEOUTS
     _returned: float = -inf
 
@@ -112,9 +124,10 @@ class SlowDisks:
         self._set(False, now)
 
     def review_as_member(self, others: Collection[str], majority: int, now: float) -> None:
-        """Decide whether this node's disk is so slow that it should step out of the view.
+        """Decide whether this node's disk is so slow that the node should leave the view.
 
-        It is only if at least `majority` of `others`, the members that intend to stay, sync far faster.
+        `others` are the members that intend to stay. The disk counts as slow only if at least `majority` of them sync
+        far faster.
         """
         times = sorted(self._peers[peer] for peer in others if peer in self._peers)
         self.longest_anywhere = max([self.longest, *self._peers.values()])
@@ -130,7 +143,10 @@ class SlowDisks:
                 self._set(True, now)
 
     def allow_for(self, others: Iterable[float]) -> None:
-        """Outside a view, set `longest_anywhere` from this node's sync times and those that other nodes report."""
+        """Update `longest_anywhere`, the sync time that timeouts allow for, while this node is in no view.
+
+        `others` are the sync times that other nodes report. This node's own sync times count too.
+        """
         self.longest_anywhere = max([self.longest, *others])
 
     def review_outside(self, now: float) -> None:
@@ -147,8 +163,8 @@ class SlowDisks:
     def admits(self, seconds: float, staying: int, majority: int) -> bool:
         """Return True if a node with a slow disk may join anyway.
 
-        It may if it is needed for a majority, or if `seconds`, its `worst` sync time, is within `RETURN_FACTOR` times
-        that of a majority.
+        The node may join if it is needed for a majority. It may also join if the members are not much faster:
+        `seconds`, its worst sync time, is at most `RETURN_FACTOR` times what a majority of them achieves.
         """
         times = sorted([self.typical, *self._peers.values()])
         if staying < majority:

@@ -1,5 +1,4 @@
-"""Names for a replica's incarnations (one for each start or rejoin), and for the streams in which each numbers its
-updates.
+"""Names for a replica's incarnations (one for each start or rejoin), and for their numbered streams of updates.
 
 An **incarnation** is named `REPLICA:EPOCH`. A process draws its epoch when it starts, and appends `~N` when it rejoins
 for the N-th time after the others have removed it. No name is used twice, so an earlier incarnation's messages are

@@ -13,8 +13,10 @@ from attrs import define
 TICK = 0.02
 """The seconds between two ticks of a busy replica."""
 IDLE_TICK = 0.25
-"""The longest interval between ticks, in seconds. It must stay well below
-`dida.storage.replication.detection.STALL_SECONDS`."""
+"""The longest interval between ticks, in seconds.
+
+It must stay well below `dida.storage.replication.detection.STALL_SECONDS`, or an idle node would seem paused.
+"""
 
 
 @define

@@ -5,22 +5,25 @@ itself and `UNCONFIRMED_TIMEOUTS`.
 """
 
 WITNESS_TIMEOUTS = 0.25
-"""In a large group, how long a member that is asked about a suspect must hear nothing from it to confirm the suspicion.
+"""In a large group, how long a second member must hear nothing from a suspect to confirm its failure.
 
-It counts from the first question.
+The time counts from when that member is first asked about the suspect.
 """
 DOUBT_TIMEOUTS = 0.5
-"""How long a member of a large group may be silent before others are asked about it. They need time to confirm the
-silence within the ping timeout."""
+"""How long a member of a large group may be silent before the others are asked about it.
+
+This leaves them time to confirm the silence within the ping timeout.
+"""
 LEASE_TIMEOUTS = 0.8
 """The length of a lease. It outlasts a ping interval, but expires before a silent member can be removed."""
 UNCONFIRMED_TIMEOUTS = 4
-"""How long a member may be silent before it is removed although others still hear it.
+"""How long a member may be silent before it is removed, even though other members still hear it.
 
-Two members that miss each other shift this by a few ping intervals, so that one acts first.
+If two members cannot hear each other, they shift this time by a few ping intervals, so that one acts first.
 """
 SUCCESSION_TIMEOUTS = 7
-"""How long a large group's next member gets to take over from a hub that is shutting down.
+"""How long the next member in line gets to take over from a hub that is shutting down.
 
-The hub is the member with which all others exchange heartbeats. This is long enough to remove a silent member too.
+In a large group, the hub is the member with which all others exchange heartbeats. The time also suffices to remove a
+silent member.
 """

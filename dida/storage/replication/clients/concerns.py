@@ -45,7 +45,10 @@ class Concerns:
         self.state.sender.hasten(record.ts)
 
     def check(self, now: float, may_answer: bool) -> None:
-        """Confirm the writes that enough members have, if `may_answer`. Overdue ones get `unknown-outcome`."""
+        """Answer the waiting writes that have reached enough members, or whose deadline has passed.
+
+        A write is confirmed only if `may_answer` is True. An overdue write gets `unknown-outcome`.
+        """
         self.state.table.on_checked()
         if not self._waiting:
             return

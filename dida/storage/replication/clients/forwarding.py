@@ -1,5 +1,4 @@
-"""Forwards client requests to a key's *home*, the member that coordinates its commits, and tracks them until it
-replies."""
+"""Forwards client requests to a key's *home*, the member that coordinates its commits, and awaits the replies."""
 
 from __future__ import annotations
 

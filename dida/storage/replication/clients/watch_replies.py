@@ -39,9 +39,9 @@ class Page(NamedTuple):
 
 
 def position_of(state: ReplicaState, applied: Timestamp) -> Timestamp:
-    """Return the position of a watcher that was sent the `applied` updates.
+    """Return the position of a client that has been sent the updates in `applied`.
 
-    In each stream, it stops before the first update that is still held back.
+    The position covers no update that this replica still holds back, and no later update of the same member's stream.
     """
     position = {**state.recent.ended, **applied}
     for stream, seq in state.held.records:
@@ -51,7 +51,10 @@ def position_of(state: ReplicaState, applied: Timestamp) -> Timestamp:
 
 
 def matching(request: WatchKey, changes: Iterable[Change]) -> list[Change]:
-    """Return the changes that match a watch's key or prefix, except those of records that it has yet to list."""
+    """Return the changes that match a watch's key or prefix.
+
+    If the client is still paging through the records, changes of keys that it has not reached yet are omitted.
+    """
     key = stored_key(request.key)
     if not key.endswith("*"):
         return [change for change in changes if change.key == key]
@@ -72,9 +75,9 @@ def page_of(store: Store, unseen: Sequence[Change], current: Timestamp) -> Page:
 
 
 def _page_up_to(store: Store, unseen: Sequence[Change], position: Timestamp) -> Page:
-    """Return a page of the unseen changes up to `position`.
+    """Return a page of the changes that the client has not seen, up to `position`.
 
-    It omits versions that are no longer stored, or are older than what the watcher has.
+    A change is omitted if its version is no longer stored, or if the client already has a newer version.
     """
     unseen_versions = {(change.key, change.number, change.replica) for change in unseen}
 
@@ -112,7 +115,10 @@ def _page_up_to(store: Store, unseen: Sequence[Change], position: Timestamp) -> 
 
 
 def _position_after(page: Page, number: int) -> Timestamp:
-    """Return a position that covers about the first `number` changes of a page, without splitting a commit."""
+    """Return the client's position after about the first `number` changes of a page.
+
+    The position never falls between two changes of the same commit.
+    """
     taken = Counter(change.stream for change, _ in page.told[:number])
     position = dict(page.position)
     for stream in {change.stream for change, _ in page.told[number:]}:

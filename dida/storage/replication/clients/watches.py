@@ -42,7 +42,8 @@ class _Watch:
 class Watches:
     """One replica's pending watch requests.
 
-    `split` divides a timestamp into its lost updates and the streams of current members.
+    The function `split` takes a timestamp. It returns the updates in it that were lost, and the entries of the current
+    members.
     """
 
     context: ReplicaContext
@@ -94,9 +95,10 @@ class Watches:
                 self._update(watch, current, new)
 
     def _update(self, watch: _Watch, current: Timestamp, new: list[Change] | None) -> None:
-        """Answer a watch if there are changes or a gap to report.
+        """Answer a watch if it has changes to report, or if some changes can no longer be reported.
 
-        If `new` is given, the client has missed no earlier changes, so only those are checked.
+        In the second case, the reply lists the records instead. If `new` is given, only these changes are checked,
+        because the client has missed no earlier ones.
         """
         state, request, position = self.state(), watch.request, watch.position
         watch.is_current = False
@@ -122,13 +124,19 @@ class Watches:
         return None
 
     def _list(self, watch: _Watch, current: Timestamp) -> None:
-        """Answer a watch with a gap notice and the first page of its records, if they can be listed now."""
+        """Answer a watch with the first page of its records, because some changes cannot be reported.
+
+        The reply has the `gap` flag. If the records cannot be listed yet, the watch keeps waiting.
+        """
         if self._can_list(watch.request, current):
             records = records_from(self.state().store, watch.request, "")
             self._answer(watch, {"changes": [], "gap": True, "after": current, **records})
 
     def _can_list(self, request: WatchKey, current: Timestamp) -> bool:
-        """Return True if the watched records can be listed without showing a version beyond position `current`."""
+        """Return True if the watched records can be listed now.
+
+        That requires that none of their stored versions is beyond the position `current`.
+        """
         recent = self.state().recent
         ahead = matching(replace(request, from_=None), recent.since(current, current))
         return not ahead and recent.keeps_all_since(current, current)
@@ -138,7 +146,11 @@ class Watches:
         self.context.answer(watch.token, Ok((), members), mark, watch.deadline)
 
     def tick(self, now: float, serves: bool) -> None:
-        """Answer the clients whose wait is over. There was no change, so those replies need not wait for the disk."""
+        """Answer the watches whose wait is over.
+
+        These replies report no change, so they need not wait for the disk. All watches are refused instead if this node
+        has been unable to serve for `RELEASE_SECONDS`.
+        """
         if not serves and now >= self._served_at + RELEASE_SECONDS:
             self.refuse_all(CANNOT_SERVE)
         for watch in [watch for watch in self._waiting.values() if now >= watch.waits_until]:

@@ -79,9 +79,9 @@ from dida.storage.replication.state.replica_state import ReplicaState, write_ans
 from dida.storage.replication.state.room import update_refusal, with_capacity
 
 MAX_REPLY_BATCH_CHARACTERS = 8 * 2**20
-"""The limit on the total characters of values in one batch of replies to queued transactions.
+"""The size limit for the replies that queued transactions get in one go, in characters of values.
 
-More would delay heartbeats for too long.
+A larger batch would delay heartbeats for too long.
 """
 SHORT = 1000
 """The maximum length in characters of a value that a `release` message includes. Members look longer ones up."""
@@ -109,12 +109,17 @@ class Coordinator:
     _running: dict[int, OpenTransaction] = Factory(dict)
     """The transactions that have started, by number."""
     _blocked: dict[int, OpenTransaction] = Factory(dict)
-    """The transactions that have all votes, and wait for updates to arrive here, at a member or on the disk."""
+    """The transactions that have all their votes but cannot finish yet.
+
+    Each waits for updates to reach this node, another member, or the disk.
+    """
     _gathered: list[OpenTransaction] = Factory(list)
     """The transactions whose `prepare` requests go out at the next flush."""
     _yielding: list[OpenTransaction] = Factory(list)
-    """The transactions that briefly wait for the plain writes queued behind the previous lock, so that those do not
-    starve."""
+    """The transactions that briefly wait so that plain writes of their keys can go first.
+
+    These writes were queued behind the previous lock, and might otherwise starve.
+    """
     _starting: deque[OpenTransaction] = Factory(deque)
     """The transaction that is being started, followed by those that have become ready meanwhile."""
 
@@ -144,7 +149,11 @@ class Coordinator:
             self._start(txn, now)
 
     def _refusal_to_queue(self, waiting: PendingRequest, keys: tuple[str, ...]) -> Reply | None:
-        """Return a refusal if a key's queue is full, or if a scheduler's commit would wait for a user's key."""
+        """Return the reply that refuses to queue a request, or None if it may be queued.
+
+        A request is refused if the queue of one of its keys is full. A commit from the scheduler is also refused if it
+        would have to wait for a user's key.
+        """
         lengths, transaction = self._queues.lengths(keys), waiting.op.transaction
         if not lengths:
             return None
@@ -171,7 +180,11 @@ class Coordinator:
                 self._begin_rounds(txn, now)
 
     def _begin_rounds(self, txn: OpenTransaction, now: float) -> None:
-        """Start a transaction: propose its update if its condition holds here, and otherwise only lock the keys."""
+        """Start a transaction's first round of messages.
+
+        If its condition holds at this node, the round proposes the update, once the gossip delay is over. Otherwise,
+        the round only locks the keys.
+        """
         if not self._seems_to_apply(txn):
             txn.become(LOCKING)
             self._send_round(txn, now)
@@ -203,7 +216,11 @@ class Coordinator:
         return needed
 
     def _is_new(self, op: ReplicaRequest) -> bool:
-        """Return True if no member can have executed `op` before, and all that its client has seen is applied here."""
+        """Return True if `op` can be decided here without asking whether it is a duplicate.
+
+        That requires that no member can have executed it before. This node must also have applied all updates that the
+        client has seen.
+        """
         if not covers(self.state.value_ts, op.after):
             return False
         if op.id is None:
@@ -317,7 +334,11 @@ class Coordinator:
             self.wants_flush = True
 
     def _take_grant(self, peer: str, wanted: Wanted, grant: Grant, have: Timestamp, now: float) -> None:
-        """Count a member's vote, or end the transaction if it reports the update as executed, expired or fenced."""
+        """Count a member's vote on a transaction.
+
+        The transaction ends instead if the member reports that the update was already executed, that its session has
+        expired, or that a newer execution has taken over its run.
+        """
         txn = self._running.get(wanted.txn)
         if txn is None or txn.round != wanted.round or txn.state not in (LOCKING, PREPARING):
             return
@@ -453,7 +474,10 @@ class Coordinator:
         state.sender.hasten(txn.holding)
 
     def _newest_of_all(self, txn: OpenTransaction, now: float) -> dict[str, Version] | None:
-        """Return the newest version that any member has of each key; None while one is still being fetched."""
+        """Return the newest version of each of a transaction's keys among all members.
+
+        If this node has not applied all these versions, fetch the missing updates and return None.
+        """
         state = self.state
         mine = {key: entry.version for key in txn.keys if (entry := state.store.newest(key)) is not None}
         bases = dict(mine)
@@ -471,9 +495,10 @@ class Coordinator:
         return bases
 
     def _finish_known(self, txn: OpenTransaction, known: Reply, now: float) -> None:
-        """Repeat the reply to an update that was executed before.
+        """End a duplicate transaction with the reply that its update got the first time.
 
-        A write whose concern needs other members first waits until all members have it.
+        If it is a write whose write concern needs other members, the reply first waits until all members have the
+        write.
         """
         if (
             txn.op.verb != "write"
@@ -491,14 +516,15 @@ class Coordinator:
             self._advance(txn, now)
 
     def _session_expired(self, txn: OpenTransaction) -> Error:
-        """Return the reply to a retry whose update was executed so long ago that its answer is forgotten."""
+        """Return the `session-expired` error for a retried update whose original reply is no longer cached."""
         return Error(errors.SESSION_EXPIRED, (txn.op.id or "",))
 
     def _finish(self, txn: OpenTransaction, answer: Reply, now: float) -> None:
-        """End a transaction without a commit: release its keys, and reply.
+        """End a transaction without a commit: unlock its keys, and reply.
 
-        If members may have prepared its record, the reply waits until all have dropped it, because a view without this
-        node would commit it. After the `HOLDING` state they have, since all have logged a newer version.
+        If members may have prepared its record, the reply waits until all have dropped the record. Otherwise, a view
+        without this node could still commit it. State `HOLDING` needs no such wait: all members have logged a newer
+        version, which drops the record.
         """
         if txn.state == RELEASING:
             return
@@ -546,9 +572,10 @@ class Coordinator:
     def _answer_next(
         self, ready: list[OpenTransaction], locked: set[str], after: Timestamp, mark: int | None, now: float
     ) -> list[OpenTransaction]:
-        """Answer the ready transactions that change nothing and need only the `locked` keys. Return the others.
+        """Answer the waiting transactions that need no round of messages, and return the rest of `ready`.
 
-        If many clients update one record, each commit thus refuses all the losers, without a round for each.
+        A transaction needs no round if it changes nothing, and uses only the keys in `locked`. So if many clients race
+        to update one record, the winner's commit refuses all the losers at once.
         """
         left = []
         room = MAX_REPLY_BATCH_CHARACTERS
@@ -571,10 +598,10 @@ class Coordinator:
         return left
 
     def _by_concern(self, waiting: PendingRequest, answer: Reply) -> Reply:
-        """Adapt a transaction's `answer` to one waiting request.
+        """Return the reply that one waiting request gets for a transaction's `answer`.
 
-        It becomes `unknown-outcome` if the write concern needs more members than there are, or if storage is full but
-        another copy of the request may still succeed.
+        Two cases become `unknown-outcome`. One is a write whose write concern needs more members than there are. The
+        other is a `storage-full` error while another copy of the request may still succeed.
         """
         if isinstance(answer, Error) and answer.code == errors.STORAGE_FULL:
             return no_room(waiting, answer.words[0])
@@ -616,7 +643,10 @@ class Coordinator:
                 self._end(txn, txn.answer, now)
 
     def supersede(self, run: str, epoch: Epoch, now: float) -> None:
-        """Abort a run's open transactions from epochs below `epoch`, except those whose records have been sent."""
+        """Abort the open transactions of a run's older executions, whose epochs are below `epoch`.
+
+        A transaction continues if its record has already been sent to the members.
+        """
         # The oldest goes last, because its end would start the next one.
         for txn in [
             txn for txn in reversed(list(self._queues.open)) if not txn.was_sent and _is_below(txn, run, epoch)
@@ -695,9 +725,10 @@ class Coordinator:
                 self.context.answer(waiting.token, too_late(waiting))
 
     def give_back(self) -> list[PendingRequest]:
-        """Drop all transactions and locks because the membership view has ended, and return the unanswered requests.
+        """Drop all transactions and locks after a membership change, and return the unanswered requests.
 
-        They are retried in the next view. If the view change has committed a request's record, its id finds the reply.
+        The caller retries these requests. If the membership change has committed one of them, the retry finds the
+        cached reply by the request's id.
         """
         again: list[PendingRequest] = []
         for txn in self._queues.open:
@@ -720,7 +751,7 @@ class Coordinator:
 def _verdict(op: ReplicaRequest, store: Store, after: Timestamp) -> Reply | None:
     """Return the reply to a read, or to an update whose condition fails.
 
-    Return None if its single key has no version.
+    Return None for a single-key request if the store has no version of that key.
     """
     if op.transaction is not None:
         return validate(op.transaction, store, after)

@@ -1,5 +1,5 @@
-"""Fences a run: all members promise to reject its updates from lower epochs (older executions), and report which of its
-updates they know.
+"""Fences a run: makes all members reject updates from its older executions, which have lower *epochs*. Each member
+promises to do so, and reports which of the run's updates it knows.
 
 A run that is executed again first fences its older executions, which may only be paused. The node that the worker asks
 collects promises from all members of its view. A key's home aborts the run's transactions from lower epochs whose
@@ -32,7 +32,7 @@ from dida.storage.replication.records.operations import PendingRequest, refused,
 from dida.storage.replication.state.replica_state import ReplicaState
 
 MAX_UPDATES = 1000
-"""The most updates in one reply to a fence."""
+"""The maximum number of updates in one reply to a `fence` request."""
 
 
 @define(eq=False)
@@ -53,7 +53,10 @@ class _Fencing:
 
 @define
 class Fences:
-    """Handles fence requests at one replica. `on_promise` is called with each promise that the replica makes."""
+    """Handles `fence` requests at one replica.
+
+    `on_promise` is called with the run and the epoch whenever this replica fences a run.
+    """
 
     context: ReplicaContext
     state: ReplicaState
@@ -103,7 +106,10 @@ class Fences:
                 self.context.send(member, message)
 
     def _known(self, run: str) -> tuple[Timestamp, int]:
-        """Return the timestamp and the highest number of a run's updates that are known here, even if held back."""
+        """Return a timestamp that covers the run's updates at this replica, and their highest update number.
+
+        Updates that are logged but not applied yet are included.
+        """
         after, highest = self.state.executed.known_of(run)
         for record in self.state.held.records.values():
             if record.id is not None:
@@ -164,9 +170,10 @@ class Fences:
     # --- the other members ----------------------------------------------------------------------
 
     def on_fence_run(self, message: FenceRun, now: float) -> Reply:
-        """Fence a run at another member's request, and reply with the run's updates that are known here.
+        """Fence a run at another member's request, and reply with a summary of the run's updates here.
 
-        The reply also says whether an older update is still prepared. The asking node waits for both.
+        The reply also says whether an update from an older epoch is still prepared. The requesting node waits until no
+        such update is left, and until it has the reported updates.
         """
         if refusal := self._promise(message.run, message.epoch, now):
             return refusal

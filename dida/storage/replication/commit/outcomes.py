@@ -1,5 +1,4 @@
-"""The second phase of two-phase commit: how a transaction's coordinator, its *home*, tells the other members the
-outcome.
+"""The second phase of two-phase commit: the coordinator (the key's *home*) tells the other members the outcome.
 
 A commit is announced by its number in `Prepare.commits`. Every `prepare` to a member lists all commits that the member
 has not confirmed, and the member logs those before it takes any new lock. So under load an announcement costs no
@@ -34,10 +33,11 @@ class Notice(NamedTuple):
 
 
 class CommitNotices:
-    """The commits of one home that some member may lack.
+    """The commits that this node has coordinated, and that some member has not confirmed yet.
 
-    Invariant: they are consecutive in the stream, and include all that any member has not confirmed. So a member can
-    number them itself, from `Prepare.base` on. A new view gives every member all commits, and so clears this.
+    Invariant: their sequence numbers are consecutive, and no unconfirmed commit is missing. So a member can work out
+    the numbers itself, starting from `Prepare.base`. A membership change gives every member all commits, and so clears
+    this list.
     """
 
     def __init__(self, context: ReplicaContext, table: TimestampTable) -> None:
@@ -45,7 +45,10 @@ class CommitNotices:
         self._table = table
         self._notices: deque[Notice] = deque()
         self._told: dict[str, int] = {}
-        """For each member, the sequence number of the last commit announced to it in a message not known to be lost."""
+        """For each member, the sequence number of the last commit that was announced to it.
+
+        The entry is removed if an announcement gets no reply.
+        """
         self._in_flight: dict[str, int] = {}
         """For each member, the number of unanswered messages that announce commits."""
         self._last_at_tick = 0
@@ -132,9 +135,9 @@ class Releases:
         self._releases[ended.txn] = _Release(ended, peers)
 
     def announce(self, peer: str) -> list[Ended]:
-        """Return the releases to send to a member, and mark them as in flight.
+        """Return the ended transactions to announce to a member, and mark them as in flight.
 
-        It skips confirmed and in-flight ones.
+        A transaction is skipped if the member has confirmed its end, or if a message about it is already in flight.
         """
         due = []
         for release in self._releases.values():

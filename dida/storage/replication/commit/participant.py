@@ -57,7 +57,10 @@ class Locks:
     _oldest: dict[str, int] = Factory(dict)
     """For each home, the number below which all its transactions have finished."""
     _ended: dict[str, set[int]] = Factory(dict)
-    """For each home, the numbers of its finished transactions that are not below its entry in `_oldest`."""
+    """For each coordinator, the numbers of its transactions that are known to have finished.
+
+    Numbers below the coordinator's entry in `_oldest` are omitted, since all of those have finished.
+    """
 
     def lock(self, home: str, txn: int, round: int, keys: Sequence[str]) -> None:
         """Lock `keys` for a transaction of `home`, replacing earlier transactions' locks and prepared records."""
@@ -101,9 +104,12 @@ class Locks:
         self.state.confirm(message.sender, message.have)
 
     def on_prepare(self, message: Prepare) -> Reply:
-        """Vote on each transaction in a `prepare`: lock its keys, and prepare its record or report newer versions.
+        """Vote on each transaction in a `prepare` message.
 
-        Call `on_outcomes` first. A transaction whose commit could not be logged here retains its lock.
+        A vote normally locks the transaction's keys. It then prepares the record, or reports newer versions of the
+        keys.
+
+        Call `on_outcomes` first. If that could not log an announced commit, the committed transaction retains its lock.
         """
         home, state = message.sender, self.state
         if not message.keys:
@@ -115,9 +121,10 @@ class Locks:
         return Ok((), {"grants": grants, "have": state.log.have})
 
     def _commit(self, home: str, base: int, commits: tuple[int, ...], now: float) -> None:
-        """Log the prepared records of the transactions in `commits`, as the home's commits after number `base`.
+        """Log the commits that a coordinator has announced, using the records that are prepared here.
 
-        If a record is not prepared here, it and the later ones arrive by gossip.
+        `commits` lists their transaction numbers, and their sequence numbers follow `base`. If a record is not prepared
+        here, logging stops at that commit, and the rest arrive by gossip.
         """
         stream = commit_stream(home)
         have = self.state.log.have.get(stream, 0)
@@ -180,9 +187,10 @@ class Locks:
         return Ok()
 
     def _note_refusal(self, id: str, key: str, words: tuple[str, ...], after: Timestamp, now: float) -> None:
-        """Cache the `no` reply to an update. If the message omitted a long value, look it up in this replica.
+        """Cache the `no` reply that the coordinator gave to an update, so that a retry here gets it too.
 
-        If that version is gone here, nothing is cached, and only the home knows the reply.
+        The coordinator's message omits a long value, which is then looked up in this replica. If this replica no longer
+        has the value, nothing is cached, and only the coordinator knows the reply.
         """
         if len(words) == 1 and not is_commit_reply(words):
             value = self.state.value_of(key, Version.parse(words[0]))
@@ -200,9 +208,10 @@ class Locks:
             self._free(lock)
 
     def clear(self, home: str, oldest: int) -> None:
-        """Release the locks that delayed messages have left for finished transactions of `home`, those below `oldest`.
+        """Release the stale locks of a coordinator's finished transactions, which have numbers below `oldest`.
 
-        A lock with a prepared record stays, since its transaction may have committed.
+        A delayed message can leave such a lock behind. A lock with a prepared record stays, since its transaction may
+        have committed.
         """
         self._forget_ended(home, oldest)
         for lock in list(self._held):
@@ -285,7 +294,10 @@ class Locks:
 
 
 def _can_prepare(wanted: Wanted, newest: Mapping[str, Version]) -> bool:
-    """Return True if there is a record, and none of its keys has a newer version than its home knows."""
+    """Return True if this member can prepare the record that the coordinator proposes in `wanted`.
+
+    It cannot if `wanted` has no record, or if `newest` has a version of a key that is newer than the coordinator knows.
+    """
     if wanted.record is None:
         return False
     if wanted.record.rows:

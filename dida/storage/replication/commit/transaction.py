@@ -42,10 +42,10 @@ TRANSITIONS: dict[str, dict[str, str]] = {
     RELEASING: {ENDED: "all members released it"},
     ENDED: {},
 }
-"""For each state, the states that may follow, and when.
+"""Maps each state of a transaction to the states that may follow, each with its condition.
 
-A change of the view ends every transaction. One whose record all survivors have prepared is committed, and any other
-begins again in the new view. No deadline ends a transaction whose record has been sent.
+A membership change ends every transaction. If all surviving members have prepared the record, it is committed.
+Otherwise, the transaction starts again. Once its record has been sent, a transaction does not end at a deadline.
 """
 
 
@@ -57,7 +57,7 @@ class OpenTransaction:
     waiters: list[PendingRequest]
     """The requests that wait for its outcome. A retry with the same id joins them."""
     start_at: float
-    """The time from which its record may be sent. The gossip delay holds it back until then."""
+    """The earliest time at which the update may be proposed to the members. The gossip delay can postpone it."""
     keys: tuple[str, ...]
     number: int = 0
     """The transaction's number, which is assigned when it starts. A coordinator's numbers only grow."""
@@ -82,14 +82,17 @@ class OpenTransaction:
     holding: Timestamp = Factory(dict)
     """The timestamp of the updates that all members must have logged before `answer` is sent."""
     settled: bool = False
-    """True if the transaction ended with all members having the newest versions of its keys.
+    """True if all members had the newest versions of the transaction's keys when it ended.
 
-    Transactions queued behind it can then be answered from those versions.
+    The transactions that are queued behind it can then be answered from these versions.
     """
 
     @property
     def is_in_doubt(self) -> bool:
-        """True if its record may be prepared on a disk or at a member, so that a later view might commit it."""
+        """True if a membership change might still commit this transaction.
+
+        That is so once its record may be prepared on a disk or at another member.
+        """
         return self.was_sent or self.mark > 0
 
     def become(self, state: str) -> None:

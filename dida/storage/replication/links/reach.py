@@ -1,5 +1,4 @@
-"""Tracks which addresses do not answer this process, and which of those belong to a live node, so that the link is
-broken.
+"""Tracks which addresses do not answer this process. If such a node is alive, the link to it is broken.
 
 An address is **unreached** once it has answered nothing for several timeouts. That alone does not tell a broken link
 from a node that has stopped. A link is **broken** if the node has also shown signs of life for a while: its own
@@ -19,9 +18,9 @@ from attrs import Factory, define
 from dida.storage.replication.base.context import ReplicaContext
 
 UNREACHED_TIMEOUTS = 3
-"""How many reply timeouts after its first failed request an address counts as unreached.
+"""For how many reply timeouts requests to an address must fail before it counts as unreachable.
 
-A silent member is removed sooner.
+A member that is completely silent is removed sooner than that.
 """
 RETRY_INTERVAL = 1.0
 """The maximum seconds between two probes of a node outside the group, or between two attempts to connect."""
@@ -37,8 +36,10 @@ class _Outage:
     """When the latest uninterrupted series of signs of life began."""
     alive_at: float = -inf
     longest_silence: float = 0.0
-    """The longest gap in seconds between signs of life since `alive_since`. The node may have been down for that
-    long."""
+    """The longest gap in seconds between two signs of life since `alive_since`.
+
+    The node may have been down for that long.
+    """
 
 
 @define
@@ -50,7 +51,7 @@ class Reach:
     """The id of each known node, for the log."""
     unreached: set[str] = Factory(set)
     broken: set[str] = Factory(set)
-    """The part of `unreached` whose nodes are alive."""
+    """The unreachable addresses whose nodes are known to be alive. It is a subset of `unreached`."""
     _outages: dict[str, _Outage] = Factory(dict)
     _answered_at: dict[str, float] = Factory(dict)
 
@@ -60,7 +61,7 @@ class Reach:
         return self._outages.keys()
 
     def on_reply(self, url: str, now: float) -> bool:
-        """Note that an address has answered, however late. Return True if it was unreached."""
+        """Note that an address has answered, however late. Return True if it had counted as unreachable."""
         self._answered_at[url] = now
         if url not in self._outages:
             return False
@@ -104,7 +105,10 @@ class Reach:
         return now - self._answered_at.get(url, -inf) <= RETRY_INTERVAL / 2
 
     def is_untested(self, url: str, now: float) -> bool:
-        """Return True until an address has failed long enough for other nodes to say whether they reach it."""
+        """Return True if it is too early to tell whether the link to an address is broken.
+
+        Requests must first have failed long enough for other nodes to report whether they reach the address.
+        """
         outage = self._outages.get(url)
         return outage is None or now - outage.first_failure < (UNREACHED_TIMEOUTS + 1) * self.context.reply_time
 
@@ -122,7 +126,10 @@ class Reach:
             self.on_sign_of_life(url, now - age)
 
     def on_pause(self, now: float) -> None:
-        """Discount recent failures, because this process was paused. Addresses that were already unreached stay so."""
+        """Forget recent failures, because this process was paused.
+
+        Addresses that already count as unreachable remain unreachable.
+        """
         self._outages = {url: outage for url, outage in self._outages.items() if url in self.unreached}
         for outage in self._outages.values():
             outage.last_failure = outage.alive_since = now

@@ -25,20 +25,28 @@ from dida.storage.replication.links.choice import alternatives, left_out
 from dida.storage.replication.links.reach import UNREACHED_TIMEOUTS, Reach
 
 Report = tuple[str, ...] | None
-"""The URLs that a node cannot reach. None if it knows of no unreachable URL anywhere, or its release sends no
-reports."""
+"""The URLs that a node cannot reach.
+
+It is None if the node knows of no unreachable URL at any member, or if its software is too old to send reports.
+"""
 
 
 @define
 class LinkRule:
-    """Collects the members' reports at one replica, and chooses who must leave. Only this changes `context.cut_off`."""
+    """Collects the members' reports of broken links, and chooses which members must leave.
+
+    No other code changes `context.cut_off`, which holds that choice.
+    """
 
     context: ReplicaContext
     reach: Reach
     _reports: dict[str, tuple[str, ...]] = Factory(dict)
     """The latest report of each other member, by its incarnation."""
     _apart_until: dict[str, float] = Factory(dict)
-    """Maps the URL of each member that serves in a separate view to the time until which it is not reported."""
+    """The members that this node omits from its report for now, because they serve in a different view.
+
+    It maps each member's URL to the time until which it is omitted.
+    """
     _choice: frozenset[str] = frozenset()
     """The members that will be cut off if nothing changes."""
     _chosen_at: float = 0.0
@@ -46,9 +54,9 @@ class LinkRule:
     # --- reports --------------------------------------------------------------------------------
 
     def report(self) -> Report:
-        """Return the URLs that this node cannot reach, or None if it knows of no member that has any.
+        """Return the URLs that this node cannot reach, or None if no member is known to have such URLs.
 
-        An empty report tells the others that this node takes part in the rule too.
+        An empty tuple tells the other members that this node supports these reports too.
         """
         if not self.reach.unreached and not any(self._reports.values()):
             return None
@@ -62,9 +70,9 @@ class LinkRule:
             self._reports[peer] = report
 
     def on_apart(self, member: Member, now: float) -> None:
-        """Stop reporting a member for a while, because it serves in a view without this node.
+        """Omit a member from this node's report for a while, because it serves in a view without this node.
 
-        Continuing without it would split the group in two.
+        Removing that member as unreachable would split the group in two.
         """
         self._apart_until[member.url] = now + UNREACHED_TIMEOUTS * self.context.reply_time
 
@@ -81,7 +89,10 @@ class LinkRule:
         return not (self.reach.unreached or self._reports or self._choice or self._apart_until)
 
     def review(self, heard: Mapping[Member, float], hub: Member | None, now: float) -> None:
-        """Decide who is cut off. `heard` has the other members whose reports are fresh, and when each last spoke."""
+        """Decide which members must leave because of broken links, and update `context.cut_off`.
+
+        `heard` maps each other member with a fresh report to the time of its last message.
+        """
         context = self.context
         self._reports = {peer: urls for peer, urls in self._reports.items() if context.member(peer) is not None}
         self._apart_until = {url: until for url, until in self._apart_until.items() if now < until}
@@ -110,7 +121,8 @@ class LinkRule:
     def _choose(self, members: Sequence[Member], hub: Member | None) -> frozenset[str]:
         """Return the members that should leave so that no broken link remains among `members`.
 
-        In a large view, only `hub` has all reports, so it stays to act on them if a quorum permits that.
+        In a large view, `hub` is the only member that receives all reports. It stays so that it can act on them, unless
+        that would cost the quorum.
         """
         links = self._links_among(members)
         ends = frozenset(frozenset((one.replica, other.replica)) for one, other in links if one is not other)
@@ -127,7 +139,10 @@ class LinkRule:
 
     @property
     def needs_earlier_voters(self) -> bool:
-        """True if a view change also needs a quorum of an earlier view, which the largest connected set may lack."""
+        """True if a view change also needs a quorum of an earlier view's members.
+
+        The largest set of members without a broken link may lack that quorum.
+        """
         return self.context.config.majority and not self.context.complete
 
     def _leaves_quorum(self, members: Iterable[Member], out: Collection[int]) -> bool:
@@ -138,8 +153,8 @@ class LinkRule:
     def _is_choice_stable(self, spoken_at: Iterable[float], now: float) -> bool:
         """Return True once the choice of who must leave has been stable for a ping timeout.
 
-        That gives members time to retract their reports. Each must also have spoken in the second half of that time or
-        later, which shows that it is not merely paused.
+        That gives members time to retract their reports. Every member must also have sent a message at least half a
+        timeout after the choice was made. This shows that the member is not merely paused.
         """
         timeout = self.context.config.ping_timeout
         return now - self._chosen_at >= timeout and all(at - self._chosen_at >= timeout / 2 for at in spoken_at)

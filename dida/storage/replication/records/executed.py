@@ -29,19 +29,25 @@ from dida.protocols.wire.messages import DURABLE_TTL, FIRST, Epoch, Error, Journ
 from dida.storage.replication.base.batches import batches
 
 PROMISE_BYTES = 500
-"""The approximate bytes of memory needed to record the epoch to which a run is fenced."""
+"""The approximate memory in bytes for storing the lowest epoch (execution number) that a run may use."""
 SINGLE_ID_PREFIX = "\0"
-"""The prefix of the made-up session name for an id that is not `SESSION:N`. No other id gets the same name."""
+"""The prefix that turns an id into a session name of its own, if the id is not `SESSION:N`.
+
+No other id gets the same session name.
+"""
 MAX_EXPIRED_SESSIONS = 100_000
 """The maximum number of expired sessions whose names are retained."""
 MAX_IDS = 200_000
-"""The number of cached replies in all sessions at which clients' new updates with ids are refused.
+"""The limit on cached replies, over all sessions. At this limit, clients' new updates with ids are refused.
 
 No reply is evicted to make room, but idle sessions expire sooner (`CROWDED_TTL`).
 """
 TOO_MANY_ANSWERS = "too many update ids are remembered: end sessions (forget), or try again later"
 MAX_BYTES = 2**28
-"""The approximate limit on the memory of cached replies. A `no` includes the record's value, which may be long."""
+"""The approximate limit on the memory of cached replies.
+
+A reply can be large, because a refused conditional update returns the record's value.
+"""
 
 CROWDED_TTL = 300.0
 """The seconds after which an idle session expires once the cache is half full."""
@@ -66,7 +72,10 @@ def _keys_of(reply: Reply) -> dict[str, str | None] | None:
 
 
 def is_commit_reply(words: tuple[str, ...]) -> bool:
-    """Return True if these `reply_words` belong to a commit; all others begin with a version."""
+    """Return True if a stored reply, as `reply_words` returns it, belongs to a `commit` request.
+
+    Such a reply is one JSON object, while the others begin with a version.
+    """
     return len(words) == 1 and words[0].startswith("{")
 
 
@@ -93,11 +102,14 @@ class _Session:
     """The numbers of the replies, as a heap."""
     bytes: int = 0
     spared: float = 0.0
-    """The idle seconds accumulated before `used`, if this is a durable step's session that has outlived its TTL."""
+    """The idle seconds that the session had already accumulated before the time `used`.
+
+    It is nonzero only for the session of a durable run's step, which may outlive the normal TTL.
+    """
     promised: Epoch = FIRST
     """The epoch to which the session's run is fenced. Its updates from lower epochs are rejected."""
     journals: dict[int, tuple[str, Journal]] = field(factory=dict)
-    """Maps the number of each of a run's updates to its key and its journal."""
+    """For each update of a run, by number: its key, and the journal data that lets the run be replayed."""
 
 
 @lru_cache(1024)  # an update's id is split about ten times on its way
@@ -119,12 +131,12 @@ class ReplyCache:
     ttl: float = 3600.0
     _sessions: dict[str, _Session] = field(factory=dict)
     _expired: OrderedDict[str, bool] = field(factory=OrderedDict)
-    """Maps each expired session's name to True if its client closed it.
+    """The names of the expired sessions, oldest first. The value is True if the client closed the session.
 
-    A plain dict would have to scan deleted entries to find the oldest.
+    It is an `OrderedDict` because a plain dict would have to scan deleted entries to find the oldest.
     """
     _last_epochs: dict[str, int] = field(factory=dict)
-    """Maps each expired session to the number of the epoch to which its run was fenced, unless that is 0."""
+    """Maps each expired session to its run's last epoch (execution number). Epoch 0 is omitted."""
     size: int = 0
     bytes: int = 0
 
@@ -181,7 +193,10 @@ class ReplyCache:
     def note(
         self, id: str, lowest: int, answer: Reply, now: float, key: str = "", journal: Journal | None = None
     ) -> None:
-        """Cache an update's reply and any journal, and drop the session's replies with numbers below `lowest`."""
+        """Cache an update's reply, together with its run's `journal` data, if any.
+
+        The session's replies with numbers below `lowest` are dropped.
+        """
         name, number = split(id)
         if self._expired.get(name):
             return
@@ -237,16 +252,20 @@ class ReplyCache:
             self._last_epochs.pop(oldest, None)
 
     def refusal(self, run: str) -> Error:
-        """Return the `session-expired` error for a request to fence an expired run.
+        """Return the `session-expired` error for a `fence` request whose run has expired.
 
-        It includes the run's last epoch, if known, which tells which of its outcomes can be true.
+        The error includes the run's last epoch (execution number), if known. The caller can then tell whether a
+        reported outcome is from an outdated execution.
         """
         return Error(errors.SESSION_EXPIRED, (run,), {"last": last} if (last := self._last_epochs.get(run)) else {})
 
     # --- runs -----------------------------------------------------------------------------------
 
     def superseded(self, id: str | None, epoch: Epoch) -> Epoch | None:
-        """Return the newer epoch (execution) to which an update's run is fenced, or None if `epoch` is not outdated."""
+        """Return the epoch of the newer execution that has taken over an update's run, or None.
+
+        `epoch` identifies the execution that made the update.
+        """
         known = self._sessions.get(split(id)[0]) if id is not None else None
         if known is None or known.promised is FIRST:  # as for nearly all
             return None
@@ -273,7 +292,10 @@ class ReplyCache:
         session.promised = max(session.promised, epoch)
 
     def known_of(self, run: str) -> tuple[Timestamp, int]:
-        """Return the timestamp of a run's executed updates, and their highest number, refused ones included."""
+        """Return a timestamp that covers a run's executed updates, and the run's highest update number.
+
+        Refused updates count too.
+        """
         session = self._sessions.get(run)
         after: Timestamp = {}
         if session is None:
@@ -320,10 +342,10 @@ class ReplyCache:
 
     @property
     def expired_sessions(self) -> list[str]:
-        """The names of the expired sessions, which a joining node needs so that it never executes their updates.
+        """The names of the expired sessions. A joining node needs them, so that it never executes their updates.
 
-        Their last epochs follow as further names, with NAME and NUMBER on two lines, which earlier releases store
-        unparsed.
+        The list continues with each session's last epoch, as a string with NAME and NUMBER on two lines. Earlier
+        releases store these strings as if they were further names.
         """
         return [*self._expired, *(f"{name}\n{number}" for name, number in self._last_epochs.items())]
 

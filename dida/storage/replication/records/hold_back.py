@@ -21,17 +21,16 @@ from dida.storage.replication.records.log import Place
 
 
 class HoldBackQueue:
-    """The records that are logged but not applied. A new view begins with none.
+    """The records that are logged, but not applied yet because they depend on missing updates.
 
-    A record waits for only one of the streams that it lacks at a time. So a chain of dependent updates is released in
-    time proportional to its length.
+    The queue is empty after each membership change. A record waits for only one update stream at a time, even if it
+    lacks updates of several. So releasing a chain of dependent updates takes linear time.
     """
 
     def __init__(self) -> None:
         self._records: dict[Place, Record] = {}
         self._waiting: dict[str, list[tuple[int, Place]]] = {}
-        """For each update stream, a heap of the records that wait for it, ordered by the sequence number that they
-        need."""
+        """For each update stream, a heap of the waiting records, ordered by the sequence number that they need."""
         self._ready: list[Place] = []
         """A heap of the records that can be applied. All replicas break ties alike, by stream and position."""
         self.records: Mapping[Place, Record] = self._records

@@ -45,10 +45,10 @@ class Log:
         self.bytes += bytes_of(record)
 
     def accept(self, given: Range) -> tuple[Record, ...]:
-        """Append and return the records of `given` that are new here. Nothing is appended if it would leave a gap.
+        """Append the records of `given` that are new here, and return them.
 
-        It stops before a record that depends on a commit that is not logged here, so that a replica with a version also
-        has the commits that led to it.
+        Nothing is appended if that would leave a gap. Appending also stops at the first record that depends on a commit
+        that is not logged here. So a replica that has a version also has the commits that led to it.
         """
         have = self.have.get(given.stream, 0)
         if given.base > have:
@@ -68,8 +68,10 @@ class Log:
     def since(self, known: Mapping[str, int], wanted: Mapping[str, int]) -> tuple[Range, ...]:
         """Return the records after timestamp `known` and up to `wanted`, as many as fit into one message.
 
-        A stream is skipped if the records needed first are truncated, and the receiver then needs a snapshot. Commits
-        come first, at least one of each stream, since no record is logged before the commits that it depends on.
+        A stream is skipped if its first needed record has been truncated. The receiver then needs a snapshot.
+
+        Commits come first, because the receiver logs no record before the commits that it depends on. Each stream of
+        commits gets at least one record, even if the message is full.
         """
         ranges = []
         room = MAX_BATCH_CHARACTERS

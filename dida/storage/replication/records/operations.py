@@ -84,7 +84,7 @@ class ReplicaRequest(Struct, frozen=True, kw_only=True, gc=False):
 
     @property
     def epoch(self) -> Epoch:
-        """The epoch of the run's execution that made this update, or `FIRST` if the update has no journal."""
+        """The epoch (execution number) of the run that made this update, or `FIRST` if it has no `journal`."""
         return self.journal.epoch if self.journal is not None else FIRST
 
     @property
@@ -103,7 +103,7 @@ class ReplicaRequest(Struct, frozen=True, kw_only=True, gc=False):
 
 
 class Obstacle(Enum):
-    """What keeps a replica from answering a request of a client from its own state now."""
+    """A reason why a replica cannot answer a client's request by itself right now."""
 
     OTHER_SHARD = auto()
     VIEW_CHANGE = auto()
@@ -127,7 +127,10 @@ class PendingRequest:
     op: ReplicaRequest
     deadline: float
     passed_on: bool = False
-    """True if the update may already have taken effect, because it was forwarded, or prepared before a view change."""
+    """True if the update may already have taken effect.
+
+    That is so if it was forwarded, or if it was prepared for a commit before the membership changed.
+    """
     repeated: bool = False
     """True if the request was forwarded when an earlier copy of it might already have taken effect."""
     parked_at: float | None = None
@@ -257,9 +260,10 @@ def refused(waiting: PendingRequest, why: str) -> Error:
 
 
 def no_room(waiting: PendingRequest, why: str) -> Error:
-    """Return `storage-full` for an update, or `unknown-outcome` if a copy that this node passed on may still succeed.
+    """Return the error for an update that there is no room to store, normally `storage-full`.
 
-    A client that resends an update knows by itself that an earlier try may succeed.
+    The error is `unknown-outcome` if an earlier attempt by this node may still succeed. A client's own retries are
+    ignored here, because the client knows about its earlier attempts.
     """
     return unknown_outcome() if waiting.passed_on else Error(errors.STORAGE_FULL, (why,))
 

@@ -15,8 +15,9 @@ from dida.protocols.replication.records import Prepared, PreparedId, Record, Row
 class PreparedTable:
     """One replica's prepared records, indexed by key.
 
-    Invariant: a key has at most one, since its home runs one transaction for it at a time. A new view commits or drops
-    them all, unless this node has reported them to the leader of a higher ballot.
+    Invariant: a key has at most one prepared record, since its coordinator runs one transaction for it at a time. A
+    membership change commits or drops all records. The exception is when this node has already reported them to a
+    competing change with a higher ballot.
     """
 
     def __init__(self) -> None:
@@ -71,7 +72,11 @@ class PreparedTable:
             self.add(each)
 
     def on_logged(self, record: Record) -> None:
-        """Drop the prepared copy of a newly logged record, or the prepared records based on an older version."""
+        """Drop the prepared records that a newly logged record makes obsolete.
+
+        If `record` itself was prepared here, that copy is dropped. Otherwise, the records that are based on an older
+        version of its keys are dropped.
+        """
         prepared = self._by_first_key.get(record.key)
         if prepared is not None and prepared.record.is_same(record):
             self.remove(record.key)

@@ -19,8 +19,10 @@ from dida.protocols.replication.keys import AFTER_LEDGER, LEDGER, client_key, st
 from dida.storage.replication.base.batches import batches
 
 PAGE = 512 * 1024
-"""The approximate limit on the characters of keys and values in one page of a listing. A single record may be
-larger."""
+"""The approximate limit on the characters of keys and values in one page of a listing.
+
+A single record may be larger.
+"""
 
 STRING_OVERHEAD_BYTES = 56
 """The memory overhead of a string beyond its characters, in bytes."""
@@ -36,8 +38,10 @@ MAX_TUPLE_VERSIONS = 64
 class Entry(Struct, gc=False):
     """One version of a record. A `value` of None is a tombstone, which marks the record as deleted.
 
-    `ts` is the timestamp of its update, or None once every member has it. `encoded` caches its part of a reply. Entries
-    form no cycles, so the garbage collector, which would take seconds for a million of them, need not track them.
+    `ts` is the timestamp of the update that wrote it, or None once every member has that update. `encoded` caches the
+    entry as it appears in a reply.
+
+    The garbage collector does not track entries, since they form no cycles. Scanning a million would take seconds.
     """
 
     number: int
@@ -73,10 +77,13 @@ def bytes_of(text: str | None) -> int:
 
 
 class Store:
-    """Maps each key to its versions, newest first: up to `max_versions`, or one for a row of the scheduler's ledger.
+    """Maps each key to its versions, newest first.
 
-    Its length counts only users' records. A key's versions are a tuple, which a dump can share. More than
-    `MAX_TUPLE_VERSIONS` are a list, which is updated in place.
+    A user's key retains up to `max_versions` versions. A key in the ledger, the scheduler's own data, retains only one.
+    `len` counts only users' records.
+
+    The versions are stored in a tuple, which a dump can share. If there are more than `MAX_TUPLE_VERSIONS`, they are
+    stored in a list, which is updated in place.
     """
 
     def __init__(self, max_versions: int = 10) -> None:
@@ -155,7 +162,10 @@ class Store:
         return True
 
     def put_row(self, key: str, entry: Entry) -> bool:
-        """Store a version of a ledger key, which retains only its newest. Return False if this one is not newer."""
+        """Replace the single stored version of a key in the scheduler's ledger.
+
+        Return False, and change nothing, if `entry` is not newer than the stored version.
+        """
         if key not in self._records:
             self._keys.add(key)
             self.ledger_rows += 1
@@ -227,10 +237,10 @@ class Store:
     def page(
         self, start: str, limit: int, prefix: str = "", ledger: bool = False
     ) -> tuple[dict[str, list[list[str]]], str | None]:
-        """Return up to `limit` records from key `start` on, as many as fit a reply, and the next page's start or None.
+        """Return one page of records from key `start` on, and the first key of the next page or None.
 
-        Only keys with `prefix` are listed. If many are deleted, the page may be short or even empty. Keys are given and
-        returned as clients know them.
+        A page has at most `limit` records, and fits into one reply. Only keys with `prefix` are listed. If many are
+        deleted, the page may be short or even empty. All keys are in the form that clients use.
         """
         found: dict[str, list[list[str]]] = {}
         room = PAGE

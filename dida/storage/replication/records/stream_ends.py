@@ -23,22 +23,28 @@ KEPT_FINAL_COUNTS = 4096
 
 @define
 class StreamEnds:
-    """The final lengths and last commits of streams.
+    """The final length of each stream that has ended, and facts about each stream's last commits.
 
-    It survives view changes, but checkpoints store only `final_counts`.
+    All of this survives membership changes, but checkpoints store only `final_counts`.
     """
 
     final_counts: dict[str, int] = Factory(dict)
     """For each stream of a removed incarnation, how many of its updates have survived. The oldest stream is first."""
     before_heartbeats: Timestamp = Factory(dict)
-    """For each stream whose last commits are only a scheduler's heartbeats, its length before those commits."""
+    """Each stream's length without its trailing heartbeats, for the streams that end in any.
+
+    A heartbeat here is a commit that the scheduler makes even when it has no work.
+    """
     certain: Timestamp = Factory(dict)
-    """For each stream whose last commits were decided without their coordinator, its length before those commits."""
+    """Each stream's length without the trailing commits that its coordinator has not confirmed.
+
+    A membership change decided these commits without the coordinator. Streams without such commits are omitted.
+    """
     last_ids: dict[str, str] = Factory(dict)
-    """The id of each stream's last commit that is no heartbeat."""
+    """The update id of each stream's last commit, ignoring the scheduler's periodic heartbeat commits."""
 
     def counts(self, have: Timestamp) -> Counts:
-        """Return a copy of the streams' lengths and last commits as `Counts`, adding the live streams in `have`."""
+        """Return a copy of these facts as `Counts`. `have` adds the lengths of the streams that have not ended."""
         total = merged(self.final_counts, have)
         return Counts(total, dict(self.before_heartbeats), dict(self.certain), dict(self.last_ids))
 
@@ -52,7 +58,10 @@ class StreamEnds:
             del self.before_heartbeats[record.stream]
 
     def on_found(self, stream: str, seq: int) -> None:
-        """Note that a view change has decided commit `seq` of a stream, because all members had prepared it."""
+        """Note that a membership change has committed record `seq` of a stream.
+
+        It did so because all members had prepared the record.
+        """
         self.certain.setdefault(stream, seq - 1)
 
     def on_new_view(self, base: Timestamp, alive: Collection[str]) -> None:

@@ -26,7 +26,10 @@ SHORT_RETENTION = 1.0
 
 
 class Tombstones:
-    """Decides when the tombstones in a store are collected. The highest numbers survive every view and restart."""
+    """Decides when a store's tombstones are garbage-collected.
+
+    It remembers their highest version numbers, also across membership changes and restarts.
+    """
 
     def __init__(self) -> None:
         self.highest_deleted = 0
@@ -37,8 +40,10 @@ class Tombstones:
         It is separate so that the ledger's deletions do not show in users' version numbers.
         """
         self.version_floor = 0
-        """The number that new versions of users' keys must exceed. Only a recovery raises it, to skip lost updates'
-        numbers."""
+        """The number that new versions of users' keys must exceed.
+
+        Only a disaster recovery raises it, to skip the numbers that lost updates may have used.
+        """
         self.memory_short_until = -inf
         """The time until which tombstones are collected early, because memory is short."""
         self._deleted: deque[tuple[float, str]] = deque()
@@ -88,9 +93,10 @@ class Tombstones:
         return bool(self._deleted) and now >= self._deleted[0][0] + retention
 
     def choose(self, store: Store, members_have: Iterable[Timestamp], retention: float, now: float) -> None:
-        """Choose the next users' tombstones to collect: those past their retention that all members have.
+        """Choose the next batch of tombstones of users' keys to collect.
 
-        None are chosen while earlier candidates are pending.
+        A tombstone qualifies once its retention time is over and all members have it. Nothing is chosen while the
+        previous batch is pending.
         """
         if store.deleted_lately:
             self._deleted.extend((now, key) for key in store.deleted_lately)
@@ -112,9 +118,10 @@ class Tombstones:
                 self._deleted.append((now, key))
 
     def take_safe(self, store: Store, prepared: PreparedTable, applied: Timestamp, now: float) -> tuple[str, ...]:
-        """Return the keys of the chosen tombstones once no older version can still arrive, and clear the candidates.
+        """Return the keys whose tombstones can be collected now, and clear the batch that `choose` made.
 
-        Keys that have been written again are omitted, and those with a prepared record are put off.
+        The batch stays pending, and the result is empty, while an older version of a key might still arrive. A key is
+        omitted if it has been written again. A key with a prepared record is postponed.
         """
         if not self._candidates or not covers(applied, self._awaited):
             return ()
@@ -147,6 +154,10 @@ class Tombstones:
 
 
 def safe_ledger_tombstones(store: Store) -> tuple[str, ...]:
-    """Return the ledger's tombstones that all members have. Only commits write there, so nothing older can arrive."""
+    """Return the next tombstones to collect in the ledger, which is the scheduler's own data.
+
+    They can be collected as soon as all members have them. Only two-phase commits write to the ledger, so no older
+    version can arrive later.
+    """
     stable = takewhile(lambda key: store.versions(key)[0].ts is None, store.ledger_tombstones)
     return tuple(islice(stable, MAX_COLLECTED_AT_ONCE))

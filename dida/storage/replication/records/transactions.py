@@ -28,13 +28,16 @@ def stale_keys(transaction: Transaction, store: Store) -> dict[str, str | None]:
 
 
 def validate(transaction: Transaction, store: Store, after: Timestamp) -> Ok | No:
-    """Return the reply to a commit that logs nothing: it is refused, or read-only."""
+    """Return the reply to a `commit` request that writes nothing, because it is read-only or a check fails."""
     stale = stale_keys(transaction, store)
     return No((), {"stale": stale, "after": after}) if stale else Ok((), {"versions": {}, "after": after})
 
 
 def in_the_way(keys: Iterable[str]) -> No:
-    """Return a `no` that refuses a scheduler's commit at once, naming the users' keys that would block it."""
+    """Return a `no` reply that refuses a commit from the scheduler at once.
+
+    The reply lists `keys`, the users' keys that would block the commit, as stale.
+    """
     return No((), {"stale": dict.fromkeys(map(client_key, keys))})
 
 
@@ -76,7 +79,7 @@ def committed_versions(record: Record) -> dict[str, str | None]:
 
 
 def user_versions(record: Record) -> dict[str, list[str]]:
-    """Return the successive new versions of the users' keys in a commit of the ledger."""
+    """Map each user's key that a commit from the scheduler writes to its new versions, oldest first."""
     versions: dict[str, list[str]] = {}
     for row in record.rows:
         if row.number and not row.key.startswith(LEDGER):

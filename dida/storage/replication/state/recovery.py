@@ -1,5 +1,4 @@
-"""Rebuilds a restarted replica's state by replaying its on-disk log, including its last *view* (the group's agreed
-member list).
+"""Rebuilds a restarted replica's state and its last *view* (the agreed member list) by replaying its on-disk log.
 
 The entries are replayed by the same state machine that made them. A restarted node is a new incarnation, which asks to
 join. Until it is in a view, it uses the recovered state to vote in changes of its last view. So a group that has
@@ -57,11 +56,14 @@ class Recovered:
     """True if all members of the node's last view are known to have entered it."""
     promised: Ballot = NO_BALLOT
     noted: View | None = None
-    """The view that continued without this node, after its graceful shutdown or while a broken link kept it out."""
-    copy: ReplicaState | None = None
-    """A snapshot that was received from another member, but not yet used to enter a view.
+    """The view in which the other members continued without this node, if known.
 
-    A view based on it may have begun without this node learning of that.
+    It is recorded when this node shuts down gracefully, or when a broken link prevents it from joining.
+    """
+    copy: ReplicaState | None = None
+    """A snapshot that this node received from another member, but has not used to enter a view yet.
+
+    The other members may have begun a view that relies on this snapshot, without this node's knowledge.
     """
     copied: str = ""
     """The name of the view in which the snapshot in `copy` was taken."""
@@ -89,7 +91,10 @@ class Recovery:
 
     @property
     def copying(self) -> bool:
-        """True while there is a partial or complete snapshot with which no view has been entered yet."""
+        """True while the replayed log has a snapshot that the node has not used to enter a view yet.
+
+        The snapshot may be partial or complete.
+        """
         return self._coming is not None or self._copy is not None or self.recovered.copy is not None
 
     @property
@@ -153,7 +158,10 @@ class Recovery:
         state.committed.clear()
 
     def end(self) -> Recovered:
-        """Finish replaying one incarnation's entries, and return the state so far. Those of a later one may follow."""
+        """Finish replaying the entries of one incarnation of the node, and return the state so far.
+
+        The entries of a later incarnation may still follow.
+        """
         if self._copy is not None:
             self.recovered.copy = self._copy
         self._coming = self._copy = None

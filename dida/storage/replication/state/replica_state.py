@@ -53,9 +53,9 @@ MAX_CHANGED = 100_000
 TRUNCATION_ENTRY_RECORDS = 100
 """The number of truncated records after which a `Truncated` entry is written, so that a restart can drop them too."""
 TRUNCATION_ENTRY_BYTES = 2**20
-"""The total size of truncated records after which a `Truncated` entry is written.
+"""How many bytes of records are truncated in memory before the on-disk log gets a `Truncated` entry.
 
-Until then, every checkpoint rewrites those records.
+Until that entry is written, every checkpoint rewrites these records.
 """
 
 _is_ledger_key = methodcaller("startswith", LEDGER)
@@ -84,19 +84,25 @@ class ReplicaState:
     unsettled: dict[Place, Sequence[Entry]] = field(factory=dict)
     """The stored versions that some member may still lack, by the stream and sequence number of their update."""
     checked: dict[str, Timestamp] = field(factory=dict)
-    """Maps a key to the last commit that checked it without writing it, while some member may lack that commit.
+    """Maps each key to the last commit that checked the key's version without writing it.
 
-    Later writes of the key depend on that commit.
+    Later writes of the key depend on that commit. The entry is removed once all members have the commit.
     """
     away: dict[str, tuple[str, set[str]]] = field(factory=dict)
-    """For each former member's data directory, its last view and the keys that have changed since."""
+    """What each former member has missed, so that it can catch up if it returns with its disk.
+
+    It maps the id of the member's data folder to the name of its last view, and the keys that have changed since.
+    """
     transactions: bool = False
-    """True once the state has been in a view with transactions. Releases without them cannot use it."""
+    """True once this state has been in a view with transactions enabled.
+
+    Software releases without transactions can no longer use the state.
+    """
     has_references: bool = False
     """True once the log on disk has a `Committed` entry."""
 
     committed: list[Record] = field(factory=list)
-    """The commits that were applied since `Locks.observe` last emptied this list to release their locks."""
+    """The newly applied commits whose locks still have to be released. `Locks.observe` empties this list."""
     applied: list[Record] | None = None
     """An optional list to which each applied record is appended, for observers. Replication never reads it."""
     changed: bool = False
@@ -149,7 +155,10 @@ class ReplicaState:
         self._apply(record, now)
 
     def accept(self, ranges: Iterable[Range], now: float) -> None:
-        """Log the records of other replicas that continue the log, and apply those whose dependencies are applied."""
+        """Log the records received from other replicas, and apply each one whose dependencies are applied.
+
+        Records that would leave a gap in their stream are ignored.
+        """
         places: list[Place] = []
         waiting = list(ranges)
         while waiting:
@@ -178,7 +187,8 @@ class ReplicaState:
     def _persist(self, *records: Record) -> None:
         """Write records to the on-disk log.
 
-        Ledger commits that are already there as prepared records are written only as references.
+        A commit of the scheduler's own data is usually on disk already, as a prepared record. If that holds for all
+        `records`, only references to them are written.
         """
         assert self.context.disk is not None
         if records[0].rows and all(map(self._is_prepared_batch, records)):
@@ -190,7 +200,10 @@ class ReplicaState:
         self.context.disk.put(Logged(records), (key for record in new for key in record.keys))
 
     def _is_prepared_batch(self, record: Record) -> bool:
-        """Return True if `record` is a commit to the scheduler's ledger, made from the very record prepared here."""
+        """Return True if `record` is a commit of the scheduler's own data that is already prepared here.
+
+        The prepared record must have the identical `rows` object.
+        """
         prepared = self.prepared.by_key.get(record.key)
         return prepared is not None and prepared.record.rows is record.rows and record.key.startswith(LEDGER)
 
@@ -351,7 +364,10 @@ class ReplicaState:
     # --- messages -------------------------------------------------------------------------------
 
     def confirm(self, peer: str, have: Mapping[str, int]) -> bool:
-        """Record which updates a peer reports having, since a request may wait for that. Return True if any are new."""
+        """Record that a peer has the updates in `have`. Return True if that was not known before.
+
+        In that case `changed` is set, since a request may be waiting for the peer.
+        """
         has_grown = self.table.confirm(peer, have)
         self.changed |= has_grown
         return has_grown
@@ -458,11 +474,12 @@ class ReplicaState:
     # --- a new view -----------------------------------------------------------------------------
 
     def stands_at(self, base: Timestamp, found: Collection[PreparedId]) -> bool:
-        """Return True if the log would have exactly the updates of `base` once the prepared records in `found` commit.
+        """Return True if this replica has exactly the updates of `base`, counting the prepared records in `found`.
 
-        Two simultaneous changes of one view may both be installed. The first, which nobody serves, may have ended
-        streams that are still alive in the second. Their records are here nevertheless, so they count. Once the second
-        is installed, such a stream grows again, so the log has its true length.
+        A stream that is recorded as ended counts with its final length. This matters if two competing view changes are
+        both installed. The first view, which never serves clients, may have ended a stream that is still alive in the
+        second. The stream's records are here nevertheless. Once the second view is installed, the stream grows again,
+        so the log has its true length.
         """
         if not set(self.prepared.ids()).issuperset(found):
             return False
@@ -475,7 +492,10 @@ class ReplicaState:
         return {**have, **cut} == base
 
     def track_absent(self, old: View | None, view: View) -> None:
-        """Remember which keys change from now on, so that a member that returns with its disk needs only those."""
+        """Start tracking which keys change, for each member of `old` that is missing from the new `view`.
+
+        If such a member returns with its disk, it needs only these keys. Tracking stops for members that are back.
+        """
         present = {member.folder for member in view.members}
         for folder in present.intersection(self.away):
             del self.away[folder]
@@ -493,11 +513,13 @@ class ReplicaState:
         now: float,
         keep: bool = False,
     ) -> None:
-        """Begin a view of the incarnations in `live`, all of which have exactly the updates of `base`.
+        """Begin a new view. Its members are `live`, and all of them have exactly the updates of `base`.
 
-        `found` are the prepared records that the view commits. All others are dropped, unless `keep` says that this
-        node has reported them to the leader of a higher ballot. `stayed` are the members of the view before.
-        Afterwards the log is empty, and no timestamp names a dead incarnation.
+        `stayed` are the members that were also in the previous view. The prepared records in `found` are committed. The
+        other prepared records are dropped, unless `keep` is True because this node has reported them to a view change
+        with a higher ballot.
+
+        Afterwards the log is empty, and no timestamp names a removed member.
         """
         assert self.stands_at(base, found), "a view was installed on a replica that was not levelled"
         self._apply_all_held(base, now)
@@ -520,7 +542,7 @@ class ReplicaState:
     def _apply_all_held(self, base: Timestamp, now: float) -> None:
         """Apply the held-back records, even if their dependencies were lost with a dead member.
 
-        A run's update whose dependencies were lost is dropped instead.
+        An update that a run made is the exception: it is dropped if its dependencies were lost.
         """
         self.apply_held(now)
         for record in self.held.take_all():
@@ -529,7 +551,10 @@ class ReplicaState:
                 self._apply(record, now)
 
     def _commit_found(self, base: Timestamp, found: Sequence[PreparedId], keep: bool, now: float) -> None:
-        """Commit the prepared records in `found`, which get their streams' last sequence numbers in `base`."""
+        """Commit the prepared records in `found` as part of a view change.
+
+        They are numbered so that each stream reaches exactly its length in `base`.
+        """
         prepared = {each.name: each for each in self.prepared.by_key.values()}
         self.prepared.replace_all(each for name, each in prepared.items() if keep and name not in found)
         for count, name in enumerate(found):

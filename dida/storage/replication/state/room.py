@@ -21,21 +21,30 @@ WARN_AT = 0.8
 RESET_WARNING_AT = 0.7
 """The fraction of `--max-memory` below which usage must fall before the node repeats a warning."""
 OVERWRITE_LIMIT_FACTOR = 1.05
-"""The multiple of `--max-memory` up to which writes that only replace a version are accepted. The log holds both
-versions for a while."""
+"""The memory limit for writes that only replace a version, as a multiple of `--max-memory`.
+
+It is above 1 because the log holds both versions for a while.
+"""
 LEDGER_RESERVE = 1.15
-"""The multiple of `--max-memory` up to which the scheduler's ledger may grow, so that accepted runs can finish in a
-full store."""
+"""The memory limit for writes to the scheduler's own data (its ledger), as a multiple of `--max-memory`.
+
+It is above 1 so that accepted runs can finish even if the store is full.
+"""
 LEDGER_BRAKE = 1.1
-"""The multiple of `--max-memory` at which the scheduler starts no more work, so that its ledger still has room for
-outcomes and cancellations."""
+"""The memory use at which the scheduler starts no more work, as a multiple of `--max-memory`.
+
+This leaves the scheduler room to store outcomes and cancellations.
+"""
 SHORTAGE_SECONDS = 60.0
 """The seconds for which memory still counts as short after usage was above `WARN_AT`.
 
 Tombstones are collected early meanwhile, so that a bulk delete frees all its memory.
 """
 LOG_RECORD_OVERHEAD_BYTES = 500
-"""The overhead in bytes of a record in the log, beyond its key, its value and the 100 bytes that the log counts."""
+"""The memory that each record in the log uses on top of the log's own size estimate.
+
+That estimate covers the key, the value and 100 bytes.
+"""
 REPLY_OVERHEAD_BYTES = 600
 """The overhead in bytes of one cached reply to an update, beyond the reply's text."""
 SESSION = 450
@@ -84,9 +93,10 @@ def _growth(store: Store, key: str, value: str | None) -> int:
 
 
 def with_capacity(state: ReplicaState, op: ReplicaRequest, reply: Reply) -> Reply:
-    """Return the reply, with flags added if it is the `ok` of a commit to the scheduler's ledger.
+    """Add flags about the storage's condition to the `ok` reply to a commit from the scheduler.
 
-    The flags say whether the store is full, and whether no member has a disk.
+    The flags say whether the store is full, and whether the data is only in memory at all members. Any other reply is
+    returned unchanged.
     """
     if op.transaction is None or not op.ledger or not isinstance(reply, Ok):
         return reply

@@ -105,7 +105,10 @@ class Snapshot:
         return self.stream_ends.counts(self.have)
 
     def lacks(self, state: ReplicaState) -> Iterator[dict[str, str | None]]:
-        """Yield the record versions that are lost if this snapshot replaces `state`, including merely old ones."""
+        """Yield the record versions in `state` that would be lost if this snapshot replaced it.
+
+        This includes old versions that newer ones have replaced anyway.
+        """
         keys = state.store if self.changed is None else sorted(self.changed)
         stored = ((key, entry) for key in keys for entry in reversed(state.store.versions(key)))
         unapplied = (*state.held.records.values(), *(each.record for each in state.prepared.by_key.values()))
