@@ -24,9 +24,10 @@ MAX_TRIES = 16
 
 
 class Witness:
-    """Sends each probe on a connection of its own.
+    """Probes whether addresses are reachable, with a new connection for each probe.
 
-    A new connection has no queue of requests, and does not wait for TCP to retransmit after a repair.
+    An existing connection could be slow to answer. It may have queued requests, or be waiting for a TCP retransmission
+    after an outage.
     """
 
     def __init__(self, reactor: Any, barrier: Barrier | None = None) -> None:

@@ -28,7 +28,10 @@ from dida.functions.context import AsyncContext
 Operation = DurableOperation[Any, Any, Any]
 
 MAX_READABLE_NAME_LENGTH = 150
-"""The longest record name that is not truncated and hashed. It leaves room for a number within the limit of `once`."""
+"""The length above which the name of a `ctx.once` record is truncated and hashed.
+
+It is below the name limit of `ctx.once`, to leave room for a numeric suffix.
+"""
 
 
 class OnceBackend(DurableOperationBackend[None]):

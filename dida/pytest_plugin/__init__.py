@@ -82,7 +82,7 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 @pytest.hookimpl(hookwrapper=True)
 def pytest_runtest_teardown(item: pytest.Item) -> Iterator[None]:
-    """Report the connections to a real system, once the test's last fixture has ended."""
+    """After a test's fixtures are torn down, add its connections to a real DIDA system to its report."""
     yield
     if _UNDER_TEST not in sys.modules:
         return
@@ -109,9 +109,9 @@ def pytest_exception_interact(call: pytest.CallInfo[object]) -> None:
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """List the failed runs that tests never checked, and their connections to a real system.
+    """List the failed runs that no test has checked, and the tests that have connected to a real DIDA system.
 
-    pytest would otherwise hide both, with the log of a test that passes.
+    Both would otherwise go unnoticed, because pytest hides the log of a passing test.
     """
     _list_tests(terminalreporter, UNSEEN_FAILURES, "runs")
     _list_tests(terminalreporter, REAL_CONNECTIONS, "connections")

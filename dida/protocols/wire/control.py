@@ -54,7 +54,7 @@ class WorkerStats(Request, frozen=True):
 class ReadStack(Request, frozen=True):
     """Asks for the stack of a running task.
 
-    A viewer may ask, because a stack has only what a viewer sees in the traceback of a sensitive task.
+    The `viewer` permission is enough. A stack reveals no more than a sensitive task's traceback shows to a viewer.
     """
 
     usage: ClassVar[str] = "stack RUN"

@@ -14,9 +14,10 @@ CUT_LIFETIME_SECONDS = 30
 
 
 class Cut(Request, frozen=True):
-    """Simulates a partition between this node and the given nodes.
+    """Simulates a network partition between this node and the given nodes.
 
-    It replaces the earlier `cut` of its connection. So repeating it renews the cut, and one without nodes heals it.
+    Each `cut` replaces the previous one from the same connection. Repeating the request therefore renews the partition,
+    and sending it without nodes ends the partition.
     """
 
     usage: ClassVar[str] = "cut [NODE…]"

@@ -91,9 +91,10 @@ def defaults_of(app: Settings | None) -> Defaults:
 
 
 def what_would_change(app: Settings, has_schedules: bool, drains_alone: bool) -> list[str]:
-    """Return what the latest defaults would change for a project, in words that follow "so that".
+    """Return what switching to the latest `defaults` would change for a project.
 
-    `drains_alone` is True if the project runs on one machine, and has durable runs that a stop would wait for.
+    Each item is a clause that can follow the words "so that" in a message. `drains_alone` is True if the project runs
+    on one machine, and has durable runs that a stop would wait for.
     """
     now = defaults_of(app)
     changes = []

@@ -41,17 +41,20 @@ PartIndex = Annotated[int, Meta(ge=0, lt=MAX_PARTS)]
 
 
 class PoolDefaults(Struct, frozen=True, omit_defaults=True):
-    """The process pool settings from an application's framework; 0 means unset. A worker's own options win."""
+    """The process pool settings that an application's framework specifies.
+
+    A value of 0 means unset. A worker's own options take precedence.
+    """
 
     processes: int = 0
-    """The number of processes of all workers of a machine together."""
+    """The total number of pool processes on a machine, across all its workers."""
     steps: int = 0
     memory: int = 0
     """The resident memory, in bytes, at which a pool process is replaced. It is also replaced after `steps` steps."""
 
 
 class Manifest(SpecTables, frozen=True, dict=True):
-    """What a worker has found in a bundle. The dictionaries are by operator name."""
+    """What a worker has found in a bundle of code. The dictionaries are keyed by operator name."""
 
     operators: dict[str, str] = {}
     """The file of each operator."""
@@ -70,19 +73,25 @@ class Manifest(SpecTables, frozen=True, dict=True):
     queues: tuple[str, ...] = ()
     """The queues that the bundle's tasks and framework settings name."""
     has_databases: bool = False
-    """True if the application has a `dida.sql` database, whose outbox the workers must relay."""
+    """True if the application uses a `dida.sql` database. The workers must then send the rows of its outbox table."""
     aliases: dict[str, str] = {}
     """Maps a task's `CallInfo.full_name` to its operator's name, where the two differ."""
     defaults: str = ""
     """The application's `defaults` setting. It is empty if the worker is too old to know it."""
     suits_forking: bool = False
-    """True if `dida check` should recommend `fork`. It is computed only for that command."""
+    """True if `dida check` should recommend the setting `fork = true`. It is computed only for that command."""
     periodic: Periodic | None = None
     """The periodic tasks in the settings of the application's framework."""
     changes: tuple[str, ...] = ()
-    """What the latest `defaults` would change for the bundle's tasks. It is computed only for `dida check`."""
+    """What would change for the bundle's tasks with the latest value of the `defaults` setting.
+
+    It is computed only for `dida check`.
+    """
     unimported: tuple[str, ...] = ()
-    """The worker labels whose modules were not imported. Those modules may define more tasks, such as Celery's."""
+    """The worker labels for which the application has modules that were not imported.
+
+    Those modules may define further tasks, such as Celery tasks.
+    """
 
     @cached_property
     def specs(self) -> Specs:
@@ -131,7 +140,8 @@ def bounded_warnings(warnings: list[str]) -> list[str]:
 def deploy_timeout(import_timeout: float) -> float:
     """Return the seconds allowed for checking a bundle, given its `import-timeout` (0 if unset).
 
-    A worker imports it twice, to inspect it and to start its runner, and each node reserves some time for its reply.
+    A worker imports the bundle twice: once to inspect it, and once to start the process that executes it. Each node
+    also reserves some time for its reply.
     """
     return DEPLOY_TIMEOUT + 3 * import_timeout
 
@@ -173,7 +183,10 @@ class Deploy(Request, frozen=True):
     id: ClientId = ""
     """A client-chosen id that makes the request safe to repeat."""
     queues: tuple[ChangeQueue, ...] = ()
-    """The queue limits that come with the code. A queue that never had any gets them as the code becomes current."""
+    """The queue limits that come with the code.
+
+    When the code becomes current, they are applied to the queues that have never had limits.
+    """
 
     def __post_init__(self) -> None:
         if any(queue.action != "set" for queue in self.queues):
@@ -213,7 +226,10 @@ class Inspect(Request, frozen=True):
     version: CodeVersion
     url: str
     late: bool = False
-    """True if the bundle is already deployed. A broken file of a folder then fails only its own operators."""
+    """True if the bundle is already deployed.
+
+    A broken file in an operators folder then makes only its own operators fail, and not the whole bundle.
+    """
 
 
 class TryImport(Request, frozen=True):

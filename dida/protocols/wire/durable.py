@@ -33,9 +33,9 @@ UNDECLARED_QUEUE = "undeclared_queue"
 LEADERLESS = "leaderless"
 """The field of an `unavailable` error which says that the scheduler knows of no leader, although another may."""
 REFERRAL = "referral"
-"""The field that marks an error from a standby that cannot reach its `leader`.
+"""The field that marks an error as coming from a standby that cannot reach the leader.
 
-The `leader` field alone would not tell, since every forwarded reply has it.
+The `leader` field cannot serve as this marker, because every forwarded reply has it.
 """
 LABEL_IGNORED = "the scheduler is too old for a queue's label, and has set only its limits: upgrade it"
 NO_RUNS_ON_DEMAND = "the scheduler is too old to run a schedule on demand: upgrade it, or use dida run"
@@ -70,7 +70,10 @@ class ChangeQueue(RepeatableChange, frozen=True):
     on: str | None = None
     """The label that a worker needs to execute the queue's runs; empty for any worker."""
     declared: bool = False
-    """True if the change comes from `dida up` or `dida deploy`. No `dida worker` changes such a queue."""
+    """True if the change comes from `dida up` or `dida deploy`.
+
+    `dida worker` processes then leave the queue's settings alone.
+    """
     fair: bool | None = None
     """True if the queue starts runs round-robin across their `queue_key` values."""
     per_key_rate: Rate | None = None
@@ -82,9 +85,9 @@ class ChangeQueue(RepeatableChange, frozen=True):
 
     @property
     def sharing_limit(self) -> str:
-        """The name of the newer limit that the request sets, `fair` or `per-key-rate`, or an empty string.
+        """`fair` or `per-key-rate` if the request sets that limit, or else an empty string.
 
-        Schedulers before ledger format 6 ignore both.
+        Schedulers that predate ledger format 6 ignore these two limits.
         """
         return "fair" if self.fair else "per-key-rate" if self.per_key_rate else ""
 
@@ -216,9 +219,10 @@ class Revoke(RepeatableChange, frozen=True):
     kill: bool = False
     """True to give terminated tasks no time to clean up."""
     spare_native: bool = False
-    """True to cancel only runs that a framework such as Celery has sent (those with an epilogue).
+    """True to cancel only the runs that a framework such as Celery has sent.
 
-    DIDA's native runs may have the same tag.
+    DIDA's own runs are spared, even if they have the same task id tag. A framework's runs are recognized by their
+    `CallInfo.epilogue`.
     """
 
 

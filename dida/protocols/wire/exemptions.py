@@ -1,5 +1,6 @@
-"""Decides which of DIDA's own steps any worker may execute: *endings*, which record how a task has ended, and
-*sendings*, which send a periodic task.
+"""Decides which of DIDA's own steps any worker may execute.
+
+There are two kinds: an *ending* records how a task has ended, and a *sending* sends a periodic task.
 
 The leader and the workers both follow these rules. Such steps go first in their queue, and its pause, its label and the
 reservations of workers do not apply to them.
@@ -30,5 +31,5 @@ def is_ending(call: CallInfo | None) -> bool:
 
 
 def is_exempt(operator: str, call: CallInfo | None) -> bool:
-    """Return True for a step that any worker may execute, whatever its queue's pause or label."""
+    """Return True for an internal step that any worker may execute, even if its queue is paused or has a label."""
     return is_ending(call) or is_sending(operator)

@@ -1,5 +1,7 @@
-"""The messages between the leading scheduler and the worker that runs a flow. In each *turn*, the leader sends events,
-and the flow's code runs until it replies with its next commands."""
+"""The messages for a flow's *turns*, in which the leading scheduler sends events and a worker replies with commands.
+
+In each turn, the worker runs the flow's code until it has the flow's next commands.
+"""
 
 from __future__ import annotations
 
@@ -21,10 +23,14 @@ from dida.protocols.wire.runs import CallInfo
 T = TypeVar("T")
 
 SEMANTICS = 1
-"""The newest version of the rules for delivering events to a flow. A history keeps the version that it began with.
+"""The newest version of the rules for delivering events to a flow.
 
-0 is release 0.2. Since 1, values are checked for changes, generated defaults are recorded, each branch has its own
-context, and signals are read in the order of their arrival.
+A flow's history stays on the version with which it began. Version 0 is that of release 0.2. From version 1 on:
+
+- Values are checked for changes.
+- Generated defaults are recorded.
+- Each branch has its own context.
+- Signals are read in the order of their arrival.
 """
 PAGE_ITEMS, PAGE_BYTES = 1000, 200_000
 PAGE_BLOB_BYTES = 2**26
@@ -36,27 +42,30 @@ ENTRY_BYTES = 200
 SHOWN_INPUT_CHARACTERS = 60
 """How many characters of a call's input a flow's history stores. A longer input is truncated, and a hash is added."""
 INLINE = "inline"
-"""The `name` with which release 0.3 marked the result event of a call that has no run of its own."""
+"""The `Event.name` that marks the result of a call that was not stored as a separate run. Release 0.3 wrote it."""
 TURN_WAIT = 0.25
-"""The seconds for which a worker delays a step's report, so that it can include the flow's next turn.
+"""The most seconds for which a worker holds back a step's report, to add the flow's next commands to it.
 
-Running atomic steps ahead in that turn may add to the delay.
+The delay may be longer if the worker also executes the flow's next atomic steps.
 """
 TURN_SECONDS = 5.0
 """The longest that a flow's code may take for one page of events."""
 
 
 class Event(Struct, frozen=True, array_like=True, omit_defaults=True, tag="e", gc=False):
-    """Something that has happened to a flow, at `time` seconds since 1970.
+    """Something that has happened to a flow. `time` is in seconds since 1970.
 
-    - start: `id` seeds its random numbers; after a restart, `value` is its input. `form` and `shape` are those of
-      the input, and `semantics` is the version of the rules.
+    The other fields depend on `kind`:
+
+    - start: `id` seeds the flow's random numbers, and `semantics` is the version of the rules for delivering events.
+      After a restart, `value` is the flow's input. `form` and `shape` say how the input was encoded.
     - result: the call `target` has returned `value`.
-    - error: the call `target`, run `id`, has raised the type `name` with the message `value`.
-    - timeout: the time of the wait `target` is over.
-    - signal: `name` was sent with `value`, under the sender's `id`.
+    - error: the call `target` has raised an exception of the type `name`, with the message `value`. `id` is its run.
+    - timeout: the wait `target` has timed out.
+    - signal: the signal `name` has arrived with `value`. `id` is the sender's id for it.
 
-    `defaults` are those that were generated when its value was first decoded (`dida.functions.defaults`).
+    `defaults` has the field defaults, such as ids and times, that were generated when `value` was first decoded
+    (`dida.functions.defaults`).
     """
 
     kind: Literal["start", "result", "error", "timeout", "signal", "cancel"]
@@ -72,7 +81,10 @@ class Event(Struct, frozen=True, array_like=True, omit_defaults=True, tag="e", g
 
 
 def _in_call(name: str, option: Option) -> Option:
-    """Adapt a run option for a flow's call. It keeps its own name, and defaults to None if calls inherit it."""
+    """Adapt a run option for use as a field of `CallOptions`.
+
+    The field has the option's own name. If a call inherits the option from its flow, the field defaults to None.
+    """
     option = replace(option, member=name)
     return replace(option, type=option.type | None, default=None) if option.inherited else option
 
@@ -84,16 +96,19 @@ class CallOptions(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields
 
 
 class Command(Struct, frozen=True, omit_defaults=True):
-    """An action that a flow asks the leader to perform. Commands are numbered from 0, and `target` is such a number.
+    """An action that a flow asks the leader to perform.
 
-    - call: run the operators in `name` on `value`. Success registers the compensation `undo` (operator and input).
+    Commands are numbered from 0, and `target` is the number of an earlier command. The other fields depend on `kind`:
+
+    - call: run the operators in `name` on `value`. On success, register the compensation `undo` (operator and input).
     - owe: register the compensation `name` with the input `value`.
-    - wait: for the signal `name` of the type `value`, if any, and at most `seconds`.
-    - take: the wait `target` has read the signal with the id `name`, or rejected it for the reason `value`.
+    - wait: wait for at most `seconds`, and for the signal `name` of the type `value` if one is given.
+    - take: the wait `target` has read the signal with the id `name`, or has rejected it for the reason `value`.
     - drop: cancel the call or wait `target`.
     - undo: the call `target` has lost a race, so compensate it at once.
-    - return, stop, restart: end with the output, or the next input, `value`.
-    - raise, cancelled: end for the reason `value`. `name` is the run of the failed call that is the cause, if any.
+    - return, stop: finish the flow with the output `value`.
+    - restart: start the flow again with the input `value`.
+    - raise, cancelled: end the flow for the reason `value`. If a failed call is the cause, `name` is its run.
     """
 
     kind: Literal["call", "owe", "wait", "take", "drop", "undo", "return", "stop", "restart", "raise", "cancelled"]
@@ -106,38 +121,48 @@ class Command(Struct, frozen=True, omit_defaults=True):
     error: tuple[str, str] | None = None
     trace: str = ""
     rewind: tuple[int, int] | None = None
-    """Where a retry rewinds the history to: the counts of events and commands before the event that failed the flow."""
-    cleanup: tuple[tuple[int, int], ...] | None = None
-    """The ranges of the calls that the flow made after the event that made it fail; None if the worker does not say."""
-    planned: tuple[tuple[int, int], ...] = ()
-    """The ranges of the calls that come after the failure but are not cleanup.
+    """The point to which a retry rewinds the flow's history, as a count of events and a count of commands.
 
-    They are items of a `map` that had begun before it.
+    That point is just before the event that made the flow fail.
+    """
+    cleanup: tuple[tuple[int, int], ...] | None = None
+    """The calls that a failed flow made after the event that caused its failure, as ranges of command numbers.
+
+    It is None if the worker does not report them.
+    """
+    planned: tuple[tuple[int, int], ...] = ()
+    """The calls that a flow made after its failure but that are not cleanup, as ranges of command numbers.
+
+    These are the items of a `map` that had begun before the failure.
     """
     call: CallInfo | None = None
     undo_call: CallInfo | None = None
     atomic: bool = False
-    """True if the call qualifies for execution within the turn (see `RunAhead`).
+    """True if the flow's worker may execute this call itself, during the current turn (see `RunAhead`).
 
-    Such a call is atomic, needs nothing of its queue, and is all that the flow waits for.
+    The call must be to an atomic step, and have no queue, queue key, delay or deadline. The flow must be waiting for
+    nothing else.
     """
     failure_kind: str = ""
     """For `raise`, the key by which similar failures are grouped. Release 0.5 sends none."""
     request: bool = False
     """True if the wait comes from `flow.request`. It is only for display: a replay does not compare it."""
     error_start: int = 0
-    """For `raise`, the number of characters in `value` before the exception. Releases up to 0.6 send none."""
+    """For `raise`, the index in `value` at which the exception's text begins. Releases up to 0.6 do not send it."""
     failed_operator: str = ""
     """For `raise`, the operator of the failed call whose error the flow has not caught."""
     start: float = 0.0
-    """The wall-clock start of a call whose `delay` is a datetime.
+    """The wall-clock time at which a call is to start, if its `delay` was given as a datetime.
 
-    It overrides the delay in seconds, since the turn may be late.
+    It overrides the delay in seconds, which would be wrong if the turn is processed late.
     """
 
 
 class RunAhead(Struct, frozen=True, array_like=True, gc=False):
-    """What a worker needs to execute a flow's atomic steps within a turn (`dida.worker.core.run_ahead`)."""
+    """The data that lets a worker execute a flow's next atomic steps itself, during a turn.
+
+    See `dida.worker.core.run_ahead`.
+    """
 
     generation: int
     commands: int
@@ -145,30 +170,41 @@ class RunAhead(Struct, frozen=True, array_like=True, gc=False):
     after: Timestamp
     traceparent: str
     time: float = 0.0
-    """The leader's wall-clock time. A leader of release 0.3, which would store no runs for the steps, omits it."""
+    """The leader's wall-clock time.
+
+    A leader of release 0.3 omits it. Such a leader also does not store the atomic steps as separate runs.
+    """
     id_scheme: int = 0
     """The flow's scheme for computing the ids of its steps (`dida.protocols.wire.run_ids`)."""
 
 
 class Progress(Struct, frozen=True, array_like=True, gc=False):
-    """The furthest point that a flow has reached in its history (`dida.functions.flows.outputs`)."""
+    """How much of a flow's output is already recorded, so that a replay does not produce it again.
+
+    See `dida.functions.flows.outputs`.
+    """
 
     reached: tuple[int, int] = (0, 0)
-    """The first event whose outputs are not all recorded: its number, and its count of recorded stream items."""
+    """The point up to which the flow's outputs are recorded, as an event number and a count.
+
+    The event is the first whose outputs are not all recorded. The count is how many of its stream items are.
+    """
     patches: dict[str, int] = {}
     """For each patch (a named change of the flow's code), the number of the event from which it applies."""
 
 
 class Output(Struct, frozen=True, omit_defaults=True, gc=False):
-    """Something other than a command that a flow produces, such as stream items or a published value.
+    """A side output of a flow, such as stream items or a published value. It is not a command.
 
-    - emit: the `values` are items of the stream, emitted in reaction to the event `number`.
-    - gap: `count` items were dropped.
-    - publish: the one value is the latest for `name`.
-    - reply: the one value answers the signal with the id `name`.
-    - tag: the one value is the run's tag `name`.
-    - patch: the patch `name` applies from the event `number` on.
-    - failed: the flow has raised at the event `number`, after emitting `count` items in reaction to it.
+    The fields depend on `kind`. For publish, reply and tag, `values` has a single value.
+
+    - emit: `values` are stream items, emitted in reaction to the event `number`.
+    - gap: `count` stream items were dropped.
+    - publish: the value is published under `name`.
+    - reply: the value answers the signal with the id `name`.
+    - tag: the run's tag `name` is set to the value.
+    - patch: the code change `name` applies from the event `number` on.
+    - failed: the flow has raised an exception while handling the event `number`, after emitting `count` items for it.
     """
 
     kind: Literal["emit", "gap", "publish", "reply", "patch", "failed", "tag"]
@@ -181,7 +217,8 @@ class Output(Struct, frozen=True, omit_defaults=True, gc=False):
 class Turn(Request, frozen=True):
     """Gives a flow its new events, and asks for its next commands.
 
-    The reply is `no` if the worker does not have the session at that point. The leader then begins a new session.
+    The reply is `no` if the worker has no replay of the flow (`session`) that is ready for this turn. The leader then
+    begins a new replay.
     """
 
     usage: ClassVar[str] = "turn RUN FLOW"
@@ -202,7 +239,10 @@ class Turn(Request, frozen=True):
     scheduled: float = 0.0
     ahead: RunAhead | None = None
     progress: Progress | None = None
-    """How far the flow has got before. It is sent in a session's first turn, if all schedulers understand outputs."""
+    """How much of the flow's output is already recorded.
+
+    It is sent only in the first turn of a replay, and only if all schedulers support outputs such as stream items.
+    """
     root: ClientId = ""
     """The id of the outermost run, unless that is this flow itself."""
     blobs: str = ""
@@ -210,9 +250,12 @@ class Turn(Request, frozen=True):
     blobs_paused: bool = False
     """True if no new value may go to the blob store, because a worker of an older release is present."""
     queue: str = ""
-    """The flow's queue. A leader before format 6 leaves it out."""
+    """The flow's queue. A leader that predates ledger format 6 omits it."""
     hides_errors: bool = False
-    """True if the flow is sensitive or may quote a sensitive call's error, so that logs must omit its own message."""
+    """True if logs must omit the message of the flow's error.
+
+    It is set if the flow is sensitive, or if its error may quote the error of a sensitive call.
+    """
 
 
 class AtomicStep(Struct, frozen=True, array_like=True, gc=False):
@@ -229,7 +272,10 @@ class AtomicStep(Struct, frozen=True, array_like=True, gc=False):
 
 
 class AtomicSteps(Struct, frozen=True, array_like=True, gc=False):
-    """Consecutive atomic calls that were executed within a turn, and their joint transaction on users' records."""
+    """A series of atomic calls that the worker has executed during a turn.
+
+    Their reads and writes of users' records form a single transaction.
+    """
 
     steps: list[AtomicStep]
     checks: dict[str, Version | None]
@@ -251,21 +297,31 @@ class Turned(Struct, frozen=True, omit_defaults=True):
     fatal: str = ""
     """The reason why the turn was aborted, if it was."""
     defaults: Sequence[tuple[int, str]] = ()
-    """The numbers of events, each with the defaults that were generated for it in this turn."""
+    """The field defaults, such as ids and times, that were generated while decoding this turn's events.
+
+    Each item is an event's number and the defaults for that event.
+    """
     warnings: Sequence[str] = ()
     atomic: AtomicSteps | None = None
-    """The atomic calls that the worker has executed after `commands`, if the turn had `ahead`."""
+    """The atomic calls that the worker has itself executed, if `Turn.ahead` allowed that. They follow `commands`."""
     outputs: Sequence[Output] = ()
     needs_upgrade: bool = False
-    """True if the `problem` is that the flow needs newer schedulers, because its first turn had no `progress`."""
+    """True if `problem` says that the flow needs newer schedulers.
+
+    The worker concludes this if the first turn had no `Turn.progress`.
+    """
     time: float = 0.0
-    """For a turn that was sent along with a call, the time of the result event that the flow has seen."""
+    """The time of the result event that the worker has given to the flow.
+
+    It is set only if the leader sent the turn in advance, together with the call (see `turn_after`).
+    """
 
 
 def turn_after(turn: Turn, output: str, seconds: float) -> Turn:
-    """Fill in the result event of a turn that was sent along with a call, given the step's output and duration.
+    """Complete a turn that the leader sent in advance with a call, now that the call's step has finished.
 
-    The event's time counts from the leader's, so a worker's wrong clock never enters a history.
+    The turn's result event gets the step's `output`. Its time is the leader's time plus the step's duration in
+    `seconds`, so a wrong clock on the worker never affects the flow's history.
     """
     (event,) = turn.events
     return replace(turn, events=(replace(event, time=round(event.time + seconds, 6), value=output),))

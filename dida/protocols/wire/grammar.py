@@ -37,7 +37,10 @@ MAX_LINE = 2**20
 HIGHEST_LIMIT = 2**30
 """The highest line length limit that can be configured, in bytes."""
 LONGEST_LINE = HIGHEST_LIMIT + 2**26
-"""The length limit for lines from a node, which may hold a maximum-size record with its metadata, or a page."""
+"""The length limit for lines that come from a node, in bytes.
+
+Such a line may hold a record of the maximum size with its metadata, or a page of a listing.
+"""
 MAX_TAG = 64
 MAX_WORDS = 2000
 """The most words in a line, including the verb. No request needs that many."""
@@ -46,17 +49,17 @@ _QUOTE_JSON = "if the JSON is a value, quote it: put it in double quotes, with a
 MAX_UNCHECKED_LINE_BYTES = 2**16
 """The line length in bytes up to which the JSON object is parsed without checking `MAX_PARTS`."""
 MAX_PARTS = 40_000
-"""The most strings, commas, colons and brackets in the object of a client's line that is longer than
-`MAX_UNCHECKED_LINE_BYTES`.
+"""The most strings, commas, colons and brackets in the JSON object of a client's line.
 
-This bounds memory, since even a small field takes a hundred bytes once it is parsed.
+Only lines longer than `MAX_UNCHECKED_LINE_BYTES` are checked. The limit bounds memory, since even a small field takes a
+hundred bytes once it is parsed.
 """
 _BEGIN = re.compile(rb'"(?:[^"\\]++|\\.)*+"?|(?:\A|[ \t])\{', re.DOTALL)
 _PART = re.compile(rb'"(?:[^"\\]++|\\.)*+"?|[:,\[{]', re.DOTALL)
 """Matches one token that counts towards `MAX_PARTS`.
 
-Like `_BEGIN`, it lets an unclosed string run to the end of the line, since searching again from each of its quotes
-would take too long.
+An unclosed string matches up to the end of the line, as in `_BEGIN`. Otherwise the search would restart at each quote
+inside it, which would take too long.
 """
 MAX_TYPED_LINE_BYTES = 4096
 """The longest line, in bytes, in which terminal editing keys such as backspace are still applied."""
@@ -76,7 +79,10 @@ _ESCAPED_CHARACTERS = "".join(map(chr, (*range(0x7F, 0xA0), 0x2028, 0x2029)))
 """The characters that JSON allows unescaped, but that are escaped in a line."""
 _NEEDS_ESCAPE = re.compile(f"[{_ESCAPED_CHARACTERS}]")
 _SHORT_WORD = 500
-"""The word length above which searching for each of `_ESCAPED_CHARACTERS` is quicker than the regular expression."""
+"""The word length above which `quote` first checks whether a word needs any extra escaping.
+
+In a long word, searching for each of `_ESCAPED_CHARACTERS` is faster than running the regular expression.
+"""
 _NOT_SEPARATORS = bytes(set(range(256)) - set(b",:[{"))
 _TAGGED = re.compile(r"[ \t]*#([^\s\x00-\x1f\x7f-\x9f]{1,64})(?=[ \t]|\Z)")
 
@@ -86,7 +92,10 @@ _WORDLESS = re.compile(rb"(?:#([\x21-\x7e]{1,64}) )?([a-z-]+) (?=\{)")
 
 _LEDGER_COMMIT = re.compile(rb"(#\S+ )?ledger-commit ")
 _CR = ord("\r")
-"""The carriage return as a number, which `in` finds in a short line several times faster than a bytes object."""
+"""The carriage return as an integer.
+
+In a short line, the `in` operator finds an integer several times faster than a bytes object.
+"""
 
 _parse_json = msgspec.json.Decoder().decode
 _scan_json = JSONDecoder().raw_decode
@@ -96,8 +105,8 @@ _scan_json = JSONDecoder().raw_decode
 class LineBuffer:
     """Splits a byte stream into lines, however it is chunked.
 
-    It holds no more than one unfinished line of `limit` bytes. When a line is longer, `overlong` is True, and that line
-    and all that follows is dropped. A `ledger-commit` may always have `MAX_LINE` bytes.
+    It buffers one unfinished line of at most `limit` bytes. A longer line sets `overlong`, and is dropped along with
+    everything after it. As an exception, a `ledger-commit` line may always have `MAX_LINE` bytes.
     """
 
     def __init__(self, limit: int) -> None:
@@ -257,9 +266,10 @@ def _scan(line: bytes) -> tuple[str | None, list[str], dict[str, Any]]:
 
 
 def _usual_string(text: str, start: int) -> tuple[str, int] | None:
-    """Quickly parse the quoted word at `start`, guessing that the next quote before a space or the end closes it.
+    """Try to parse the quoted word at `start` quickly, by guessing where it ends.
 
-    Return the word and its end, or None if the guess is wrong.
+    The guess is the next quote that is followed by a space, or else the end of the text. Return the word and its end
+    index, or None if the guess is wrong.
     """
     end = text.find('" ', start + 1) + 1 or len(text)
     if text[end - 1] != '"':
@@ -336,11 +346,12 @@ def as_meant(line: bytes) -> bytes:
 def decode(
     line: bytes, vocabulary: Mapping[str, type[Request]], ignored: list[str] | None = None
 ) -> tuple[str | None, Request]:
-    """Return the tag and the request of a line.
+    """Parse a line, and return its tag and its request.
 
-    Raises BadRequest or UnknownVerb, after which `tag_of` finds the tag. Unknown fields of the object are ignored,
-    unless the verb is `strict`. For a client's line, their names are added to `ignored`, so that the reply can list
-    them (`with_ignored`).
+    Raises BadRequest or UnknownVerb. The caller can then still get the tag from `tag_of`.
+
+    Unknown fields in the JSON object are ignored, unless the verb is `strict`. For a client's line, their names are
+    appended to `ignored`, so that the reply can list them (`with_ignored`).
     """
     match = _WORDLESS.match(line)
     if match is not None:
@@ -427,7 +438,10 @@ def _has_many_parts(line: bytes) -> bool:
 
 
 def _decoder_of(kind: type[Request]) -> msgspec.json.Decoder[Request] | None:
-    """Return a JSON decoder for a node-to-node request class that has no words, or None for any other class."""
+    """Return a JSON decoder for a request class, or None if the class does not qualify.
+
+    Only requests between nodes qualify, and only if all their fields are in the JSON object.
+    """
     decoding.prepare(kind)
     form = form_of(kind)
     if form.words or kind.permission is not Permission.NODE:

@@ -1,5 +1,6 @@
-"""A run's journal: the recorded results of its storage calls, which are replayed when a step is executed again. Each
-update carries the entries that its shard lacks into the storage.
+"""A run's journal: the recorded results of its storage calls, which are replayed when a step is executed again.
+
+The journal reaches the storage with the run's updates: each update carries the entries that its shard lacks.
 
 A step that is executed again must not take another path than its lost execution did, whose updates count. So each
 update carries what was delivered to the run since its last update of the same shard: reads, refusals, errors, updates
@@ -166,7 +167,10 @@ class Call:
 
     @property
     def answered(self) -> bool:
-        """True if the journal has the call's result. False for a lost update, which is made again."""
+        """True if the journal has the call's result.
+
+        It is False for an update that the storage has lost, since that update must be made again.
+        """
         return self.entry is not None and not self.entry.lost
 
 
@@ -202,7 +206,10 @@ class History:
         self._made = 0
 
     def begin(self) -> None:
-        """Begin an attempt, which replays the known results up to the last update. Raises Hole if some are missing."""
+        """Begin an attempt at the step. The attempt replays the recorded results, up to the last update.
+
+        Raises Hole if the journal lacks some of those results.
+        """
         entries = {**self._known, **self._memory}
         last = max((number for number, kept in entries.items() if kept.entry[0] == "u"), default=-1)
         if any(number <= last and kept.entry[0] == "!" for number, kept in entries.items()):
@@ -293,9 +300,10 @@ class History:
     def note(
         self, shard: int, room: int = MAX_CARRIED_BYTES, most: int = MAX_CARRIED_BYTES
     ) -> tuple[Journal, list[Kept]] | None:
-        """Return a batch of entries to send to a shard ahead of its next update, or None if all fit in the update.
+        """Return a batch of journal entries to send to a shard separately, before its next update.
 
-        `room` and `most` are the approximate bytes of entries that fit in the update and in the batch.
+        Return None if all entries that the shard lacks fit in the update itself. `room` is the space for entries in the
+        update, and `most` is the space in the batch. Both are approximate, in bytes.
         """
         if self.bytes <= room:
             return None
@@ -318,7 +326,7 @@ class History:
         return self.bytes > MAX_CARRIED_BYTES and sum(_size(kept.entry) for kept in self.kept) > MAX_CARRIED_BYTES
 
     def touched(self) -> set[str]:
-        """Return the record keys in the entries that some shard lacks."""
+        """Return the keys of the records named in the journal entries that some shard has not received yet."""
         return {kept.entry[2] for kept in self.kept if kept.entry[0] in "rnxu"}
 
     # --- what was delivered ---------------------------------------------------------------------
@@ -336,7 +344,11 @@ class History:
         self._add(["r", call.number, _stored_key(call.key), str(version)], value)
 
     def refused(self, call: Call, found: tuple[Version, str] | None, unpinned: Version | None = None) -> None:
-        """Record a refused compare-and-swap, with the version and value that it found, or the version found deleted."""
+        """Record that the storage has refused a compare-and-swap.
+
+        `found` is the record's actual version and value, or None if there is no record. In that case, `unpinned` is the
+        version that the run had seen before the record was deleted, if any.
+        """
         entry: list[Any] = ["n", call.number, _stored_key(call.key)]
         if found is None:
             self._add([*entry, None, str(unpinned or "")], None)
@@ -403,9 +415,10 @@ class History:
     # --- the end of the step --------------------------------------------------------------------
 
     def skip_committed(self) -> tuple[str, bool, tuple[Access, ...]] | None:
-        """Skip the calls of an atomic step that has already committed, or else return None.
+        """If an atomic step has already committed, skip its storage calls and return its recorded result.
 
-        Return the step's output, whether it stops the chain, and its accesses to records.
+        The result is the step's output, whether it stops the chain, and its accesses to records. If the step has not
+        committed, return None.
         """
         mine = [kept for number, kept in self._known.items() if self._first < number < self._first + MAX_CALLS]
         if not mine or len(last := mine[-1].entry) != PARTS["u"] + 2:
@@ -416,7 +429,7 @@ class History:
         return last[6], last[7], tuple(access for kept in mine for access in _access(kept.entry))
 
     def end(self, output: str) -> Mark:
-        """Finish the step, and return the run's `Mark`.
+        """Finish the step, and return the fingerprint of what the run has done so far.
 
         Raises not-deterministic if an earlier attempt made more updates.
         """
@@ -440,7 +453,10 @@ class History:
         return bool(self._known) and any(number > (self.position + 1) * MAX_CALLS for number in self._known)
 
     def travelling(self) -> tuple[Any, ...]:
-        """Return the entries that some shard lacks, each with the shards that have it, for the next step's request."""
+        """Return the journal entries to pass on in the request for the run's next step.
+
+        These are the entries that some shard still lacks. Each is paired with the shards that already have it.
+        """
         return _travelling(self.kept) if self._before is not None else self._request.kept
 
 
@@ -452,9 +468,10 @@ class Hole(Exception):
 
 
 def borne_out(mark: Mark, shards: Sequence[Fenced]) -> bool:
-    """Return True if the storage has exactly the updates that an outcome's `Mark` (fingerprint) describes.
+    """Return True if the storage confirms the outcome that a worker has reported for a run.
 
-    The outcome then comes from the execution whose updates count.
+    `mark` is the outcome's fingerprint, and the storage must have exactly the updates that it describes. The outcome
+    then comes from the same execution as the stored updates.
     """
     journals = [update.journal for shard in shards for update in shard.updates]
     # who was not told that an update was made did not count it
@@ -465,10 +482,12 @@ def borne_out(mark: Mark, shards: Sequence[Fenced]) -> bool:
 
 
 def resume(request: Execute, shards: Sequence[Fenced]) -> tuple[Execute, dict[int, Kept]]:
-    """Return the request with which a run continues after a fence, and the entries to replay from its next step on.
+    """Work out from its stored journal where a run continues, after its earlier executions were fenced off.
 
-    `shards` are the shards' replies to the fence, of which the longest journal is used. If it is longer than what the
-    request has seen, the run continues at the first step whose end is not in the journal. Raises Hole.
+    Return the request to execute, and the journal entries to replay from that request's next step on. Raises Hole.
+
+    `shards` has each shard's reply to `fence`, and the longest journal among them is used. That journal may go further
+    than `request` has got. The run then continues at the first step that the journal does not show as finished.
     """
     own = {update.journal.call: update for shard in shards for update in shard.updates if update.journal.verb != "n"}
     entries: dict[int, Entry] = {}
@@ -494,9 +513,10 @@ def resume(request: Execute, shards: Sequence[Fenced]) -> tuple[Execute, dict[in
 
 
 def _with_stored_version(entry: Entry, update: KnownUpdate | None) -> Entry:
-    """Return an update's entry with the version that the storage has, since a lost write may have been made again.
+    """Return a journal entry with the version that the storage really has for its update.
 
-    For an atomic step's commit, the step's output and stop flag are appended.
+    The recorded version may be outdated, because a lost write may have been made again. For an atomic step's commit,
+    the step's output and stop flag are appended to the entry.
     """
     if entry[0] == "u" and update is not None and update.versions is not None:
         return (*entry[:4], versions_text(update.versions), entry[5], *outcome_of(update))
@@ -573,15 +593,18 @@ def _rewound(
 
 
 def _travelling(kept: Iterable[Kept]) -> tuple[Any, ...]:
-    """Convert entries to the form that a request carries.
+    """Convert journal entries to the form in which an `Execute` request carries them.
 
-    A step's end that no shard has is omitted, since the request's chain has it.
+    An end-of-step entry is left out if no shard has it yet. It can be rebuilt from the request's `chain`.
     """
     return tuple((each.entry, sorted(each.carried)) for each in kept if each.carried or not _ends_a_step(each.entry))
 
 
 def _kept_by(request: Execute) -> list[Kept]:
-    """Return the entries that a request carries, plus an end entry for each step that no later update has followed."""
+    """Return the journal entries that an `Execute` request carries, with the end-of-step entries rebuilt.
+
+    An end-of-step entry is rebuilt for each finished step after which the run has made no update.
+    """
     if not request.next:
         return []
     found = {entry[1]: Kept(tuple(entry), set(carried)) for entry, carried in request.kept}

@@ -20,14 +20,18 @@ MAX_VALUE = 64 * 1024
 MAX_ONCE_BYTES = 256 * 1024
 """The most bytes of a result that `once` records."""
 BEGUN = "\nbegun"
-"""The name of the `once` record which says that an at-most-once step has begun. No user can choose this name."""
+"""The name of the `ctx.once` record that marks an at-most-once step as begun. Users cannot choose this name."""
 DECISION, DELIVERED = "\ndecision", "\ndelivered"
-"""The names of the `once` records that store a step's chosen ending, and that its effects were carried out.
+"""The names of two internal `ctx.once` records, which give a step exactly one outcome.
 
-They need ledger format 5.
+`DECISION` stores the outcome. `DELIVERED` says that its effects, such as callbacks, have been carried out. Both need
+ledger format 5.
 """
 IGNORED = "ignored "
-"""The prefix of the `DECISION` record of a step that succeeds only because it has dropped its task."""
+"""The prefix of a `DECISION` record that marks the task as ignored, as with Celery's `Ignore`.
+
+The step then counts as successful.
+"""
 IN_DOUBT, COMMITTED, ROLLED_BACK = "\nin doubt", "\ncommitted", "\nrolled back"
 """The names of the records in which an SQL step notes its transaction's state (`dida.functions.fences`).
 
@@ -36,12 +40,18 @@ They need ledger format 5.
 UNSETTLED = "cannot tell yet whether its SQL has committed"
 """The prefix of the error message of an SQL step that is waiting for its database."""
 MAX_UNSTORED_BYTES = 4 * 2**20
-"""The most bytes of emitted items that a step or flow buffers until they are stored. Older items then become a gap."""
+"""The most bytes of stream items that a step or flow buffers while they wait to be stored.
+
+Beyond that, the oldest items are dropped, and the stream shows a gap.
+"""
 ITEM_BYTES = 32
 """The overhead in bytes that each stream item adds towards the size limits, besides its value."""
 NEEDS_UPGRADE = "{0} needs a newer release on every scheduler: upgrade them"
 HAS_OLDER_SCHEDULER = "has_older_scheduler"
-"""The JSON field that identifies the leader's `NEEDS_UPGRADE` error, as for an `upgrade` request."""
+"""The JSON field by which a client recognizes the leader's `NEEDS_UPGRADE` error.
+
+That error says that another scheduler is too old for a request, such as `upgrade`.
+"""
 NEEDS_FORMAT = "needs a newer release on every scheduler and worker: upgrade them"
 LEDGER_FORMAT = 7
 """The newest format of the ledger that this release knows. From release 0.2 on, release 0.N has format N."""
@@ -49,7 +59,10 @@ TASKS_FORMAT = 4
 """The ledger format that postponed steps and a framework's tasks need."""
 DECISIONS_FORMAT = 5
 SHARING_FORMAT = 6
-"""The ledger format that all schedulers need for fair queues, key and operator rates, and reserved workers."""
+"""The ledger format that all schedulers must support for the features that share out capacity.
+
+These are fair queues, rate limits per key or per operator, and workers reserved for certain queues.
+"""
 NO_ROOM = {"full": True}
 """The fields of the leader's `unavailable` error when it has no room for a record.
 

@@ -10,9 +10,15 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 LOADING = "loading"
-"""The JSON field with a leader's loading progress: `rows` read so far, and `slices` of work done to index them."""
+"""The JSON field that reports a leader's progress in loading the ledger.
+
+In it, `rows` counts the rows read so far, and `slices` counts the units of work done to index them.
+"""
 REPLACING = "replacing"
-"""The field of a PCS's status that names the storage nodes and schedulers in a planned restart, if there are any."""
+"""The status field that lists the storage nodes and schedulers that are in a planned restart, if any.
+
+It is in the status of the PCS (process-creation service).
+"""
 
 
 def progress_in(members: Mapping[str, Any]) -> int:

@@ -55,7 +55,10 @@ Concern = Annotated[int, Meta(ge=1, le=1000)] | Literal["all"]
 
 
 class Epoch(Struct, frozen=True, order=True, array_like=True, gc=False):
-    """The number of an execution of a run, and who began it. The storage refuses updates of all but the highest one."""
+    """Identifies one execution of a run, by its number and by who began it.
+
+    The storage accepts a run's updates only from its highest epoch.
+    """
 
     number: Counter = 0
     """The execution's number. 0 is a first execution, which no other can have preceded."""
@@ -139,9 +142,9 @@ def _on_the_wire(attribute: str) -> str:
 
 @attrs_compatible
 class Request(Struct, frozen=True, kw_only=True, omit_defaults=True, rename=_on_the_wire, gc=False):
-    """The base of all requests: `deadline` is the time for which the reply is useful, in seconds.
+    """The base class of all requests. `deadline` is how many seconds the reply stays useful to the sender.
 
-    No message refers back to itself, so Python's garbage collector need not track them.
+    Messages have no reference cycles, so Python's garbage collector need not track them.
     """
 
     usage: ClassVar[str] = ""
@@ -149,11 +152,11 @@ class Request(Struct, frozen=True, kw_only=True, omit_defaults=True, rename=_on_
     of_connection: ClassVar[bool] = False
     """True if the reply depends on who is at the other end of the connection."""
     is_repeatable_change: ClassVar[bool] = False
-    """True if the request changes something, and a client repeats it after a lost reply although it has no `id`."""
+    """True for a request that changes something and has no `id`, but that clients still resend if the reply is lost."""
     speaks_for: ClassVar[str] = ""
     """The name of the field that holds the sending node's id, which must match its certificate."""
     only_from: ClassVar[str] = ""
-    """The only kind of node that may send the request, apart from holders of certificates that allow everything."""
+    """The only kind of node that may send the request. A certificate that allows everything overrides this."""
     strict: ClassVar[bool] = False
     """True if unknown fields are refused, because ignoring a misspelt one could lose data."""
     held: ClassVar[bool] = False
@@ -298,9 +301,10 @@ NODE = (Help, Ping, Status, Crash, Debug, Auth, Quit, System)
 
 
 class Several(Request, frozen=True):
-    """Batches the requests of one reactor iteration, each a verb and an object, into one line.
+    """Batches the requests of one reactor iteration into one line. Each request is a verb and a JSON object.
 
-    Those that get a plain `ok` share one reply. Every other reply has the tag of its request, counting up from `first`.
+    The requests are tagged with consecutive numbers, starting at `first`. All that get a plain `ok` share one reply.
+    Each of the others gets a separate reply with its own tag.
     """
 
     usage: ClassVar[str] = "several"
@@ -314,7 +318,10 @@ class Several(Request, frozen=True):
 
 
 class Dependent(Request, frozen=True, kw_only=True):
-    """A request whose reply must come from a state that includes what the client has seen."""
+    """A request that may only be answered from a state that includes all updates that the client has seen.
+
+    `after` is the vector timestamp of those updates.
+    """
 
     after: Timestamp = {}
 
@@ -333,11 +340,14 @@ class Update(Dependent, frozen=True, kw_only=True):
 
     permission: ClassVar[Permission] = Permission.RUNNER
     id: UpdateId | None = None
-    """The client's unique update id, best as SESSION:N."""
+    """The client's unique id for this update. The preferred form is SESSION:N, a session id and a counter."""
     retry: bool = True
-    """False if the client promises that it sends this id for the first time, which saves asking other replicas."""
+    """False if the client promises that it has never sent this id before.
+
+    The storage node then need not ask the other replicas about the id.
+    """
     lowest: Counter = 0
-    """The lowest N, among the session's SESSION:N ids, that the client may still retry."""
+    """The lowest counter N of an update that the client may still resend, for ids of the form SESSION:N."""
     journal: Journal | None = None
     """The journal data to store with the update, if it comes from a run."""
 
@@ -405,7 +415,10 @@ class Note(Dependent, frozen=True):
 
 
 class Fence(Request, frozen=True):
-    """Makes all replicas promise to reject a run's updates from lower epochs. The reply has the run's journal."""
+    """Makes all replicas reject a run's updates from executions older than `epoch`.
+
+    The reply has the run's journal: the recorded results of its storage calls.
+    """
 
     usage: ClassVar[str] = "fence RUN"
     about: ClassVar[str] = "return a run's journal and reject epochs below {epoch: [NUMBER, BY]}"
@@ -456,9 +469,9 @@ class LedgerCommit(Commit, frozen=True):
     max_keys: ClassVar[int] = 5000
     user_checks: dict[str, Version | None] = {}
     user_writes: dict[str, Annotated[list[str | None], Meta(min_length=1)]] = {}
-    """The successive values to write to each of the users' keys.
+    """The writes to users' records that are part of this commit: for each key, its values in order.
 
-    If such a key is locked or in another storage group, the reply is `no` and names it.
+    If one of the keys is locked or belongs to another storage group, the reply is `no` and names that key.
     """
 
 
@@ -481,7 +494,11 @@ class WatchKey(Request, frozen=True):
     after: Timestamp | None = None
     """The timestamp after which the client wants changes, or None for changes from now on."""
     paged: bool = False
-    """True if the client understands the reply's `skipped` field, and a gap whose `records` come in pages."""
+    """True if the client supports the newer form of the reply.
+
+    In that form, `skipped` says that some changes were left out. After a gap in the changes, the current `records` are
+    listed in pages.
+    """
     from_: str | None = None
     """The key at which a paged listing of `records` continues."""
     wait: Seconds | None = None

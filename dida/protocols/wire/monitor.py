@@ -35,7 +35,8 @@ def check_topic(word: str) -> str:
 class Monitor(Request, frozen=True):
     """Asks a node to report its messages as they happen.
 
-    Without a tag, the events follow the reply as lines. With one, the reply is the next `Events`.
+    If the request has no tag, the node replies and then streams the events, one per line. If it has a tag, the reply is
+    the next batch of `Events`.
     """
 
     usage: ClassVar[str] = "monitor [TOPIC…]"
@@ -81,11 +82,14 @@ class Event(Struct, frozen=True, omit_defaults=True, gc=False):
     kind: str
     sender: str
     receiver: str
-    """Empty unless the event is a message."""
+    """The receiver of the message, or empty if the event is not a message."""
     text: str
     """A human-readable description of the event."""
     message: str = ""
-    """Identifies a message between two nodes. Both report it under this name, perhaps as several events."""
+    """The id of a message between two nodes.
+
+    The sender and the receiver report the message under the same id, and may report several events for it.
+    """
 
 
 class Events(Struct, frozen=True):

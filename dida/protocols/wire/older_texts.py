@@ -52,7 +52,7 @@ def is_worker_wait(problem: str) -> bool:
 
 
 def has_killed_workers(reason: str) -> bool:
-    """Return True if a flow was parked because several workers died while they ran it."""
+    """Return True if `reason` says that a flow was parked (suspended) because several workers died running it."""
     return re.match(r"\S+ was running on [0-9]+ workers in a row when they died", reason) is not None
 
 
@@ -72,7 +72,10 @@ def needs_upgrade(error: str) -> bool:
 
 
 def is_epilogue(listed_input: str, sent_by: str) -> bool:
-    """Return True if a run that release 0.10 or earlier has listed is an epilogue, which handles another run's end."""
+    """Return True if a run listed by release 0.10 or earlier is an epilogue.
+
+    An epilogue is a run that reacts to another run's failure or cancellation.
+    """
     return bool(sent_by) and listed_input == f"for run {sent_by}"
 
 

@@ -84,7 +84,7 @@ class TimesPage(Struct, omit_defaults=True):
             self.add_sample(sample)
 
     def add_sample(self, sample: str, count: int = 1) -> None:
-        """Add `count` occurrences of a sample from `samples`."""
+        """Add one encoded measurement to the statistics, `count` times. The function `samples` produces these texts."""
         bucket, _, operator = sample[1:].partition(" ")
         times = self.of(operator)
         if sample[0] == _FAILED:
@@ -95,9 +95,10 @@ class TimesPage(Struct, omit_defaults=True):
 
 
 def samples(detail: str) -> list[str]:
-    """Return the samples that an archived run adds to the statistics. Its queue time goes to its first operator.
+    """Return the measurements that an archived run adds to the statistics, as short texts that archives store.
 
-    Archives store these texts: a letter for the kind, the bucket if it is a time, a space, and the operator.
+    Each text has a letter for its kind, a histogram bucket if it is a duration, a space, and the operator's name. The
+    run's time in the queue is attributed to its first operator.
     """
     entry = _decode_detail(detail)
     run, steps = entry.outcome, entry.outcome.steps

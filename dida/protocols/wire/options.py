@@ -51,7 +51,7 @@ class Option(Struct, frozen=True):
     metavar: str | None = None
     """The name of the flag's value. With DURATION, the flag and HTTP accept a text such as `10m`."""
     flag: str | None = ""
-    """The command-line flag. Empty derives it from the option's name, and None means that there is no flag."""
+    """The command-line flag. If it is empty, the flag is derived from the option's name. None means no flag."""
     member: str = ""
     """The option's field name in requests and HTTP bodies, if that differs from its own name."""
     durable: bool = True
@@ -94,7 +94,7 @@ class SingleRunOptions(ScheduleOptions, total=False):
 
 
 class RunOptions(SingleRunOptions, total=False):
-    """The options of a client's runs."""
+    """The options that a client can set when it starts a run."""
 
     durable: Annotated[
         bool,
@@ -111,7 +111,10 @@ class RunOptions(SingleRunOptions, total=False):
 
 _HINTS = {name: get_args(hint) for name, hint in get_type_hints(RunOptions, include_extras=True).items()}
 _RELEASED_ORDER = ("durable", "queue", "queue_key", "priority", "delay", "deadline", "application")
-"""The order of the options in released messages, on which the ETags of schedules depend. Newer options follow."""
+"""The order in which earlier releases send the options. Newer options come after these.
+
+The order must not change, because the ETags of schedules depend on it.
+"""
 OPTIONS: dict[str, Option] = {
     name: replace(_HINTS[name][1], member=_HINTS[name][1].member or name) for name in (*_RELEASED_ORDER, *_HINTS)
 }
@@ -137,12 +140,12 @@ def add_fields(
 
 
 def options_of(message: Any) -> dict[str, Any]:
-    """Return the options in a Struct that has called `add_fields`, by name."""
+    """Return the run options of a message, by name. Its class must have been set up with `add_fields`."""
     return dict(zip(message.option_fields, message.option_values(message), strict=True))
 
 
 def option_of(message: Any, name: str) -> Any:
-    """Return one option's value from a Struct that has called `add_fields`."""
+    """Return the value of one run option of a message. Its class must have been set up with `add_fields`."""
     return getattr(message, message.option_fields[name])
 
 

@@ -57,9 +57,10 @@ class CommandResult(Struct, frozen=True):
 
 
 class Instructions(Struct, frozen=True):
-    """The leader's reply to a relay's report.
+    """The leader's reply to a relay's report, with the `commands` for the relay to carry out.
 
-    `system` is the name that the outbox's owner row must have. It is empty during an upgrade.
+    `system` is the name of this DIDA system, which the outbox must have recorded as its owner. It is empty during an
+    upgrade.
     """
 
     system: str = ""
@@ -77,7 +78,7 @@ class ReportOutbox(Request, frozen=True):
     problem: Text = ""
     results: Annotated[dict[Name, CommandResult], Meta(max_length=100)] = {}
     token: Text = ""
-    """A random text that is stored in the database. It is empty until the relay has read it."""
+    """A random text that is stored in the database, and identifies it. It is empty until the relay has read it."""
     location: Text = ""
     """A digest of the database's address."""
 

@@ -17,7 +17,8 @@ _IN_IMAGE = " (dida worker)"
 class Periodic(Struct, frozen=True, omit_defaults=True):
     """An application's periodic tasks, as a worker reports them.
 
-    An application without `beat = true` still reports its name, so that its earlier schedules are removed.
+    The report is sent even if the setting `beat = true` is absent. It then still names the application, so that its
+    earlier schedules are removed.
     """
 
     application: str = ""
@@ -26,7 +27,10 @@ class Periodic(Struct, frozen=True, omit_defaults=True):
     is_enabled: bool = False
 
     def declarer(self, is_image: bool) -> str:
-        """Return the `declared_by` value for these schedules. `is_image` is True for the code of a `dida worker`."""
+        """Return the `declared_by` value for these schedules.
+
+        `is_image` is True if they come from the code that a `dida worker` process was started with.
+        """
         return _DECLARER + self.application + (_IN_IMAGE if is_image else "")
 
 
@@ -40,8 +44,9 @@ def application_of(declared_by: str | None) -> str:
 def input_for(name: str, position: str) -> str:
     """Return the input for the schedule of a periodic task: its name, and its `position` if it has one.
 
-    The name of an unnamed entry's schedule depends on its times, which may differ between processes and releases of the
-    application. Such an entry is then recognized by its `position` among the entries of its task.
+    An entry without a name of its own gets one that is derived from its times. Those times may differ between
+    processes, or between versions of the application. Such an entry is therefore recognized by its `position` among the
+    entries for the same task.
     """
     return f"{name} {position}" if position else name
 
@@ -53,5 +58,5 @@ def split_input(input: str) -> tuple[str, str]:
 
 
 def is_from_image(declared_by: str) -> bool:
-    """Return True if a `dida worker` has declared a periodic task."""
+    """Return True if a schedule's `declared_by` says that the periodic task comes from a `dida worker` process."""
     return declared_by.endswith(_IN_IMAGE)

@@ -42,7 +42,7 @@ class Meta(Struct, omit_defaults=True, gc=False):
     versions: dict[str, Version] = {}
     """The version of every record that the run has read or written; later reads return the same version."""
     after: Timestamp = {}
-    """The storage timestamp that covers what the run has seen."""
+    """The vector timestamp of all storage updates that the run has seen."""
     traceparent: TraceParent = ""
     """The W3C `traceparent` of the run's trace, or empty. Operators can pass it on to other systems."""
 
@@ -51,13 +51,13 @@ class Meta(Struct, omit_defaults=True, gc=False):
         return msgspec.structs.replace(self, versions=dict(self.versions), after=dict(self.after))
 
     def of_step(self, position: int) -> StepMeta:
-        """Return a copy for the operator at `position`, which may change it."""
+        """Return a copy for the operator at `position` in the chain. The operator may modify its copy."""
         mine = dict(self.versions), dict(self.after)
         return StepMeta(self.run, self.scheduler, self.storage, self.view, *mine, self.traceparent, position)
 
 
 class StepMeta(Meta):
-    """The meta record as an operator gets it."""
+    """The copy of a run's `Meta` that one operator receives, with that operator's position."""
 
     position: int = 0
     """The operator's index in the chain, from 0."""
@@ -91,7 +91,7 @@ class KnownValue(Struct, frozen=True, array_like=True, gc=False):
 
 @attrs_compatible
 class Assignment(Struct, frozen=True, omit_defaults=True, gc=False):
-    """One operator of a chain and its worker; after the execution, also the outcome."""
+    """One operator of a run's chain, and the worker assigned to it. Once executed, it also has the outcome."""
 
     operator: Name
     position: Position
@@ -105,9 +105,12 @@ class Assignment(Struct, frozen=True, omit_defaults=True, gc=False):
     start: float = 0.0
     """The start of the execution, in seconds since 1970 on the worker's clock."""
     records: tuple[Access, ...] = ()
-    """The step's accesses to records, in sequence. Before it executes, they are those of an earlier execution."""
+    """The step's accesses to records, in sequence.
+
+    Until the step is executed, this holds the accesses of an earlier execution, if any.
+    """
     after: Timestamp = {}
-    """The run's timestamp at the end of the step."""
+    """The vector timestamp of the storage updates that the run had seen by the end of the step."""
     mark: Mark = NO_MARK
     """What the run had done by the end of the step."""
     warnings: tuple[str, ...] = ()

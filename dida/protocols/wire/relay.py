@@ -24,7 +24,10 @@ class RelayRuns(Request, frozen=True):
     permission: ClassVar[Permission] = Permission.RUNNER
     runs: Annotated[tuple[Run, ...], Meta(max_length=MAX_BATCH)] = ()
     recheck: Annotated[tuple[Name, ...], Meta(max_length=MAX_BATCH)] = ()
-    """The idempotency keys that the ledger may have forgotten. A run found in the history is not started again."""
+    """The idempotency keys to look up in the run history too, because the ledger may have forgotten them.
+
+    A run that is found there is not started again.
+    """
 
     def __post_init__(self) -> None:
         for run in self.runs:
@@ -32,10 +35,13 @@ class RelayRuns(Request, frozen=True):
 
 
 class Relayed(Struct, frozen=True, omit_defaults=True):
-    """The reply to `relay`, by idempotency key. A run that it does not mention was stored, now or earlier."""
+    """The reply to `relay`, which lists the runs that were not stored, by their idempotency keys.
+
+    Every other run was stored, now or earlier.
+    """
 
     refused: dict[str, str] = {}
-    """The error of each run that was refused for a reason of its own."""
+    """The error for each run that was refused because of a problem with that particular run."""
     postponed: dict[str, str] = {}
     """The error of each run that was not stored because the system accepts no runs at the moment."""
     deleted: list[str] = []

@@ -24,7 +24,7 @@ from dida.protocols.wire.app import APP
 
 PACKAGE_SUFFIXES = (".whl", ".tar.gz", ".tgz", ".zip")
 MAX_FILES = 100
-"""The most files that may include each other."""
+"""The most requirements files that are read when files include other files."""
 _OPTION = re.compile(r"(--[a-z-]+|-[a-z])[=\s]*(.*)")
 _ONE_OPTION = re.compile(r"""(?:-e|--editable).*|-(?:"[^"]*"|'[^']*'|\S|\s+(?![\s-]))*""")
 """Matches an option with its value. All that follows `--editable` belongs to that package."""
@@ -39,7 +39,10 @@ class Line(Struct, frozen=True):
     file: str
     number: int
     text: str
-    """The line to give the installer, which runs in a directory that contains the project's `path`."""
+    """The line as it is passed to the installer.
+
+    The installer runs in a directory that has the project's file or folder named by `path`.
+    """
     constraint: bool
     kind: Literal["option", "package", "links"] = "option"
     """What the line holds. `links` is `--find-links` with a directory of the project."""
@@ -64,8 +67,8 @@ class Line(Struct, frozen=True):
 class Requirements:
     """The parsed requirements file `name`, with the files that it includes. Raises BadRequest.
 
-    `read` and `exists` take a path within the project, and `read` returns None unless that is a file. `release` is the
-    worker's DIDA version, for the `warnings`.
+    The callbacks `read` and `exists` take a path within the project. `read` returns None if the path is not a file.
+    `release` is the worker's DIDA version, which is used for `warnings`.
     """
 
     def __init__(
@@ -182,7 +185,7 @@ def _name_and_version(text: str) -> tuple[str, str]:
 
 
 def _name_at(location: str) -> str:
-    """Return the name of the package at a path or a URL; empty if that does not tell."""
+    """Return the package name that a path or a URL reveals, or an empty string if it reveals none."""
     egg = re.search(r"[#&]egg=([\w.-]+)", location)
     if egg:
         return egg[1]

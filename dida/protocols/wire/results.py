@@ -16,7 +16,11 @@ from dida.protocols.wire.options import Delay
 MAX_KEYS = 500
 MAX_KEY = 500
 SMALL_VALUE = 256
-"""The longest result that is still accepted, from a reserve, once unfinished groups have used up their budget."""
+"""The length up to which a result counts as small.
+
+Once the results of unfinished groups have used up their storage budget, only small ones are still accepted. They go
+into a reserve.
+"""
 ResultKey = Annotated[str, Meta(max_length=MAX_KEY)]
 MAX_CHARACTERS_WITH_OUTCOME = 8192
 """The most characters of a result that is sent along with its step's outcome."""
@@ -44,7 +48,10 @@ class PutResult(Request, frozen=True):
     group: ResultKey = ""
     weight: Annotated[int, Meta(ge=-(2**40), le=2**40)] = 0
     attempt: AttemptId | None = None
-    """The attempt that sends the result. Nothing is stored if it has been superseded. This needs ledger format 5."""
+    """The attempt that sends the result. If a later attempt has replaced it, the result is not stored.
+
+    This needs ledger format 5.
+    """
     sensitive: bool = False
     """True if clients with only the `viewer` permission must not read the result."""
 

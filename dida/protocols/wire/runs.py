@@ -32,7 +32,10 @@ Phase = Literal["queued", "running", "waiting", "parked", "compensating", "done"
 PHASES: tuple[str, ...] = get_args(Phase)
 
 COMPENSATION, EPILOGUE = "compensation", "epilogue"
-"""The `purpose` of a run that cleans up after another. An epilogue is a failure hook, or records a task's ending."""
+"""The values of `purpose` for a run that cleans up after another run.
+
+A compensation undoes a flow's call. An epilogue runs a failure hook, or records how a task has ended.
+"""
 
 Operators = Annotated[tuple[Name, ...], msgspec.Meta(min_length=1, max_length=MAX_OPERATORS)]
 TRACE_PARENT = r"[0-9a-f]{2}-[0-9a-f]{32}-[0-9a-f]{16}-[0-9a-f]{2}"
@@ -69,16 +72,18 @@ TASK_ID = "task_id"
 MAP_TAG = "map"
 KEY_ORDER = "(the order of a dictionary's keys counts too)"
 EARLIER = "earlier"
-"""The reply field that tells a map item about its run from an earlier start of the same map.
+"""The reply field that says what became of a `task.map` item when the same map was started before.
 
-It has the run's phase, or `dropped` if that is no longer stored. It is empty if there is no such run.
+Its value is the phase of the item's earlier run, or `dropped` if that run is no longer stored. It is empty if there was
+no earlier run.
 """
 
 
 class Input(NamedTuple):
     """The encoded arguments of a call.
 
-    Pass it on whole: `text` alone is ambiguous, and makes all unset fields count as set.
+    Always pass on all three fields. Without `form`, the `text` is ambiguous. Without `shape`, the fields that the
+    caller left unset would count as set.
     """
 
     text: str
@@ -87,50 +92,65 @@ class Input(NamedTuple):
 
 
 class CallInfo(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
-    """What a Python caller knows about the functions that it calls. It is not part of a run's identity."""
+    """Extra information that a Python caller sends with a run, about the functions that it calls.
+
+    It does not affect the run's id.
+    """
 
     form: Annotated[str, msgspec.Meta(max_length=1000)] = ""
     """How the input was encoded (`dida.functions.signature`)."""
     files: Annotated[dict[str, ClientId], msgspec.Meta(max_length=MAX_OPERATORS)] = {}
-    """By operator name, the end of the path of the file that defines it."""
+    """Maps each operator's name to the last part of the path of its source file."""
     summary: Annotated[str, msgspec.Meta(max_length=MAX_SUMMARY)] = ""
     """The text that run listings show instead of the input."""
     awaits_operator: bool = False
-    """True if the run waits while no worker knows its operator, and is neither refused nor failed."""
+    """True if the run should wait while no worker knows its operator, instead of being refused or failing."""
     epilogue: ClientId = ""
-    """An operator that gets the input if the run is cancelled or fails in a way that its step cannot report.
+    """The operator to run with the same input if this run is cancelled, or fails without its step reporting it.
 
     See `dida.scheduler.ledger.queueing.epilogues`.
     """
     ending: tuple[str, str] | None = None
-    """How the task has ended, as a kind and a description. It is set for an epilogue, and for a step being settled."""
+    """How the task has failed or was cancelled, as a kind and a description.
+
+    It is set for a run that reacts to another run's end (see `epilogue`). It is also set for a step that is executed to
+    find out its true outcome, before a failure or a cancellation takes effect.
+    """
     arguments: Annotated[str, msgspec.Meta(max_length=MAX_ARGUMENTS_LENGTH)] = ""
     """The task's arguments for display, written as in a call, without the values that the sender has hidden."""
     sent_by: ClientId = ""
     """The id of the run whose step has submitted this run."""
     full_name: Annotated[str, msgspec.Meta(max_length=1000)] = ""
-    """A stable name for a durable run's only operator, in case it is renamed. Workers list it as a name or alias."""
+    """A stable name for the run's operator, by which it is still found after being renamed.
+
+    It applies to durable runs with a single operator. Workers list it as an operator's name or as an alias.
+    """
     sensitive: bool = False
     """True if the run's arguments and results must not be shown (`dida.protocols.wire.sensitive`)."""
     carries: Annotated[tuple[ClientId, ...], msgspec.Meta(max_length=MAX_CARRIED)] = ()
-    """The other operators whose arguments are in the input.
+    """The names of other operators whose arguments are embedded in this run's input.
 
-    A list of the maximum length is assumed to include a sensitive operator, if any exists.
+    The run is sensitive if one of them is. A list of the maximum length may be incomplete, so it makes the run
+    sensitive if any operator at all is sensitive.
     """
     shape: Annotated[str, msgspec.Meta(max_length=MAX_SHAPE)] = ""
-    """How the call was written (`dida.functions.call_shapes`). Releases up to 0.7 send none, and ignore it."""
-    map: ClientId = ""
-    """For an item of `task.map`, the map's key or a generated id. The reply then has the field `EARLIER`.
+    """Which arguments the caller passed by position or by keyword, and which fields it left unset.
 
-    Releases up to 0.9 ignore it.
+    See `dida.functions.call_shapes`. Releases up to 0.7 neither send nor read it.
+    """
+    map: ClientId = ""
+    """Identifies the `task.map` that this run is an item of: the map's key, or else a generated id.
+
+    The reply to such a request has the field `EARLIER`. Releases up to 0.9 ignore `map`.
     """
     map_start: ClientId = ""
-    """Identifies one start of a map that has a key."""
+    """Tells apart the invocations of a `task.map` that is started several times with the same key."""
 
     def vouches_for(self, operator: str) -> bool:
-        """Return True if the operator's name is known not to be a typo, so a durable run may wait for a worker with it.
+        """Return True if the operator's name is known not to be a typo.
 
-        Only a sender that has the function knows its file or its full name.
+        A durable run may then wait for a worker that has the operator. Knowing its file or its full name is proof,
+        since only a sender that has the function knows them.
         """
         return self.awaits_operator or bool(self.full_name) or operator in self.files
 
@@ -169,11 +189,14 @@ def final_phase(state: str, reason: str) -> str:
 
 
 class EarlierEncoding(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """How a call would have been stored before its task gained parameters beyond the first."""
+    """How a call would have been encoded when its task still had only one parameter.
+
+    This lets the scheduler recognize a repeated call after the task has gained more parameters.
+    """
 
     ids: Annotated[tuple[Name, ...], msgspec.Meta(max_length=4)]
     forms: Annotated[tuple[str, ...], msgspec.Meta(max_length=8)]
-    """The values of `CallInfo.form` under which the stored input is the argument of the first parameter."""
+    """The values of `CallInfo.form` that mean that a stored input is just the task's first argument."""
 
     def matches(self, run: str, call: CallInfo | None) -> bool:
         """Return True if a stored run is the same call in its earlier encoding."""
@@ -195,15 +218,21 @@ class Run(Request, frozen=True):
     """False if the client promises that it sends this id for the first time, which saves asking other nodes."""
     application: ClientId = ""
     mark: bool = False
-    """True to get `"repeated": true` in the reply if the id was known. Otherwise a repeat gets an identical reply."""
+    """True if the reply should have `"repeated": true` when the `id` is already known.
+
+    Otherwise a repeated request gets the same reply as the first.
+    """
     wait: Seconds = 0.0
-    """Seconds to wait for the run's end: the reply is then that of `result`."""
+    """How many seconds to wait for the run to finish. If this is set, the reply is the same as for `result`."""
     traceparent: TraceParent = ""
     """The W3C `traceparent` of the client's trace. Operators find it in their meta record."""
     run_deadline: Deadline | None = None
     """Seconds in which the whole run must end, waiting included; None: the scheduler's default applies."""
     client: ClientId = ""
-    """The id of the sender's session. If updates in `after` are lost, only one run of each session fails."""
+    """The id of the sender's session.
+
+    If the storage has lost updates that `after` refers to, the loss fails only one run of each session.
+    """
     durable: bool = False
     """True to acknowledge the run only once it is in the replicated store."""
     add_fields(vars(), RunOptions)
@@ -223,14 +252,17 @@ class Result(Request, frozen=True):
     run: Name
     timeout: Seconds | None = None
     detail: bool = False
-    """True to ask for more detail in the reply.
+    """True to ask for more detail in the reply:
 
-    `timed-out` then has the steps that have finished so far. `ok` has the run's `start`, and the beginnings of the
-    `values` that have travelled with the run. The reply also says when a durable run `began`, and which `attempt`
-    failed.
+    - A `timed-out` error lists the steps that have finished so far.
+    - An `ok` has the run's `start`, and the first part of the record `values` that were passed along with the run.
+    - For a durable run, the reply also says when it `began`, and which `attempt` failed.
     """
     others: bool = False
-    """True to get the matching ids, as `ok {run, others, matches}`, if `run` is a number that several runs have."""
+    """True to list the candidates if `run` is a short number, such as `r7`, that several runs share.
+
+    The reply is then `ok {run, others, matches}`.
+    """
 
     def __post_init__(self) -> None:
         if self.timeout is not None:
@@ -257,7 +289,10 @@ class ListRuns(Request, frozen=True):
     If `selects_by_end`, this and the other time filters apply to when runs failed.
     """
     record: str | None = None
-    """Lists only runs that have changed the record with this key, each with the versions that it `wrote`."""
+    """Lists only runs that have changed the record with this key.
+
+    Each listed run has the field `wrote`, with the versions that it has written.
+    """
     from_: Annotated[str, msgspec.Meta(max_length=200)] = ""
     """The run at which the listing starts, or empty for the newest."""
     phase: Phase | None = None
@@ -298,7 +333,10 @@ class ListRuns(Request, frozen=True):
         return self.cause is not None
 
     def at(self, now: float) -> Self:
-        """Return the same request with its ages as `since` and `until`, given the scheduler's time."""
+        """Return a copy in which `age` and `min_age` are converted to the absolute times `since` and `until`.
+
+        `now` is the scheduler's time.
+        """
         if self.min_age is not None:
             until = max(0.0, min(now - self.min_age, now if self.until is None else self.until))
             return replace(self, min_age=None, until=until).at(now)
@@ -328,7 +366,7 @@ class Stats(Request, frozen=True):
     about: ClassVar[str] = "recent throughput, errors and latency of runs, operators and deployments"
     permission: ClassVar[Permission] = Permission.VIEWER
     range: Literal["hour", "day", "week"] | None = None
-    """The period for which the reply also has the finished runs and the queue depths, if any."""
+    """If set, the reply also has the numbers of finished runs and the queue depths over this period."""
 
 
 class Cancel(RepeatableChange, frozen=True):
@@ -376,7 +414,10 @@ class ListOperators(Request, frozen=True):
     has_databases: bool = False
     """From a scheduler: True if the current deployment has an SQL outbox, and so needs a relay process."""
     semantics: int = 0
-    """From a scheduler: the newest version of the flow rules that it knows. The reply has the newest that both know."""
+    """From a scheduler: the newest version that it knows of the rules for delivering events to flows.
+
+    The reply has the newest version that both sides know.
+    """
     format: int = 0
     """From a scheduler: the newest ledger format that it understands. Schedulers before format 6 omit it."""
     needed: tuple[str, ...] | None = None

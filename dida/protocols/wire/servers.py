@@ -16,7 +16,10 @@ MAX_SERVER_NUMBER = 200
 CHANGE_TIMEOUT = 15.0
 """Seconds for which a machine's PCS (process-creation service) tries to change the list of servers."""
 ListVersion = tuple[int, str, int]
-"""A server list's version: the number and tie-breaker of the last recovery, and the count of changes since."""
+"""The version of a cluster's server list.
+
+Its parts are the number of the last recovery, that recovery's tie-breaker, and the count of changes since then.
+"""
 FOUNDING: ListVersion = (0, "", 0)
 _Name = Annotated[str, Meta(max_length=400)]
 

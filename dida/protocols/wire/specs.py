@@ -58,9 +58,10 @@ def merged(reports: Iterable[Specs]) -> dict[str, TaskSpec]:
 
 
 def _merged(older: TaskSpec, newer: TaskSpec) -> TaskSpec:
-    """Merge two specs of one task. A complete spec wins over an incomplete one.
+    """Merge two specs of one task.
 
-    Otherwise an option is set if either has it, with the newer value or the lower rate.
+    If only one of them is complete, that one wins. Otherwise the result has the options that either spec sets. Where
+    both set an option, the newer value wins, except that the lower `rate` does.
     """
     if older.is_complete != newer.is_complete:
         return older if older.is_complete else newer
@@ -79,7 +80,7 @@ class SpecTables(Struct, frozen=True, omit_defaults=True, kw_only=True):
     sql_steps: tuple[str, ...] = ()
     pooled: tuple[str, ...] = ()
     sensitive: tuple[str, ...] = ()
-    """The names of the sensitive tasks, and the patterns for such names from `[app]`."""
+    """The names of the sensitive tasks, and the name patterns that the project's `[app]` settings mark as sensitive."""
     labels: dict[str, str] = {}
     engines: dict[str, str] = {}
     rates: dict[str, float] = {}
@@ -91,7 +92,8 @@ class SpecTables(Struct, frozen=True, omit_defaults=True, kw_only=True):
     def read(self, operators: Collection[str]) -> dict[str, TaskSpec]:
         """Convert the tables to a spec for each operator.
 
-        `operators` are those that the sender can execute. For others, it may know only the label.
+        `operators` are the operators that the sender of the tables can execute. For any other operator, the sender may
+        know only the worker label that it needs.
         """
         options: dict[str, dict[str, Any]] = {name: {} for name in operators}
         for table, field in _FLAGS.items():
@@ -111,7 +113,8 @@ _VALUES = {"labels": "label", "engines": "engine", "rates": "rate", "failure_hoo
 _IN_REPLY = {name: "on" if name == "labels" else name for name in SpecTables.__struct_fields__ if name != "engines"}
 """Maps each table of `SpecTables` to its field in a worker's reply.
 
-That reply uses the names `labels` and `engines` for the worker's own.
+`labels` is renamed and `engines` is left out, because the reply uses those names for the worker's own labels and
+engines.
 """
 
 
@@ -132,9 +135,9 @@ def tables_of(specs: Specs, operators: Collection[str], patterns: Iterable[str] 
 
 
 def reply_members(specs: Specs, operators: Collection[str], patterns: Iterable[str]) -> dict[str, Any]:
-    """Return specs as fields of the reply to `operators`.
+    """Convert specs to fields of a worker's reply to `operators`.
 
-    Engines are omitted, since that reply already says which operators lack theirs.
+    The compute engine that a task needs is left out. The reply already lists the operators whose engine is missing.
     """
     specs = {name: replace(spec, engine="") if spec.engine else spec for name, spec in specs.items()}
     specs = {name: spec for name, spec in specs.items() if name in operators or spec != NO_OPTIONS}

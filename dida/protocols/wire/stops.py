@@ -11,7 +11,7 @@ from dida.protocols.wire.messages import DRAIN
 HURRIED = 1.0
 """The seconds that a step still gets if the stop is not set to wait for it."""
 LONG_DRAIN = 3600.0
-"""The seconds for which a stop waits for a task, if the application's defaults say that it waits for tasks."""
+"""The default seconds for which a stop waits for a running task, if `StopSettings.waits_for_tasks` is set."""
 
 
 class Awaited(Enum):
@@ -27,12 +27,13 @@ class StopSettings(NamedTuple):
 
     awaited: Awaited = Awaited.ALL
     drain: float | None = None
-    """The user's own limit, in seconds."""
+    """The longest wait that the user has configured, in seconds, or None for the default."""
     waits_for_tasks: bool = False
     finishes_all: bool = False
-    """True if the stop waits for steps indefinitely, as for `dida worker`, whose platform sets the limit.
+    """True if the stop waits for steps without a time limit.
 
-    `seconds_for` has the exceptions, such as a step that may never end.
+    `dida worker` does so, because the platform that runs it sets the limit. `seconds_for` makes exceptions, such as for
+    a step that may never end.
     """
 
 
@@ -42,7 +43,10 @@ BY_DEFAULTS = {
     "0.7": StopSettings(Awaited.DURABLE, waits_for_tasks=True),
     "0.8": StopSettings(Awaited.DURABLE, waits_for_tasks=True),
 }
-"""The stop settings of a single machine, for each value of `defaults`. A cluster and a restart await all steps."""
+"""The stop settings of a single machine, for each value of the project's `defaults` setting.
+
+They do not apply to a cluster or to a restart, which both wait for all steps.
+"""
 
 
 class StepKind(NamedTuple):

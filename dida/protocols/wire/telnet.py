@@ -14,7 +14,10 @@ import re
 from dida.protocols.wire.grammar import LineBuffer
 
 NUL, IAC = 0, 255
-"""No request contains these bytes, so a connection needs no `TelnetReader` until one of them arrives."""
+"""The NUL byte, and telnet's "interpret as command" byte.
+
+No request contains them, so a connection needs no `TelnetReader` until one of them arrives.
+"""
 SUSP, ABORT, BRK, IP, AYT, EC, EL = 237, 238, 243, 244, 246, 247, 248
 WILL, WONT, DO, DONT = 251, 252, 253, 254
 TIMING_MARK = 6
@@ -22,7 +25,8 @@ TIMING_MARK = 6
 _SUBNEGOTIATION = rb"\xfa (?: (?!\r\n)[^\xff] | \xff\xff ){0,512}"
 """The pattern of a telnet subnegotiation.
 
-One that exceeds 512 bytes, or runs past a CRLF, counts as text. Its line is then refused, and the next one works.
+A subnegotiation that exceeds 512 bytes, or runs past a CRLF, is treated as text. The line that contains it is then
+refused, but later lines work normally.
 """
 _COMMAND = re.compile(
     rb"""\xff (?: [\xfb-\xfe].             # WILL, WONT, DO or DONT, and an option
@@ -102,10 +106,11 @@ class TelnetReader:
         return b""
 
     def _cancel_line(self) -> None:
-        """Discard what was typed before an interrupt, unless the interrupt has replaced a byte of a character.
+        """Discard the unfinished line after an interrupt, unless the line is not valid UTF-8.
 
-        Debian's telnet ignores the top bit when it looks for control keys, so it sends BRK for the second byte of `Ü`.
-        Such a line is kept, to be refused whole as invalid UTF-8. Otherwise its rest would be executed as a request.
+        In that case, the interrupt may really be a byte of a character. Debian's telnet ignores the top bit when it
+        looks for control keys, so it sends BRK for the second byte of `Ü`. Such a line is kept, and is later refused as
+        a whole. Otherwise the rest of it would be executed as a request.
         """
         if self._line_is_damaged:
             return

@@ -21,19 +21,22 @@ class Certify(Request, frozen=True, kw_only=True):
     key: _Short
     """The worker's public key, in PEM."""
     host: _Short = ""
-    """The host at which others reach the worker. It is empty if the worker only asks what has changed."""
+    """The host at which other nodes reach the worker.
+
+    It is empty if the worker only asks for changes to what it knows of the cluster.
+    """
     digest: _Short = ""
     """The `digest` from this server's last reply, so that an unchanged view need not be sent again."""
 
 
 class WorkerView(Struct, frozen=True):
-    """What a `dida worker` knows of its cluster, instead of the full member list."""
+    """The information about its cluster that a `dida worker` process gets. It does not get the full member list."""
 
     authority: str
     settings: ClusterSettings
     generation: tuple[int, str]
     tokens: dict[str, bool]
-    """The lines of its token file, with False for those that were revoked."""
+    """Maps each line of the worker's token file to True, or to False if that token was revoked."""
     revoked: list[str]
 
 

@@ -22,7 +22,7 @@ from dida.scheduler.runs.failing_workers import MAX_EXAMINED_RUNS, FailedStep
 
 FAILED = ENDINGS.index("failed")
 MAX_CLASSIFIED_PER_CALL = 2000
-"""The most entries that one call of `classify` gives a cause."""
+"""The most failed runs whose cause one call of `classify` works out."""
 
 _SCHEMA = f"""
 BEGIN;
@@ -54,7 +54,10 @@ def prepare(db: sqlite3.Connection) -> None:
 
 
 def classify(db: sqlite3.Connection) -> None:
-    """Give causes to some of the entries that earlier releases have written. The caller commits."""
+    """Work out the causes of a batch of failed runs that an earlier release archived without a cause.
+
+    The caller commits.
+    """
     query = "SELECT place, id FROM failures WHERE cause IS NULL LIMIT ?"
     for place, id in db.execute(query, (MAX_CLASSIFIED_PER_CALL,)).fetchall():
         texts = db.execute("SELECT summary, expand(detail) FROM runs WHERE id = ?", (id,)).fetchone()
@@ -106,7 +109,7 @@ def grouped(db: sqlite3.Connection, search: Search, open_runs: Sequence[str]) ->
 
 
 def failed_steps(db: sqlite3.Connection, search: Search, cause: str) -> list[FailedStep]:
-    """Return the operator and worker at which each of the newest runs with a cause has failed."""
+    """Return where the newest runs with the given cause have failed: the operator and the worker of each."""
     clauses, parameters = matching(db, search._replace(cause=None))
     query = f"""
     SELECT json_extract(outcome, '$.operator'), json_extract(outcome, '$.worker') FROM (

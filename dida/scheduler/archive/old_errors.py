@@ -61,7 +61,10 @@ def _marked(run: dict[str, Any]) -> dict[str, Any]:
 
 
 def _exposed_messages(db: sqlite3.Connection, detail: dict[str, Any]) -> Iterator[str]:
-    """Yield the readable messages of the sensitive calls of a workflow, and of the workflows that it has called."""
+    """Yield the error messages of a workflow's sensitive calls that were archived without being hidden.
+
+    The workflows that it has called are searched too.
+    """
     details = [detail]
     for each in details:
         for call in _failed_calls(each):

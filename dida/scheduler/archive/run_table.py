@@ -32,7 +32,10 @@ _DROP_NAMES = """
 DELETE FROM runs WHERE number IN (SELECT number FROM runs WHERE run IS NULL ORDER BY number DESC LIMIT -1 OFFSET ?)
 """
 _FAILED = """instr(run, '"state":"failed"') > 0"""
-"""Selects failed runs without parsing them. Quotes within JSON strings are escaped, so no input or output matches."""
+"""An SQL condition that selects failed runs by a text search, without parsing their JSON.
+
+A run's input or output cannot match by accident, because quotes inside JSON strings are escaped.
+"""
 _ENDS = f"SELECT number, length(run), {_FAILED} FROM runs WHERE ended AND run IS NOT NULL ORDER BY number DESC"  # noqa: S608
 _DAMAGED = {sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR}
 _NOT_SYNCED = {sqlite3.SQLITE_IOERR_FSYNC, sqlite3.SQLITE_IOERR_DIR_FSYNC} | _DAMAGED
@@ -61,8 +64,8 @@ def _code(problem: Exception) -> int:
 class RunTable:
     """The SQLite table of runs in a data folder. Its methods block.
 
-    The newest `keep` successes stay whole, or as many as fit `max_bytes`, and separately as many failures. So it has
-    whatever mixture of the two the scheduler keeps in memory.
+    It stores the newest `keep` successful runs in full, or fewer if they exceed `max_bytes`. Failed runs have a
+    separate allowance of the same size. The table thus covers any mix of the two that the scheduler has in memory.
     """
 
     def __init__(self, folder: DataFolder, keep: int, max_bytes: int) -> None:

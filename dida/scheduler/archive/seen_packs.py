@@ -1,5 +1,6 @@
-"""Records which of the ledger's packs (compressed batches of finished runs) are archived, so that a new leader need not
-read them again. A pack's *mark* is its hash.
+"""Records which of the ledger's packs (compressed batches of finished runs) are already archived.
+
+A new leader then need not read those packs again. A pack is recorded by its hash, which is called its *mark*.
 
 Marks are numbered from the same sequence as entries. So another archive copies a mark after the entries that it vouches
 for, and it holds there too. Earlier releases ignore the table.
@@ -36,7 +37,7 @@ def unseen(db: sqlite3.Connection, marks: Sequence[int]) -> list[int]:
 
 
 def add(db: sqlite3.Connection, marks: Sequence[int], most: int) -> None:
-    """Store marks, and keep the `most` newest. The caller commits."""
+    """Record packs as archived, given their hashes. Only the newest `most` hashes are kept. The caller commits."""
     if not (new := unseen(db, marks)):
         return
     last = last_number(db)

@@ -17,7 +17,7 @@ Cursor = tuple[int, int]
 """A position in the archive: an entry's finish time and row number."""
 END: Cursor = (2**62, 0)
 BYTES_PER_ENTRY = 200
-"""The bytes that an entry with a `times` column counts towards the size of a page."""
+"""The assumed size in bytes of an entry that has a `times` value, for limiting the size of a page."""
 
 _AFTER = "FROM runs WHERE ending = :ending AND (ended, number) > (:ended, :number)"
 _COUNTED = f"""
@@ -53,9 +53,10 @@ def column(detail: str) -> list[str]:
 def count(
     db: sqlite3.Connection, page: TimesPage, ending: int, after: Cursor, place: int, skipped: Sequence[str], size: int
 ) -> Cursor:
-    """Add the timings of about `size` bytes of entries to `page`, and return the cursor of the last one, or END.
+    """Add the timings of the entries that follow the cursor `after` to `page`.
 
-    Entries whose sort key is below `place` are not counted.
+    It reads about `size` bytes of entries, and returns the cursor of the last one, or END. Entries whose sort key is
+    below `place` are not counted.
     """
     values = {"ending": ending, "place": place, "skipped": msgspec.json.encode(skipped).decode()}
 

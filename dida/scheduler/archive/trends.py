@@ -35,6 +35,6 @@ def load_buckets(db: sqlite3.Connection) -> list[Bucket]:
 
 
 def save_buckets(db: sqlite3.Connection, buckets: Sequence[Bucket], now: float) -> None:
-    """Store buckets, and drop the surplus that is furthest from `now`."""
+    """Store time buckets. If the table then has too many, drop those furthest in time from `now`."""
     db.execute(_SAVE, (msgspec.json.encode(buckets).decode(),))
     db.executemany(_TRIM, [(interval, now, most) for interval, most in MAX_BUCKETS.items()])

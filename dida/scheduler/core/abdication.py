@@ -16,12 +16,15 @@ from dida.scheduler.core.tasks import Work
 from dida.scheduler.ledger.leading.succession import TAKEOVER
 
 WORKERLESS_SECONDS = 6.0
-"""The seconds without a worker after which the leader asks the standbys, and between two such inquiries."""
+"""How long a leader goes without workers before it asks whether a standby has any.
+
+It then asks again at the same interval.
+"""
 CONFIRMATIONS = 3
 CONFIRMATION_PAUSE = 2.0
-"""The seconds between the `CONFIRMATIONS` consecutive checks that a standby has workers.
+"""The seconds between two checks that a standby has workers.
 
-A new worker reaches both schedulers before the last check.
+The leader checks `CONFIRMATIONS` times in a row. That gives a new worker time to reach both schedulers.
 """
 
 
@@ -46,9 +49,9 @@ class Abdication:
             self._context.tasks.start(self._look_for_successor())
 
     def _is_alone(self) -> bool:
-        """Return True if this scheduler leads, reaches no worker, and could be replaced.
+        """Return True if this scheduler leads, reaches no worker, and could be replaced by a standby.
 
-        No standby would take over where the storage can split.
+        Standbys never take over if a network partition could split the storage into two working halves.
         """
         election, workers = self._election, self._context.workers
         if workers.reachable or workers.there:

@@ -15,8 +15,8 @@ from dida.scheduler.ledger.store.rows import DONE, ENDED, Job
 def ended_among(machine: SchedulerMachine, ids: Iterable[str]) -> dict[str, Any]:
     """Return the fields of the reply to `await-runs`, or an empty dict while all the runs are open.
 
-    `ended` has each finished run's output, or None if the client must ask `result` for it. The client must also ask
-    about the `unknown` runs.
+    `ended` maps each finished run to its output, or to None if the output is not included. `unknown` lists the runs
+    that were not found. For a None or an unknown run, the client must send a separate `result` request.
     """
     ledger = machine.election.state.ledger if machine.election.state.certain else None
     ended: dict[str, str | None] = {}

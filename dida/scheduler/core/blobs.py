@@ -40,9 +40,10 @@ def named_blobs(machine: SchedulerMachine, ended_too: bool = False) -> set[str]:
 
 
 def result_blobs(machine: SchedulerMachine) -> set[str]:
-    """Return the hashes in the inputs and results of the successful runs that clients can still read whole.
+    """Return the hashes of the blobs in the inputs and results of successful runs.
 
-    Plain runs stay in memory until others need the room, so they get the age limit of durable ones.
+    Only runs that clients can still read in full count. A plain run stays in memory until the space is needed, so the
+    age limit of durable runs is applied to it here.
     """
     oldest, texts = machine.context.wall() - MAX_AGE, []
     for run in machine.runs.newest_first():
@@ -56,9 +57,9 @@ def result_blobs(machine: SchedulerMachine) -> set[str]:
 
 
 def last_uses(machine: SchedulerMachine, ids: Collection[str]) -> dict[str, float]:
-    """Return the blobs that the given finished runs refer to, each with the latest finish time of those runs.
+    """Map each blob that the given finished runs refer to, to the time of its last use.
 
-    Only runs that are still in memory count.
+    That time is when the last of the runs that refer to the blob finished. Only runs that are still in memory count.
     """
     uses: list[tuple[float, set[str]]] = []
     uses += ((run.start + run.ms / 1000, _of_plain(run)) for id in ids if (run := machine.runs.get(id)))
@@ -71,6 +72,10 @@ def last_uses(machine: SchedulerMachine, ids: Collection[str]) -> dict[str, floa
 
 
 def may_delete(machine: SchedulerMachine) -> bool:
-    """Return True if blobs are safe to delete, because no ledger can refer to one that `named_blobs` misses."""
+    """Return True if this scheduler knows all references to blobs, and so may delete unused ones.
+
+    That is so if there is no ledger, or if this scheduler is the only leader. Otherwise `named_blobs` could miss a
+    reference.
+    """
     election = machine.election
     return election.has_no_ledger or election.state.is_sole_leader

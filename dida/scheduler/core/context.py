@@ -36,7 +36,10 @@ class WorkerDirectory(Sized, Protocol):
 
     @property
     def all_reported(self) -> bool:
-        """True once all workers have reported the runs of earlier schedulers, or have had the time to."""
+        """True once all workers have reported the runs that earlier schedulers gave them.
+
+        It also becomes True when the time for those reports is up.
+        """
 
     @property
     def ready(self) -> bool:

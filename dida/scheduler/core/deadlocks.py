@@ -28,9 +28,9 @@ MAX_NAMED = 3
 
 
 class _Shared(NamedTuple):
-    """A resource that several runs hold, as a node of the wait-for graph.
+    """A node of the wait-for graph that stands for a resource shared by several runs.
 
-    `name` is the queue for slots, the worker for threads, and otherwise the label.
+    `name` is a queue's name for `slots`, and a worker's id for `threads`. For the other kinds, it is a worker label.
     """
 
     kind: Literal["slots", "threads", "labelled threads", "processes", "due runs"]
@@ -51,7 +51,8 @@ class Deadlocks:
         self._confirmed_at = -inf
         """The time of the last search that counts towards a deadlock's duration.
 
-        A search counts only if the ledger could lend slots since the previous one, which it cannot during a commit.
+        A search counts only if the ledger has had a chance to lend slots since the previous search. The ledger cannot
+        lend during a commit.
         """
         self._ledger_ticks = 0
         self._stuck_since: dict[RunRecord, float] = {}
@@ -134,7 +135,10 @@ class Deadlocks:
         return awaited or ([_Shared("due runs")] if may_be_unsent else [])
 
     def _is_blocked_on(self, run: OpenRun, step: RunRecord) -> bool:
-        """Return True if a run awaits a step through the calls of workflows, or through waits without a timeout."""
+        """Return True if `run` is waiting for `step`, directly or through other runs.
+
+        Only the calls of workflows, and waits without a timeout, are followed.
+        """
         own = {step.public_id}
         if (jobs := self._waits.jobs) is not None:
             own.update(job.id for job in jobs.families.lineage(jobs.all.get(step.public_id)))

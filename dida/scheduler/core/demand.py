@@ -18,7 +18,10 @@ def due_runs(ledger: Ledger) -> dict[str, int]:
 
 
 def waiting_without_slot(ledger: Ledger) -> Counter[str]:
-    """Count, by queue, the started runs that wait for a worker but are neither queued nor hold a slot."""
+    """Count, by queue, the runs that have already started and now need a worker to continue.
+
+    Runs that are queued or hold a slot are not counted.
+    """
     waiting = {*ledger.turns.stalled, *ledger.jobs.flows.runnable}
     for backlog in ledger.jobs.active:
         waiting.update(backlog.resuming)

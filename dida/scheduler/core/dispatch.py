@@ -23,7 +23,7 @@ from dida.scheduler.runs.reservations import worker_with
 from dida.scheduler.runs.run_record import FOREVER, RunRecord
 
 BATCH_SIZE = 500
-"""The most saved runs that are started again in one tick."""
+"""The most runs saved on disk that a restarted scheduler resumes in one tick."""
 
 
 class Dispatcher:
@@ -88,7 +88,10 @@ class Dispatcher:
             self._context.tasks.start(self._offer(run, step, self.request(run)))
 
     def fill_pools(self, leading: bool) -> None:
-        """Send the steps for which pool processes have become free. Any that this skips are sent on the next tick."""
+        """Send the steps that were waiting for a free process in a worker's pool.
+
+        A step that this call skips is sent on the next tick.
+        """
         pools = self._runs.pools
         while (run := pools.next_to_start(self._workers.reachable)) and (run.parent is None or leading):
             if run.redispatch_reason:
@@ -147,9 +150,9 @@ class Dispatcher:
             epochs.start_new_epoch(runs, run)
 
     def _is_awaited(self, step: Assignment | None, run: RunRecord) -> bool:
-        """Return True if the step's worker is unresponsive, and no other can execute the step.
+        """Return True if a step must stay with its unresponsive worker, because no other worker can execute it.
 
-        That worker may just be busy, and must not get the step twice.
+        The worker may just be busy, so it must not be sent the step a second time.
         """
         if step is None or step.worker not in self._workers.silent:
             return False

@@ -52,7 +52,7 @@ class FenceRun(Query, eq=False):
 
 
 class ConfirmUpdates(Query, eq=False):
-    """Wait until the storage has the updates of a timestamp."""
+    """Wait until the storage has all updates that the vector timestamp `after` covers."""
 
     after: Timestamp
     seconds: float
@@ -61,8 +61,8 @@ class ConfirmUpdates(Query, eq=False):
 class WatchRecords(Query, eq=False):
     """Wait for changes to the records under `prefix` in one storage group.
 
-    The result has the changed keys, the next `after`, and whether some may be missing. Without `after` it comes at
-    once.
+    The result has the changed keys, the `after` for the next wait, and a flag that is set if changes may be missing. If
+    `after` is None, the result comes at once.
     """
 
     group: int
@@ -130,7 +130,7 @@ class RefreshCatalog(Struct):
 
 
 class DropRun(Struct):
-    """Keep only the id of a plain run on disk."""
+    """Delete a plain (not durable) run from the scheduler's disk, except for its id."""
 
     run: str
 

@@ -56,13 +56,19 @@ LIVE_FORMAT = 3
 PROBE_TIMEOUT = 0.5
 """Seconds for the storage to say whether it holds a ledger."""
 STORAGE_TIMEOUT = 3.0
-"""Seconds after the scheduler's start for which plain runs wait for the storage to say whether it holds a ledger."""
+"""How long a new scheduler waits for the storage to say whether it holds a ledger, in seconds.
+
+Plain (not durable) runs are held back during this wait.
+"""
 CHECK_INTERVAL = 2.0
 """Seconds between two polls of another scheduler for the ledger format that it supports."""
 MAX_NAMED = 20
 """The most nodes that the status lists as too old for a newer ledger format."""
 RESTART_DELAY = 1.0
-"""Seconds before the next try after the storage has refused the ledger."""
+"""The default seconds for which a scheduler stays out of the election after resigning.
+
+It resigns, for example, if the storage refuses to hold the ledger.
+"""
 RELEASE_TIMEOUT = 2.0
 """The seconds for which a stopping leader tries to hand over. After that, its standbys treat it as dead."""
 LAST_COMMIT_TIMEOUT = 8.0
@@ -92,7 +98,10 @@ class ElectionListener(Protocol):
 
 
 class Election:
-    """Tracks whether this scheduler leads or stands by. If `eager`, it takes part before a durable feature is used."""
+    """Tracks whether this scheduler is the leader or a standby.
+
+    With `eager`, the scheduler joins the election without waiting for the first use of a durable feature.
+    """
 
     def __init__(
         self, context: Context, environment: LedgerEnvironment, eager: bool, listener: ElectionListener
@@ -175,7 +184,10 @@ class Election:
 
     @property
     def _least_format(self) -> int:
-        """The ledger format that any leader must know, or 0. It never falls (`dida.scheduler.ledger.store.formats`)."""
+        """The ledger format that a scheduler must support to become the leader, or 0 if there is no minimum.
+
+        The number never decreases (`dida.scheduler.ledger.store.formats`).
+        """
         leader = self.state.leader
         return leader.format if leader is not None and leader.format >= PACKS_FORMAT else 0
 
@@ -229,7 +241,10 @@ class Election:
             raise NotLeading("the new leader is waiting for the lease of the last one to end: try again")
 
     def confirm_lead(self) -> Work[None]:
-        """Raise NotLeading if another scheduler may have accepted runs, as it can even during this one's lease."""
+        """Ask the storage whether this scheduler still leads. Raises NotLeading unless that is confirmed.
+
+        The lease alone is no proof: another scheduler can take over and accept runs before the lease expires.
+        """
         ledger = self.ledger()
         reply = yield AskLedger(LedgerRead(LEADER, latest=True))
         if isinstance(reply, DidaError):
@@ -268,10 +283,10 @@ class Election:
 
     @property
     def unsure(self) -> bool:
-        """True until the storage has said whether there is a ledger, and so whether there may be a deployment.
+        """True while this scheduler is waiting for the storage to say whether a ledger exists.
 
-        Unless a known run uses deployed code, this ends after `STORAGE_TIMEOUT`, since plain runs work without the
-        storage.
+        The answer matters because a ledger may hold deployed code. The wait ends after `STORAGE_TIMEOUT`, since plain
+        runs work without the storage. It has no time limit if a known run uses deployed code.
         """
         if self._ledger_exists is not None or self.state.leader is not None or self._context.storage.unknown:
             return False
@@ -285,9 +300,9 @@ class Election:
         return not self.active and (self._ledger_exists is False or self._context.storage.unknown)
 
     def check_code(self) -> None:
-        """Raise NotLeading unless this scheduler is sure to know the current deployment.
+        """Raise NotLeading if this scheduler may not know which code is currently deployed.
 
-        Only another leader could change the deployment.
+        Only another leader could deploy code without this scheduler knowing.
         """
         if self.unsure:
             raise NotLeading("the storage has not said yet whether code is deployed: check that it is running")
@@ -295,13 +310,13 @@ class Election:
             self.ledger()
 
     def find_out(self) -> Work[None]:
-        """Ask the storage whether it holds a ledger, while this scheduler is `unsure`."""
+        """Ask the storage whether it holds a ledger, and remember the answer. Call this while `unsure` is True."""
         yield from self._probe()
 
     def _probe(self) -> Work[DidaError | None]:
-        """Ask the storage whether it holds a ledger, and return the error if it does not answer.
+        """Ask the storage whether it holds a ledger. Return the error if the storage does not answer.
 
-        Any row counts, because a recovery removes the leader's row.
+        Any ledger row counts as a yes. The row that names the leader is no test, because a recovery removes it.
         """
         reply = yield AskLedger(LedgerList(limit=1, deadline=PROBE_TIMEOUT))
         if isinstance(reply, DidaError) and reply.code in TRANSIENT_ERRORS:
@@ -342,9 +357,10 @@ class Election:
             self._check_others()
 
     def _check_storage(self, replica: int | None) -> None:
-        """Allow users' keys in ledger commits once every living storage node has said that it supports them.
+        """Record whether a storage node can commit users' records together with the ledger.
 
-        `replica` is the number of the node that has replied, or None if it is too old.
+        Such commits are enabled once every living storage node supports them. `replica` is the number of the node that
+        has replied, or None if that node is too old.
         """
         self._sharing = set() if replica is None else self._sharing | {replica}
         living = {member.replica for member in self._context.storage.living}
@@ -367,10 +383,10 @@ class Election:
             raise NotLeading(f"{feature} waits until the other schedulers have said which release they are: try again")
 
     def check_format(self, feature: str, on_workers: bool) -> None:
-        """Raise BadRequest if a scheduler is too old for a feature of ledger format 4.
+        """Check that all schedulers support a feature that needs ledger format 4.
 
-        With `on_workers`, the workers must be new enough too. Raise NotLeading while the schedulers' formats are
-        unknown.
+        Raises BadRequest if a scheduler is too old, and NotLeading while their formats are unknown. With `on_workers`,
+        a worker that is too old also causes BadRequest.
         """
         catalog = self.environment.catalog
         if catalog.has_outdated_scheduler or (on_workers and catalog.offers.outdated_workers):
@@ -379,9 +395,10 @@ class Election:
             raise NotLeading(f"{feature} waits until the other schedulers have said which release they are: try again")
 
     def check_limit(self, limit: str) -> None:
-        """Raise BadRequest if a scheduler is too old for a limit of ledger format 6, which it would silently ignore.
+        """Check that all schedulers support a kind of limit that needs ledger format 6.
 
-        Raise NotLeading while the schedulers' formats are unknown.
+        Raises BadRequest if a scheduler is too old, since it would silently ignore the limit. Raises NotLeading while
+        their formats are unknown.
         """
         if self._lacks(SHARING_FORMAT):
             raise BadRequest(NEEDS_UPGRADE.format(limit))
@@ -390,18 +407,18 @@ class Election:
 
     @property
     def _asks_others(self) -> bool:
-        """True if this scheduler polls the others for their ledger formats.
+        """True if this scheduler polls the other schedulers for the ledger formats that they support.
 
-        The leader does. So does a cluster's standby, since an older leader cannot report which nodes prevent a newer
-        format.
+        The leader always polls. In a cluster, standbys poll too, because a leader of an older release cannot report
+        which nodes block a newer format.
         """
         return self.state.ledger is not None or (self._joined is not None and self.state.leader is not None)
 
     def _successors(self) -> list[NodeAddress]:
-        """Return the other schedulers that may take the ledger over.
+        """Return the other schedulers that could become the leader.
 
-        A cluster's server counts however long it has been down, since it may return with its old release. That only
-        prevents an existing format from rising: a new ledger has no format yet, and must work while a server is down.
+        In a cluster, this includes servers that are down, since they may come back with an old release. They are left
+        out while the ledger is new and has no format yet, because a new ledger must work while a server is down.
         """
         running = [each for each in self._others if each.address.host not in self._removed]
         leader = self.state.leader
@@ -410,9 +427,10 @@ class Election:
         return list(dict.fromkeys([*running, *self._joined]))
 
     def _forget_old_answers(self) -> None:
-        """On a standby, forget any cached format of another scheduler that is lower than the leader's row says.
+        """On a standby, forget outdated answers about which ledger formats the other schedulers support.
 
-        The leader has heard of that scheduler's upgrade since.
+        An answer is outdated if the leader has recorded a higher format. The scheduler that gave it has been upgraded
+        since.
         """
         leader = self.state.leader
         if leader is None or self.state.ledger is not None:
@@ -422,10 +440,10 @@ class Election:
                 self._formats[each] = None, asked
 
     def _check_others(self) -> None:
-        """Work out which ledger format every possible successor supports, and poll them when that is due.
+        """Work out the newest ledger format that all schedulers support, and poll them again if that is due.
 
-        Newer rows are allowed only while every other scheduler could take them over. If one does not reply, its last
-        known format counts.
+        The leader may use a format only if every scheduler that could replace it can read that format. A scheduler that
+        does not reply counts with its last known format.
         """
         environment = self.environment
         leader = self.state.leader
@@ -473,10 +491,10 @@ class Election:
         self._tasks.notify(self)
 
     def hold(self, request: Request, reply: T) -> Work[T]:
-        """Return `reply` once all changes so far are committed.
+        """Wait until all ledger changes so far are committed, and then return `reply`.
 
-        If this scheduler loses the lead first, raise NotLeading, or UnknownOutcome if the request is not safe to
-        repeat.
+        Raises NotLeading if this scheduler loses the lead first. If the request is not safe to repeat, the error is
+        UnknownOutcome instead.
         """
         if self.state.ledger is not None:
             self.state.ledger.table.effects.append(batch := Acknowledge())
@@ -499,7 +517,7 @@ class Election:
         self.state, self._active, self._not_before = Leadership(self.url, "", self.environment), False, float("inf")
 
     def resign(self, why: str = "", pause: float = RESTART_DELAY) -> None:
-        """Forget what is not committed, and be dormant for at least `pause` seconds."""
+        """Leave the election for at least `pause` seconds, and discard the uncommitted ledger changes."""
         if why and why != self._refusal:
             self._tasks.perform(Log("error", why))
         self.stop()
@@ -509,8 +527,8 @@ class Election:
     def guarded(self, change: Callable[..., T], *arguments: Any) -> T | None:
         """Call a function that changes the ledger, and return its result.
 
-        If it raises anything but a DidaError, resign and return None, so that the rows are reloaded and half a change
-        is never committed.
+        If the function raises anything but a DidaError, this scheduler resigns, and None is returned. The ledger is
+        then reloaded, so a half-made change is never committed.
         """
         try:
             return change(*arguments)

@@ -36,7 +36,10 @@ class Loan(NamedTuple):
 
 
 class Loans:
-    """The slot loans of one scheduler. A new leader begins without any, and workers report the waits again."""
+    """Tracks which waiting steps have lent their slots, and to which runs.
+
+    A new leader starts with no loans. The workers then report their waiting steps again.
+    """
 
     def __init__(self, waits: Waits, stopping: StoppingWorkers) -> None:
         self.offers: dict[RunRecord, None] = {}
@@ -49,7 +52,11 @@ class Loans:
         self._by_lender: dict[RunRecord, Loan] = {}
 
     def on_waiting(self, waiters: list[RunRecord]) -> None:
-        """Lend each waiter's slot to a step that lacks a thread, or else offer it to the queues."""
+        """Try to lend each waiting step's slot to a run that the step is waiting on.
+
+        A step that is already launched but lacks a thread gets the slot at once. If an awaited run is still queued, the
+        waiter is added to `offers`.
+        """
         slot_holders = cache(self._slot_holders)
         for waiter in waiters:
             awaited = self._candidates(waiter)
@@ -61,7 +68,10 @@ class Loans:
                 self.offers[waiter] = None  # the awaited run gets the slot or the key that the holder frees
 
     def _lend_to_step(self, waiter: RunRecord, runs: Iterable[OpenRun]) -> bool:
-        """Lend a waiter's slot to the first of these runs that is launched, but cannot execute without it."""
+        """Lend a waiter's slot to the first of `runs` that needs it, and return True if there was one.
+
+        A run needs the slot if its step is already launched, but cannot execute without the loan.
+        """
         for run in runs:
             execution = self._waits.execution_of(run)
             if execution is None or self.lender_of(run.id):
@@ -83,9 +93,9 @@ class Loans:
         )
 
     def _holders(self, queued: list[Job], slot_holders: Callable[[str], list[Job]]) -> Iterator[OpenRun]:
-        """Yield the runs that hold the keys or slots that the queued runs need.
+        """Yield the runs that block the `queued` runs by holding a queue key or a slot that they need.
 
-        A workflow holds its key until its calls have finished, so those calls are included.
+        A workflow holds its queue key until its calls have finished, so those calls are yielded too.
         """
         for job in queued:
             yield from islice(self._waits.with_calls(self._key_holders(job)), MAX_EXAMINED_RUNS)
@@ -98,7 +108,10 @@ class Loans:
         return list(jobs.backlogs[job.queue].key_holders(job))
 
     def _slot_holders(self, queue: str) -> list[Job]:
-        """Return the runs that fill a queue's own `concurrency`, and lack a thread. No loan lifts that limit."""
+        """Return the runs that occupy a full queue's slots while they are still waiting for a thread.
+
+        Only a queue with its own `concurrency` setting counts, because a loan cannot exceed that limit.
+        """
         assert self._waits.jobs is not None
         backlog = self._waits.jobs.backlogs[queue]
         if not (backlog.settings.concurrency and backlog.is_full):
@@ -107,7 +120,10 @@ class Loans:
         return sorted(holders, key=lambda job: job.number)
 
     def start_borrowers(self, room: int, now: float) -> Iterator[Job]:
-        """Yield the queued runs that start now in a borrowed slot. The caller must launch each before the next."""
+        """Lend the offered slots to queued runs, and yield each run that can now start.
+
+        The caller must launch each run before it takes the next one.
+        """
         jobs = self._waits.jobs
         if jobs is None or jobs.halted or not self.offers:
             return
@@ -125,7 +141,11 @@ class Loans:
                     break
 
     def _due_for(self, waiter: RunRecord, jobs: Jobs) -> list[Job]:
-        """Return the due runs that a waiter needs, followed by the due calls of workflows that hold their keys."""
+        """Return the queued runs that are ready to start and would help a waiting step to continue.
+
+        The runs that the step needs come first. If a workflow blocks one of them by holding its queue key, that
+        workflow's calls follow.
+        """
         needed = [run for run in self._candidates(waiter) if isinstance(run, Job)]
         workflows = (holder for job in needed for holder in self._key_holders(job) if holder.flow)
         calls = [run for run in islice(self._waits.with_calls(workflows), MAX_EXAMINED_RUNS) if isinstance(run, Job)]
@@ -137,7 +157,7 @@ class Loans:
         return loan.lender if loan is not None and self._is_in_use(loan) else None
 
     def borrowers_in(self, report: Holding) -> list[str]:
-        """Return the steps of a worker's snapshot that have a borrowed slot, but no thread yet."""
+        """Return the ids of the steps in a worker's report that have borrowed a slot, but have no thread yet."""
         if not self._by_borrower:
             return []
         queued = (self._waits.runs.get(id) for id, _, is_queued in report.steps if is_queued)
