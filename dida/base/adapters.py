@@ -21,7 +21,10 @@ class Adapter(NamedTuple):
     task_attributes: tuple[str, ...]
     """The attributes by which the framework's tasks are recognized."""
     variable: str = ""
-    """The environment variable that is set to the adapter's setting before any of the application's code runs."""
+    """The environment variable that is set to the adapter's setting before the application is imported.
+
+    In a test, a value that the variable already has is kept.
+    """
     has_commit_hooks: bool = False
     """True if the framework itself can postpone a task until Django commits."""
     entry_submodule: str = ""

@@ -64,7 +64,7 @@ class Address(Struct, frozen=True):
 
     @property
     def machine(self) -> str:
-        """The host, with all loopback names normalized to `localhost`."""
+        """The host, or `localhost` if the host is one of the names in `LOOPBACK`."""
         return HERE if self.host in LOOPBACK else self.host
 
     def __str__(self) -> str:

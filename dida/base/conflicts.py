@@ -13,7 +13,7 @@ from itertools import islice
 from dida.base.versions import MAX_REPLICA, Version
 
 OUTDATED = Version(1, MAX_REPLICA)
-"""A sentinel version that marks a conflict. It is older than the version of any record."""
+"""A sentinel version that marks a conflict. It is the oldest valid version."""
 IN_LINE = "in-line"
 """The error code with which a worker aborts an attempt that must queue for records. User code never sees it."""
 MAX_KEYS, MAX_TOTAL_KEY_LENGTH = 64, 4000
@@ -30,7 +30,7 @@ def is_conflict(awaited: Mapping[str, Version | None]) -> bool:
 
 
 def fitting_keys(keys: Iterable[str]) -> tuple[str, ...]:
-    """Return the first keys, without duplicates, that fit within `MAX_KEYS` and `MAX_TOTAL_KEY_LENGTH`."""
+    """Return the distinct keys among the first `MAX_KEYS`, skipping any that would exceed `MAX_TOTAL_KEY_LENGTH`."""
     found: dict[str, None] = {}
     room = MAX_TOTAL_KEY_LENGTH
     for key in islice(keys, MAX_KEYS):

@@ -1,4 +1,4 @@
-"""The kinds of failure that have no exception class.
+"""The kinds of failure that are not named after an exception class.
 
 They are part of the ids by which failures are grouped into causes, so their values must never change.
 """
@@ -7,7 +7,7 @@ from enum import StrEnum
 
 
 class FailureKind(StrEnum):
-    """Labels for failures that have no exception, such as a lost worker.
+    """Labels for the failures that DIDA itself detects, such as a lost worker or an invalid value.
 
     Other failures are labelled with their exception's name or their DidaError code.
     """

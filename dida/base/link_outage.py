@@ -40,7 +40,10 @@ class LinkOutage(Struct):
     """The results of probing one address that has stopped answering. Its first answer ends the outage."""
 
     failed_at: float
-    """The time of the last failed request to the address, not counting the pings that probe it."""
+    """The time of the last failed request to the address, not counting the pings that probe it.
+
+    It is reset to minus infinity when the address is released, so that probing can stop early.
+    """
     delayed_at: float = -inf
     is_broken: bool = False
     witness: str = ""

@@ -1,7 +1,7 @@
 """Creates files and directories with the right owner when root works in another account's directory.
 
-What root creates there is given to that account, so that the account can still use it. For other users, these functions
-are the plain system calls.
+What root creates there is given to that account if possible, so that the account can still use it. In a shared
+directory like /tmp, it stays root's by default. Other users create their files with the plain system calls.
 
 The account can rename entries and plant links while root works. So an owner is changed only through the descriptor of
 an entry that was just created, and is taken from the descriptor of the directory that holds the entry.
@@ -50,7 +50,8 @@ def owner_of(path: AnyPath) -> Owner | None:
 def open_file(path: AnyPath, flags: int, mode: int = 0o666, owner: Owner | None = None) -> int:
     """Open a file like `os.open`. This also works as the `opener` of `open`.
 
-    As root, give a new file to `owner`, or by default to the owner of its directory.
+    As root, try to give a new file to `owner`, or by default to the owner of its directory. `owner` is ignored if the
+    path to that directory goes through a link that another account controls.
     """
     if not flags & os.O_CREAT or not is_for_another_account(path, owner):
         return os.open(path, flags, mode)
@@ -86,7 +87,7 @@ def open_source(path: str, flags: int) -> int:
 
 
 def make_directory(path: AnyPath, mode: int = 0o777, *, parents: bool = False, owner: Owner | None = None) -> None:
-    """Create a directory unless it exists. As root, give a new one to `owner`, or else to its parent's owner."""
+    """Create a directory unless it exists. A new one gets its owner as in `make_new_directory`."""
     parent = Path(path).parent
     if parents and parent != Path(path) and not os.path.lexists(parent):
         make_directory(parent, parents=True, owner=owner)
@@ -98,7 +99,10 @@ def make_directory(path: AnyPath, mode: int = 0o777, *, parents: bool = False, o
 
 
 def make_new_directory(path: AnyPath, mode: int, owner: Owner | None = None) -> None:
-    """Create a directory like `os.mkdir`. As root, give it to `owner`, or else to its parent's owner."""
+    """Create a directory like `os.mkdir`. As root, try to give it to `owner`, or else to its parent's owner.
+
+    `owner` is ignored if the path goes through a link that another account controls.
+    """
     if not is_for_another_account(path, owner):
         os.mkdir(path, mode)
         return
@@ -118,7 +122,7 @@ def make_new_directory(path: AnyPath, mode: int, owner: Owner | None = None) -> 
 def staging_directory(target: Path) -> Iterator[Path]:
     """Yield a temporary directory in which to build a replacement for `target`.
 
-    The directory is next to `target`. As root, it is given to the owner of `target`.
+    The directory is next to `target`. As root, try to give it to the owner of `target`, or else of its parent.
     """
     path = target.with_name(f"{target.name}.{os.urandom(6).hex()}")
     make_new_directory(path, stat.S_IRWXU, owner_of(target))
@@ -129,7 +133,7 @@ def staging_directory(target: Path) -> Iterator[Path]:
 
 
 def is_for_another_account(path: AnyPath, owner: Owner | None = None) -> bool:
-    """Return True if this process is root, and a new file at `path` should belong to another account."""
+    """Return True if this process is root, but `owner` or the owner of the directory that holds `path` is not."""
     if not is_root():
         return False
     if owner is not None and owner.uid != 0:

@@ -27,7 +27,7 @@ UNKNOWN_TOKEN = "unknown token: it may have been revoked, or have expired"  # no
 
 
 USER_ROLES = (Permission.ADMIN, Permission.RUNNER, Permission.VIEWER)
-"""The roles that a user or a client program can have. The other permissions are for nodes."""
+"""The roles that can be given to a user or a client program."""
 
 
 def granted(permission: Permission) -> frozenset[Permission]:

@@ -73,7 +73,8 @@ class Ring:
 class Shards:
     """Divides the storage replicas into groups, and assigns each key to a group.
 
-    `factor` is the replication factor: the number of replicas in a group. If it is None, all replicas form one group.
+    `factor` is the replication factor: the number of replicas in a group. The last group also takes those that are left
+    over. If `factor` is None, all replicas form one group.
     """
 
     def __init__(self, named: Iterable[int], factor: int | None) -> None:

@@ -1,6 +1,6 @@
 """Warns if a library lacks a private name that an adapter relies on, or has a version that DIDA was not tested with.
 
-Each adapter lists its names in its own module `private_names`. Only `dida check` and workers import those lists.
+Each adapter lists its names in its own module `private_names`.
 """
 
 from __future__ import annotations
@@ -43,7 +43,10 @@ class PrivateName(NamedTuple):
         return self.module.partition(".")[0]
 
     def exists(self) -> bool:
-        """Return True if the installed version of the library has the name."""
+        """Return True if the installed version of the library seems to have the name.
+
+        With `is_assigned`, any mention of the name in the module's code is enough.
+        """
         try:
             if self.is_assigned:
                 return _is_used_in(self.module, self.name.rpartition(".")[2])
@@ -88,7 +91,7 @@ def _version(library: str) -> tuple[int, ...]:
 
 
 def _is_used_in(module: str, name: str) -> bool:
-    """Return True if a module's compiled code mentions the name, or if that code is not available.
+    """Return True if a module's compiled code mentions the name, or if the module exists but has no readable code.
 
     The module is not imported, since its functions may have been patched, and importing it may need a driver.
     """

@@ -70,9 +70,9 @@ class Access(Struct, frozen=True):
     how: str
     """The kind of access: `read`, `written`, `updated`, `deleted`, `refused` or `stale`.
 
-    - `updated`: the step changed the record with `update_if_value_is`, `replace` or `create`.
-    - `refused`: a conditional update or deletion failed, because the record had an unexpected version.
-    - `stale`: a failed conditional update showed that this version had been deleted or replaced.
+    - `updated`: the step changed the record with `update_if_value_is`, `replace`, `create` or a commit.
+    - `refused`: a conditional update or deletion failed, and found this version.
+    - `stale`: a failed conditional update or commit showed that this version had been deleted or replaced.
     """
     key: str
     version: Version

@@ -11,9 +11,10 @@ if TYPE_CHECKING:
 
 NO_CLIENT = "no client knows this blob's system: keep the client open, and call its blobs.open(blob)"
 BLOB_GATEWAY = "DIDA_BLOB_GATEWAY"
-"""The environment variable that names the gateway for clients which may not access the blob directory.
+"""The environment variable that names the gateway for clients which are denied access to the blob directory.
 
-`dida up` sets it for its scheduler.
+`dida up` sets it for all its nodes, and the scheduler tells clients its value. A client that has the variable itself
+does not fall back to the gateway.
 """
 
 

@@ -207,7 +207,11 @@ class Directory:
         return is_nearly_full(self.room(), space.f_blocks * space.f_frsize)
 
     def check_room(self, size: int) -> None:
-        """Raise StorageFull if writing `size` more bytes would leave too little free space, or if inodes are low."""
+        """Raise StorageFull if writing `size` more bytes would leave too little free space, or if inodes are low.
+
+        Space is checked only if the directory has an `id` or is private, and inodes only if it has an `id`. Nothing is
+        checked on Windows.
+        """
         if not hasattr(os, "statvfs"):  # Windows, where no node needs the headroom
             return
         space = os.statvfs(self.where)
@@ -242,7 +246,7 @@ class Directory:
                     os.unlink(file.name)
 
     def _hand_over(self, file: BinaryIO) -> None:
-        """As root, give a new blob to the account that created the store, since root's umask could hide it."""
+        """As root, try to give a new blob to the account that created the store, since root's umask could hide it."""
         if self._id and is_root():
             with suppress(OSError):  # root may lack that right, as on NFS
                 os.fchown(file.fileno(), os.lstat(self._path(MARKER)).st_uid, -1)

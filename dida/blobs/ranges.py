@@ -9,7 +9,7 @@ from typing import Any
 MAX_RANGE_BYTES = 4 * 2**20
 """The maximum number of bytes that one request fetches, which is also the size of the stream's buffer."""
 MIN_BYTES_PER_SECOND = 16 * 1024
-"""The lowest transfer rate that timeouts allow for, in bytes per second."""
+"""The lowest transfer rate that the timeouts for S3 and the gateway allow for, in bytes per second."""
 
 
 class RangeReader(io.RawIOBase):

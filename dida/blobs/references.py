@@ -18,9 +18,15 @@ from dida.errors import InvalidValue
 
 PREFIX = "dida-blob:"
 MAX_INLINE = 512 * 1024
-"""The maximum size in bytes of an input or output that is sent inline, and not as a blob."""
+"""The default size in bytes above which a value goes to the blob store, instead of being sent inline.
+
+Some callers use another limit. A client, for example, sends an input of up to `MAX_ON_LINE` inline.
+"""
 MAX_ON_LINE = 960 * 1024
-"""The maximum total size in bytes of the inputs and outputs in one protocol message, after JSON escaping."""
+"""The bytes that one protocol message sets aside for its inputs and outputs, after JSON escaping.
+
+A slightly longer value may still be sent inline if the blob store cannot be used.
+"""
 MAX_VALUE = 256 * 2**20
 """The maximum size in bytes of an input or output, which is held in memory, unlike a `dida.Blob`."""
 MAX_ESCAPED_CHARACTER_BYTES = 6
@@ -113,8 +119,9 @@ def pack_bytes(value: object, what: str, limit: int = MAX_INLINE) -> str | None:
 def pack(text: str, what: str, limit: int = MAX_INLINE, room: int = MAX_ON_LINE) -> str:
     """Turn a long text into a blob reference with the content attached. Return a short text unchanged.
 
-    Long means over `limit` bytes, or over `room` bytes after JSON escaping. A text that could be mistaken for a
-    reference is converted too. Raises InvalidValue above `MAX_VALUE`.
+    Long means over `limit` bytes, or over `room` bytes after JSON escaping. A plain text that could be mistaken for a
+    reference is converted too. A text that UTF-8 cannot encode is returned unchanged. Raises InvalidValue above
+    `MAX_VALUE`.
     """
     if len(text) <= min(limit, room) // MAX_ESCAPED_CHARACTER_BYTES and not text.startswith(PREFIX):
         return text

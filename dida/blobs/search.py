@@ -41,7 +41,7 @@ def open_in_any(accesses: Sequence[StoreAccess], reference: Reference) -> Binary
 
 
 def _try_all(finders: Sequence[Callable[[], BlobStore]], reference: Reference) -> Iterator[BinaryIO | Exception]:
-    """Open a blob in all the stores concurrently, and yield each stream or exception as it arrives.
+    """Open a blob in all the stores, concurrently if possible, and yield each stream or exception as it arrives.
 
     A stream that the caller does not consume closes itself.
     """

@@ -76,9 +76,9 @@ class Stalls:
     # --- between processes ----------------------------------------------------------------------
 
     def report_to(self, report: Callable[[list[str]], None]) -> None:
-        """In a child process, have `report` called whenever the list of stalled stores changes.
+        """In a child process, have `report` called when the list of stalled stores changes.
 
-        The reporting thread starts with the first tracked call.
+        The reporting thread starts with the first tracked call. If it cannot start, nothing is reported.
         """
         self._report = report
 

@@ -2,7 +2,7 @@
 
 A blob is the file named by its hash. Beside it may be these, each after the hash and a dot:
 
-    lease         its time says when the blob was last stored or opened, or named by a run (`dida.blobs.sweep`)
+    lease         its time says roughly when the blob was last stored or in use (`dida.blobs.sweep`)
     parts         the hashes of the blobs that its content names
     kept.TOKEN    it was stored with `keep=True`
     doomed        the sweep is about to delete it
@@ -46,9 +46,12 @@ Until then, writers of that blob wait for the sweep.
 """
 SWEEP_POLL_SECONDS = 0.25
 BACKUP_HOLD_PREFIX = "dida-backup-"
-"""The name prefix of the file by which a running backup prevents all deletions of blobs."""
+"""The name prefix of the file that marks a running backup. A sweep that finds one at its start deletes no blob."""
 HOLD_SECONDS = 180.0
-"""The age in seconds at which a backup's lock file counts as abandoned. That file blocks the deletion of blobs."""
+"""The age in seconds at which a backup's lock file counts as abandoned.
+
+It applies to the file that blocks the deletion of blobs, and to the leases in a backup's destination.
+"""
 
 Source = bytes | bytearray | memoryview | BinaryIO
 
@@ -200,7 +203,10 @@ class FileStore(BlobStore):
 
 
 def chunks_of(source: Source) -> Iterator[bytes]:
-    """Iterate in chunks over bytes, or over the rest of a binary file. Raises InvalidValue for other sources."""
+    """Iterate in chunks over bytes, or over the rest of a binary file. A Django file is read from its start.
+
+    Raises InvalidValue for other sources, and for a file that is closed or has already been read to its end.
+    """
     if isinstance(source, bytes | bytearray | memoryview):
         source = io.BytesIO(source)
     if iscoroutinefunction(getattr(source, "read", None)):
@@ -234,7 +240,10 @@ def _bucket(url: str) -> Files:
 
 
 def prepare(place: str) -> str:
-    """Initialize the blob store at a path or URL, and return its location for `store_at`. Raises DidaError."""
+    """Return the location, for `store_at`, of the blob store at a path or URL. Raises DidaError.
+
+    A directory is initialized as a store if it is not one yet. An S3 bucket is not contacted.
+    """
     if "://" in place:
         return _bucket(place).where
     return f"{prepare_directory(place)}@{place}"

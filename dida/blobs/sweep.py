@@ -52,6 +52,8 @@ def sweep(
 
     `named` lists the blobs in use, whose leases are renewed. The blobs in `spared` are kept too, but their leases are
     not renewed. `erase` would mistake a renewal for a use by another run.
+
+    No blob is deleted if `delete` is false, or if a backup is running.
     """
     times, problems = files.listing(), _Problems()
     for digest in (live := _with_parts(files, named, times)):
@@ -91,13 +93,13 @@ def clock_lead(files: Files, wall: Callable[[], float]) -> float:
 
 
 def erase(files: Files, used: Mapping[str, float], named: Collection[str], lead: float = 0.0) -> int:
-    """Delete the given blobs at once, without a grace period, and return how many were deleted.
+    """Delete the given blobs and their parts at once, without a grace period, and return how many were deleted.
 
-    `used` maps each blob's hash to the time of its last use. A blob stays if it has `keep=True`, is in `named`, or was
-    stored again after that time.
+    `used` maps each blob's hash to the time of its last use. A blob stays if it has `keep=True`, is in `named`, or had
+    its lease renewed after that time. All blobs stay if a backup is running.
 
     Two clocks are checked, since the store's clock is coarse and a writer's clock may be wrong. Either can show that a
-    blob was stored again. `lead` is the result of `clock_lead`.
+    lease was renewed. `lead` is the result of `clock_lead`.
     """
 
     def is_renewed(digest: str) -> bool:

@@ -24,7 +24,7 @@ T = TypeVar("T")
 TIMEOUT = 30.0
 """The timeout of one call, in seconds. A call gets extra time for the bytes that it transfers."""
 MAX_STUCK_THREADS = 8
-"""The maximum number of threads stuck in calls that timed out. At the limit, new calls fail at once."""
+"""While this many threads are stuck in timed-out calls on one store, new calls on that store fail at once."""
 
 
 class TimedFiles:
@@ -39,6 +39,9 @@ class TimedFiles:
         """Run `work` in a thread and return its result, or raise Unavailable after a timeout.
 
         `size` is the number of bytes that it transfers, which extends the timeout.
+
+        The call fails at once while `MAX_STUCK_THREADS` earlier ones are stuck. If no thread can start, `work` runs in
+        the caller's thread, without a timeout.
         """
         result: Future[T] = Future()
 
@@ -105,7 +108,10 @@ class TimedFiles:
 
 
 def _close_in_background(close: Callable[[], object]) -> None:
-    """Close a file in a background thread, since closing waits for a hung mount and for other calls on the file."""
+    """Close a file in a background thread, since closing waits for a hung mount and for other calls on the file.
+
+    If no thread can start, the file is closed in the caller's thread.
+    """
 
     def run() -> None:
         with suppress(OSError):

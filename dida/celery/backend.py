@@ -34,7 +34,8 @@ LONG_POLL_SECONDS = 1.0
 class Backend(KeyValueStoreBackend):  # type: ignore[misc]
     """A Celery result backend that stores task states, results and groups in DIDA's scheduler.
 
-    If the URL is just `dida://`, the backend uses the same DIDA system as the broker.
+    If the URL is just `dida://`, the backend uses the same DIDA system as the broker. But if the backend has a
+    `timeout`, `tls` or `token` option of its own, that URL means the default system.
     """
 
     key_t = str

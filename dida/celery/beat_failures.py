@@ -1,7 +1,7 @@
 """Decides whether a periodic task that could not be sent gets another attempt.
 
-Beat never tries again, and libraries such as celery-once raise an exception in order to skip an occurrence. So only an
-outage of DIDA or of the outbox's database is retried.
+Beat never tries again, and libraries such as celery-once raise an exception in order to skip an occurrence. So a send
+is retried only after an outage of DIDA or of a database, or after a transaction conflict.
 """
 
 from __future__ import annotations
@@ -42,7 +42,8 @@ def failure_to_send(label: str, problem: BaseException, hides_message: bool) -> 
 def _is_outage(problem: BaseException) -> bool:
     """Return True if an error comes from an outage of DIDA or a database, or from a transaction conflict.
 
-    The whole chain of causes is examined, because kombu and the ORMs wrap all errors alike.
+    A database's errors count only if this process has a `dida.sql` database. The whole chain of causes is examined,
+    because kombu and the ORMs wrap all errors alike.
     """
     chain = _chain(problem)
     if any(isinstance(each, Unavailable | TimedOut | UnknownOutcome) for each in chain):

@@ -42,7 +42,7 @@ MAX_RESERVED = 10_000
 ATTRIBUTES = ("exchange", "routing_key", "rate_limit")
 """The task attributes that `inspect registered` shows by default."""
 TASK_COMMANDS = ("revoke", "terminate", "registered", "active", "reserved", "scheduled", "query_task")
-"""The remote-control commands about tasks. Every worker appears in their replies.
+"""The remote-control commands about tasks. Workers without the Celery application appear in their replies too.
 
 For other commands, only the workers that have the Celery application appear, because health checks rely on those
 replies.

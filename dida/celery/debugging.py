@@ -1,4 +1,4 @@
-"""Keeps a task under `dida debug` from writing to any result backend or broker. The patches are never undone."""
+"""Keeps a task under `dida debug` from storing real results or sending real tasks. The patches are never undone."""
 
 from __future__ import annotations
 
@@ -28,7 +28,10 @@ class _MemoryBackend(Backend):
 
 
 def isolate(app: Any, hostname: str, say: Callable[[str], None]) -> None:
-    """Stub out the backends and brokers of all applications, and initialize this process like a pool process."""
+    """Stub out Celery's result backends, and initialize this process like a pool process.
+
+    A task that is sent to another broker than DIDA is printed instead. Other messages still reach that broker.
+    """
     real_backend = Celery.backend.fget
 
     def print_errbacks(request: Any, *details: Any) -> None:

@@ -78,8 +78,8 @@ def offer_to_test(client: Client, applications: Iterable[Any], name: str) -> Non
 class TaskDefinition(Definition):
     """The operator definition of a Celery task.
 
-    DIDA does not retry a task that fails by itself. The `retries` option is set only so that another attempt can take
-    over when the task's process is lost.
+    DIDA does not retry a task that fails by itself. The `retries` option is set so that another attempt can take over
+    when the task's process is lost, or is ended by a time limit.
     """
 
     is_checked_at_import = False

@@ -345,7 +345,8 @@ class Delivery:
     def _is_expected(self, problem: BaseException) -> bool:
         """Return True if the task has expired, or raised an error in its `throws`.
 
-        A lost process or a hard timeout is never expected.
+        `throws` counts only if the project's defaults enable `celery_throws_are_expected`. A lost process or a hard
+        timeout is never expected.
         """
         outcome = self._ending.outcome
         if outcome is not None and outcome.kind == "expired":
