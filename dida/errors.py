@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 E = TypeVar("E", bound="DidaError")
 
 MAX_QUOTED_CHARACTERS = 60
-"""The maximum number of characters of an invalid value that an error message quotes."""
+"""The maximum number of characters of an invalid value that `shown` quotes."""
 
 BAD_REQUEST = "bad-request"
 UNKNOWN_VERB = "unknown-verb"
@@ -59,7 +59,7 @@ STATUS = {
     SUPERSEDED: (409, 1),
     TIMED_OUT: (504, 4),
 }
-"""Maps each error code to its HTTP status and to the exit status of the `dida` command."""
+"""Maps error codes to their HTTP status and to the exit status of the `dida` command. Other codes get 500 and 1."""
 
 
 def exit_status(code: str) -> int:
@@ -121,7 +121,7 @@ def reason_of(problem: DidaError) -> str:
 
 
 def plain(problem: DidaError) -> str:
-    """Format an error as one line. The codes `unavailable` and `bad-request` are left out if there is a message."""
+    """Format an error as a message. The codes `unavailable` and `bad-request` are left out if the error has words."""
     text = ""
     for word in problem.words:
         text += (": " if " " in word else " ") + word if text else word
@@ -142,7 +142,7 @@ class _Coded(DidaError):
 
 
 class _Named(_Coded):
-    """An error whose `words` are a name, such as a run's id, followed by a remark about that name."""
+    """An error whose `words` are a name, such as a run's id, and optionally a remark about that name."""
 
     def __str__(self) -> str:
         return plain(self)
@@ -192,7 +192,11 @@ class NotHere(_Coded, code=NOT_HERE):
 
 
 class Unavailable(_Coded, code=UNAVAILABLE):
-    """The request cannot be served right now. Nothing was changed, so it is safe to retry."""
+    """The request cannot be served right now. Usually nothing was changed, so that it is safe to retry.
+
+    It may have been applied if the connection broke before the reply, or if the error says so, as an
+    `UnconfirmedUnavailable` does.
+    """
 
 
 class UnknownOutcome(_Coded, code=UNKNOWN_OUTCOME):
@@ -208,7 +212,7 @@ class LostUpdate(_Coded, code=LOST_UPDATE):
 
 
 class SessionExpired(_Coded, code=SESSION_EXPIRED):
-    """The client's session has expired, so the storage can no longer detect duplicates of its updates."""
+    """The storage has forgotten a client's session or a run, and so can no longer detect duplicates of its updates."""
 
 
 class TimedOut(_Coded, code=TIMED_OUT):
@@ -285,7 +289,7 @@ class NonRetryable(Error):
 
 
 class Damaged(UserError):
-    """Stored data, such as a data folder or a backup, is corrupt or incomplete."""
+    """Stored data, such as a data folder or a backup, is corrupt, incomplete or otherwise unreadable."""
 
 
 def shown(word: str) -> str:

@@ -27,7 +27,10 @@ It is added when a directly called task replaces itself. Its value is `ORIGINAL_
 
 
 def message_for(task: Any, arguments: Arguments, id: str) -> TaskMessage:
-    """Build the message for a direct call of a task, as `apply_async` would."""
+    """Build the message for a direct call of a task. Raises InvalidValue.
+
+    Unlike `apply_async`, this sends no signals, and applies neither routes nor the task's `expires`.
+    """
     headers, properties, body, _ = task.app.amqp.as_task_v2(id, task.name, *arguments, ignore_result=task.ignore_result)
     try:
         content_type, encoding, data = dumps(body, task.serializer)

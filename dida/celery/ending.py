@@ -254,8 +254,8 @@ class Ending:
     def before_put(self, request: PutResult) -> PutResult | None:
         """Intercept a write to DIDA's result backend. Return the request to send, or None to send nothing.
 
-        Nothing is sent if the task succeeded with a small result and no side effects. That result is committed together
-        with the end of the run.
+        If the task succeeded without side effects, a small result may be held back. It is then committed together with
+        the end of the run.
         """
         identity = self._link.identity
         if identity is None or self._link.ended or not self._has_own_backend:

@@ -69,7 +69,10 @@ def _record(app: Any, message: TaskMessage, kind: str, description: str) -> None
 
 
 def fail_successors(request: Any, problem: Exception) -> None:
-    """Mark the rest of a revoked task's chain as revoked. The task's own chord has already been notified."""
+    """Mark the rest of a revoked task's chain as revoked. The task's own chord has already been notified.
+
+    This also calls the task's errbacks, unless the default `revocation_calls_no_errbacks` applies.
+    """
     rest = RequestContext(vars(request._context), chord=None)
     if worker_of(request.task.app).defaults.revocation_calls_no_errbacks:
         rest.errbacks = None
@@ -79,9 +82,10 @@ def fail_successors(request: Any, problem: Exception) -> None:
 
 
 def stored_success(request: Any) -> dict[str, Any] | None:
-    """Return the backend's metadata if a lost task had already succeeded, or else None.
+    """Return the result backend's metadata if it has a success under the task's id, or else None.
 
-    The success is also reported to the task's chord, if the backend tolerates a duplicate.
+    That success may be from an earlier message with the same id. It is also reported to the task's chord, if the
+    backend tolerates a duplicate. A task with `ignore_result` gets None.
     """
     backend = request.task.backend
     if request.ignore_result or isinstance(backend, DisabledBackend):

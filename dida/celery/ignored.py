@@ -34,7 +34,7 @@ SUPPORTED = (
 )
 """The `broker_*` and `worker_*` settings that DIDA supports.
 
-Changing any other setting with these prefixes causes a warning. That includes settings that future Celery releases add.
+Changing another setting with these prefixes normally causes a warning, even one that a future Celery release adds.
 """
 _TRANSPORT_OPTIONS = ("timeout", "tls", "token", "outbox")
 _KOMBU_OPTIONS = ("max_retries", "interval_start", "interval_step", "interval_max", "connect_retries_timeout")
@@ -71,9 +71,9 @@ _UNSENT_SIGNALS = {
 
 
 def _changed_settings(conf: Any) -> Iterator[str]:
-    """Yield the names of the settings that differ from Celery's defaults, but that DIDA does not read.
+    """Yield the names of the broker, worker and event settings that were changed, but are not in `SUPPORTED`.
 
-    Their values are left out, since they may be secret.
+    A value of None does not count as a change. The values are left out, since they may be secret.
     """
     for name, default in sorted(DEFAULTS.items()):
         is_relevant = name.startswith(("broker_", "worker_")) or name in _ADVICE

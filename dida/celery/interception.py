@@ -1,7 +1,7 @@
 """Wraps methods of Celery's tasks and result backends, so that the current `Ending` can record outcomes first.
 
-Celery has no hook between a task's body and its callbacks, so this wraps the few methods involved. Each wrapper only
-passes its call on unless a delivery of that very task is under way, so direct and eager calls work as before.
+Celery has no hook between a task's body and its callbacks, so this wraps the few methods involved. A wrapper acts only
+while a message of that very task is being executed. So a plain `task()` and an eager call work as before.
 """
 
 from __future__ import annotations

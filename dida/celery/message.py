@@ -1,4 +1,4 @@
-"""Encodes a Celery message as the input of a run. Its body stays serialized until a runner has it."""
+"""Encodes a Celery message, with its body still serialized, as the input of a run."""
 
 from __future__ import annotations
 

@@ -33,7 +33,10 @@ class Node:
     """The queues that the worker is reserved for, or empty if it is not reserved."""
     labels: Sequence[str]
     stats: Mapping[str, Any]
-    """The worker's statistics from `worker-stats`, or empty if it or the scheduler is too old for that request."""
+    """The worker's statistics from `worker-stats`.
+
+    They are empty if the worker did not answer in time, or if it or the scheduler is too old for that request.
+    """
 
     @property
     def name(self) -> str:

@@ -59,8 +59,8 @@ def configured_outbox(options: Mapping[str, Any] | None) -> Any:
 def current_outbox(options: Mapping[str, Any] | None) -> Any:
     """Return the database whose outbox should take the next message, or None to send it straight to DIDA.
 
-    Two kinds of message belong to no transaction, and so bypass the outbox: those that Celery sends to continue a
-    canvas, and those of `celery beat`.
+    Periodic tasks belong to no transaction, and so bypass the outbox. So do the messages that Celery sends to continue
+    a canvas.
     """
     is_unlocking = getattr(get_current_task(), "name", "") == "celery.chord_unlock"
     if current_series() is not None or is_unlocking or Beat.is_running:
@@ -123,10 +123,11 @@ def _awaited_tasks(result: Any) -> Iterator[str]:
 def install() -> None:
     """Patch `delay_on_commit` and `apply_async_on_commit` to work with the outbox.
 
-    With an outbox, the task's row is inserted inside the transaction, because a crash would lose a commit hook.
+    With an outbox in Django's default database, the task's row is inserted inside the transaction, because a crash
+    would lose a commit hook.
 
-    Without an outbox, a commit hook is still used. It remembers the current `dida.task_options`, since their `with`
-    block may end before the commit.
+    Otherwise a commit hook is still used. It remembers the current `dida.task_options`, since their `with` block may
+    end before the commit.
     """
     from celery.contrib.django.task import DjangoTask  # Django is optional
 

@@ -77,10 +77,10 @@ class PeriodicSender:
         self.periodic = Periodic(application, tuple(schedules), is_enabled=True)
 
     def send(self, input: str, key: str, due: datetime | None) -> str:
-        """Send the periodic task that `input` names, at most once for each `key`.
+        """Send the periodic task that `input` names, unless its starting deadline has passed.
 
-        Return the task's id, or a status message if there is no id. Raises LookupError if this worker's `beat_schedule`
-        lacks the entry, and SchedulingError if sending fails.
+        DIDA deduplicates the task by `key`. Return the task's id, or a status message if there is no id. Raises
+        LookupError if this worker's `beat_schedule` lacks the entry, and SchedulingError if sending fails.
         """
         schedule, position = split_input(input)
         entry = self._entries.get(schedule) or self._unnamed.get(position)

@@ -35,7 +35,7 @@ from dida.worker.runner.code.integration import Integration
 
 
 def _find_application(name: str) -> Any:
-    """Find an application as `celery -A` does, but without hiding import errors.
+    """Find an application as `celery -A` does. If none is found, raise any import error that Celery would hide.
 
     Celery tries several module names, and treats an error inside a module as if the module did not exist.
     """

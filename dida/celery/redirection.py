@@ -17,7 +17,7 @@ from celery.utils.log import mlevel
 
 _logger = logging.getLogger("celery.redirected")
 _is_handling = ContextVar("is_handling", default=False)
-"""True while a log handler runs, so that its own output is not copied recursively."""
+"""True while copied output is being logged, so that the handlers' own output is not copied recursively."""
 
 
 @contextmanager

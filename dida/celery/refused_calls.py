@@ -12,7 +12,10 @@ from dida.celery.commands import COUNTERPARTS, refusal
 
 
 def refused_calls(packages: Collection[str]) -> Iterator[str]:
-    """Yield a warning for the first use of each unsupported remote command in the imported modules of `packages`."""
+    """Yield a warning for each unsupported remote command that is found in the imported modules of `packages`.
+
+    It looks for calls such as `app.control.shutdown()`, and skips `tests` packages. A warning names one such call.
+    """
     places: dict[str, str] = {}
     for name, module in sorted(sys.modules.copy().items()):
         parts = name.split(".")

@@ -21,10 +21,11 @@ _NOT_THE_APPLICATION = ("__main__", "celery", "dida", "tests")
 
 
 def missing_transports(first: Any) -> Iterator[str]:
-    """Yield a warning for each application, except `first`, that uses `dida://` without DIDA's transport.
+    """Yield warnings about applications, other than `first`, that use `dida://` without DIDA's transport.
 
-    There is no warning if the project imports `dida.celery`, which registers the transport. The source code is searched
-    for that import, because this process has always loaded the module itself.
+    It looks for them in the global variables of imported modules. There is no warning if one of those modules imports
+    `dida.celery`, which registers the transport. Their source is searched for that import, because this process has
+    always loaded `dida.celery` itself.
     """
     modules = {
         name: module

@@ -67,7 +67,11 @@ def current_series() -> Series | None:
 
 @contextmanager
 def sent_once(key: str, is_canvas: bool = True) -> Iterator[Series]:
-    """Deduplicate the tasks sent in the block against those of any earlier block with the same key."""
+    """Deduplicate the tasks sent in the block against those of an earlier block with the same key.
+
+    Tasks are matched by their position, so both blocks must send them in the same order. This does not cover the tasks
+    that an inline errback sends (see `current_series`).
+    """
     for module in (celery.app.base, celery.canvas):  # Celery has no setting for the source of its ids
         if module.uuid is random_uuid:
             module.uuid = _uuid

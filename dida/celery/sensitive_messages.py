@@ -39,7 +39,7 @@ def with_inherited_mark(message: TaskMessage) -> TaskMessage:
 
 
 def carried_operators(message: TaskMessage) -> tuple[str, ...]:
-    """Return the operator names of the signatures in a message's JSON body, such as the rest of its chain."""
+    """Return up to `MAX_CARRIED` operator names from the signatures in a message's JSON body, such as its chain."""
     body = message.body.encode(errors="replace") if isinstance(message.body, str) else message.body
     if b'"task"' not in body and b'"task\\"' not in body:  # most messages need not be parsed
         return ()

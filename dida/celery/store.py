@@ -73,6 +73,8 @@ class ResultStore:
     def put(self, key: str, value: Value | None, ttl: float | None = None, **members: Any) -> int:
         """Store a value under a key, or delete the key if the value is None.
 
+        A `sealed` value is silently kept instead of overwritten, and the `before_put` hook may suppress the write.
+
         The results of a chord form a group, and each has a weight. The return value is the group's total weight, which
         shows whether the chord is complete. Raises GroupsFull if the scheduler has no room for a chord's result.
         """

@@ -38,7 +38,7 @@ class Entry(NamedTuple):
     schedule: str
     """The name of the entry's DIDA schedule."""
     position: str = ""
-    """For an unnamed entry, its position among the entries that send the same task.
+    """For an unnamed entry, its position among the unnamed entries that send the same task.
 
     The position identifies the entry even if its times change (see `input_for`).
     """

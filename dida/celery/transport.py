@@ -75,7 +75,7 @@ class Channel(virtual.Channel):
         """Submit a task as a run, insert it into an outbox, or execute a remote-control command.
 
         Normally the task is stored by the time this returns. Inside `dida.bulk`, it may only be buffered. A task's own
-        retry is not submitted, but continues the current run.
+        retry usually continues the current run instead of being submitted.
         """
         headers, properties = message["headers"], message["properties"]
         if "task" not in headers or "id" not in headers:
@@ -134,7 +134,11 @@ class Channel(virtual.Channel):
         raise Unsupported(NO_CONSUMERS)
 
     def queue_declare(self, queue: str | None = None, passive: bool = False, **options: Any) -> Any:
-        """Declare a queue, and report its length. DIDA creates the queue only when its first task is sent."""
+        """Declare a queue, and report its length. This does not create the queue in DIDA.
+
+        With `passive`, a missing queue or an outage raises an error. Otherwise the length is 0 in those cases, and also
+        inside kombu's `Queue.declare()`.
+        """
         if options.get("auto_delete") and any(queue == app.thread_oid for app in _applications()):
             raise Unsupported('DIDA does not carry the replies of the rpc:// backend: set result_backend = "dida://"')
         declared = super().queue_declare(queue, **options)
@@ -350,7 +354,10 @@ class Transport(virtual.Transport):
 
 
 def _applications() -> list[Any]:
-    """Return this process's Celery applications that send to DIDA. kombu does not tell a transport its application."""
+    """Return this process's Celery applications that have loaded their settings, and send to DIDA.
+
+    kombu does not tell a transport its application.
+    """
     configured = (app for app in list(_state._get_active_apps()) if app.configured)
     return [app for app in configured if SCHEME in str(app.conf.broker_write_url)]
 

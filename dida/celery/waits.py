@@ -81,7 +81,7 @@ class _Unfinished:
 
 
 def _earlier_than(result: Any) -> list[str]:
-    """Return the ids of unfinished tasks that come before `result` in its canvas.
+    """Return the ids of tasks that come before `result` in its canvas, and may be unfinished.
 
     Each call may return only some of them.
     """
@@ -131,7 +131,10 @@ class _Wait:
 
 
 def _tasks_of(results: list[Any]) -> list[Any]:
-    """Return the `AsyncResult` of each unfinished task that `results` depend on, in execution order."""
+    """Return the `AsyncResult` of each possibly unfinished task that `results` depend on, roughly in execution order.
+
+    A task counts as finished only once Celery has cached its result.
+    """
     found, seen, unvisited = [], set(), list(results)
     while unvisited:
         each = unvisited.pop()

@@ -63,9 +63,9 @@ def cancel(runs: tuple[str, ...], dry_run: bool, url: str | None, form: str, **f
 
 
 def _await_skipped(d: Client, plan: CancellationPlan, request: ListRuns) -> None:
-    """Wait briefly for the cancelled workflows to cancel the runs that they have started.
+    """Wait briefly for the cancelled workflows to cancel their calls that match the filter.
 
-    If a workflow has not noticed its cancellation by then, its runs are cancelled directly. A warning reports any runs
+    If a workflow has not noticed its cancellation by then, those calls are cancelled directly. A warning reports any
     that remain.
     """
     from dida.console.cancellation import CANCEL_WAIT

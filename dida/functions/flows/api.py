@@ -320,7 +320,8 @@ class Flow:
     def publish(self, name: str, value: object) -> None:
         """Publish a named value, which clients read with `Run.published`.
 
-        The value stays readable while the flow is parked, and after the flow has ended.
+        The value stays readable while the flow is parked, and after the flow has ended, for as long as its run is kept.
+        The largest values are dropped if those of all runs exceed the scheduler's size limit.
         """
         check_name(name, "a published value")
         self._replay.outputs.publish(str.__str__(name), to_json_text(value, f"published value {name!r}"))
@@ -348,7 +349,7 @@ class Flow:
     def on_failure(self, function: Target, /, *args: Any, **kwargs: Any) -> None:
         """Register a compensation: a call to make if the flow fails or is cancelled.
 
-        Compensations run newest first.
+        Compensations run newest first. If the flow succeeds, its compensations pass to the flow that called it, if any.
         """
         if self._start is not None:
             raise InvalidValue("the delay of a compensation counts from the failure: give a duration, not a datetime")
@@ -368,7 +369,7 @@ class Flow:
 
     @property
     def scheduled_at(self) -> datetime | None:
-        """The time for which a schedule started this run, in UTC. It is None if the run has no schedule."""
+        """The time for which a schedule started this run or a flow above it, in UTC. It is None if no schedule did."""
         return EPOCH + timedelta(seconds=self._replay.scheduled) if self._replay.scheduled else None
 
     def uuid(self) -> UUID:
@@ -384,7 +385,10 @@ class Flow:
 
 
 def _items_within_history(items: Iterable[Any], room: int) -> list[Any]:
-    """Return the items of a `flow.map` as a list. Raises InvalidValue if its calls exceed `room` bytes of history."""
+    """Return the items of a `flow.map` as a list.
+
+    Raises InvalidValue if even a low estimate of its calls' history exceeds `room` bytes.
+    """
     found = list(islice(items, max(0, room) // (2 * ENTRY_BYTES) + 1))
     inputs = (
         min(len(str(item)), SHOWN_INPUT_CHARACTERS)

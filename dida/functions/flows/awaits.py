@@ -30,7 +30,10 @@ def _tree_of(function: Callable[..., Any]) -> ast.AST:
 
 
 def discarded_helpers(function: Callable[..., Any]) -> list[str]:
-    """Return a warning for each statement of a flow that calls a coroutine function without `await`."""
+    """Return a warning for each statement of a flow that is just `name(...)`, where `name` is a coroutine function.
+
+    Only global names and those of enclosing functions are checked.
+    """
     function = inspect.unwrap(function)
     try:
         variables = inspect.getclosurevars(function)
@@ -56,7 +59,7 @@ def forgotten_await(function: Callable[..., Any], name: str) -> str:
 
 
 def discarded_calls(tree: ast.AST) -> list[int]:
-    """Return the lines where a flow builds a collection of calls, as in a comprehension, and never awaits it."""
+    """Return the lines where a flow builds a collection of calls, as in a comprehension, and evidently discards it."""
     calls, parents = _calls_in(tree)
     collected = ((call, whole) for call in calls if (whole := _collection_of(call, parents)) is not call)
     return sorted(
