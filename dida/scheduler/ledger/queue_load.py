@@ -21,7 +21,7 @@ def is_waiting(execution: RunRecord | None) -> bool:
 
 
 class QueueLoad:
-    """A snapshot of the queues' load. It examines only started runs, so a long backlog costs nothing."""
+    """A snapshot of the queues' load. It mostly examines started runs, so a long backlog of due runs costs little."""
 
     def __init__(self, jobs: Jobs, turns: Turns) -> None:
         self._jobs = jobs

@@ -47,13 +47,16 @@ MAX_LEASE_EXTENSION_SECONDS = 60.0
 Standbys wait that much longer before they take over.
 """
 COMMIT_DELAY = 0.005
-"""The most seconds for which a commit that nobody awaits is delayed to collect more changes."""
+"""The most seconds for which effects that nobody awaits are delayed, so that their commit collects more changes.
+
+Changed rows without any effect may wait until the next heartbeat.
+"""
 POLL_SECONDS = 0.2
 """The seconds between a standby's reads of the leader row, and between retries while the storage is unavailable."""
 MIN_SLEEP_SECONDS = 0.001
 """The shortest sleep, in seconds."""
 TURN_WAIT_SECONDS = 0.003
-"""The seconds for which a commit waits for a worker to run a workflow's code.
+"""The most seconds for which a commit waits for a worker to run a workflow's code.
 
 The workflow's new commands can then be included, and need no commit of their own.
 """
@@ -63,14 +66,15 @@ SLOW_COMMIT = 0.05
 Any further delay is added to the start times that rate limits count from, so that starts do not bunch up.
 """
 MAX_BYTES, MAX_KEYS = 450_000, 4000
-"""The most bytes and keys in one commit."""
+"""The most bytes and keys in one commit, not counting the leader row."""
 MAX_INDEXING_SLICE_SECONDS = 0.05
-"""The most seconds for which a new leader indexes its rows before it yields to other work."""
+"""The seconds of indexing after which a new leader finishes its current slice of rows and yields to other work."""
 MAX_URLS = 20
 MAX_ATTEMPTS = 3
-"""The most attempts to commit one batch.
+"""The most attempts to commit a batch whose atomic steps conflict on users' keys.
 
-The last one omits the atomic steps, so that conflicts on users' keys cannot hold up the heartbeat.
+The last one omits the steps, so that such conflicts cannot hold up the heartbeat. Retries after `TRANSIENT_ERRORS` do
+not count, and have no limit.
 """
 TRANSIENT_ERRORS = (errors.UNAVAILABLE, errors.UNKNOWN_OUTCOME, errors.TIMED_OUT, errors.STORAGE_FULL)
 
@@ -121,10 +125,13 @@ class Leadership:
         self.problem = ""
         """The transient error for which the current storage request is being retried, or an empty string."""
         self.heard = environment.now()
-        """The time at which this scheduler last saw a commit by any leader."""
+        """The time at which this scheduler last saw a commit by any leader. It starts as the time of creation."""
         self.succession = Succession()
         self.earlier_lease: Acknowledge | None = None
-        """The effect to emit when an earlier leader's lease expires, or None if no such lease can still be valid."""
+        """The effect to emit when an earlier leader's lease expires, or None if no such lease can still be valid.
+
+        It is meaningful only while `ledger` is set.
+        """
         self._leases_end = float("-inf")
         self._is_releasing = False
         self._is_committing_changes = False
@@ -145,7 +152,10 @@ class Leadership:
 
     @property
     def certain(self) -> bool:
-        """True if this scheduler leads and its lease is valid, so that no standby can have timed it out."""
+        """True if this scheduler has loaded the ledger, and holds a valid lease.
+
+        This does not prove that it still leads, since a standby may take over before the lease expires.
+        """
         return self.ledger is not None and self._environment.now() < self._certain_until and not self._is_releasing
 
     @property
@@ -171,9 +181,9 @@ class Leadership:
             self._certain_until = self._confirmed = float("-inf")
 
     def run(self) -> Work[None]:
-        """Alternate between standing by and leading, until `release` is called.
+        """Alternate between standing by and leading, until `release` is called while this scheduler leads.
 
-        Raises DidaError if the storage cannot hold a ledger.
+        Raises DidaError if the storage cannot hold a ledger, or if the ledger is too new for this release.
         """
         while not self._is_releasing:
             try:

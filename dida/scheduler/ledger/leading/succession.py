@@ -13,7 +13,10 @@ from msgspec import Struct
 from dida.base.timestamps import Timestamp
 
 TAKEOVER = 4.0
-"""The seconds for which the leader row must stay unchanged before a standby considers the leader dead."""
+"""The usual seconds for which the leader row must stay unchanged before a standby takes over.
+
+`Succession.is_due` has the cases in which it takes over sooner or later.
+"""
 HEARTBEAT = 1.0
 
 
@@ -28,7 +31,10 @@ class Leader(Struct, frozen=True, omit_defaults=True):
     It is at least the time of the takeover in milliseconds, so it grows even after a backup is restored.
     """
     urls: tuple[str, ...]
-    """The URLs of recent leaders. Workers redirect the reports for any of them to the current leader."""
+    """The URLs of recent leaders.
+
+    Workers redirect the reports for these to the current leader, except for plain runs that their scheduler still has.
+    """
     beat: int = 0
     staged: int = 0
     """The number of temporary records that hold an oversized batch which is committed but not yet applied."""

@@ -27,7 +27,10 @@ MAX_HISTORY_BYTES = 2**22
 pack.
 """
 BATCH_RUNS, BATCH_BYTES = 500, 2**20
-"""The most runs and bytes to pack in one batch. Packing stops at whichever is reached first."""
+"""The runs and bytes after which packing stops for one batch, whichever is reached first.
+
+The last run may take the batch over the byte limit.
+"""
 
 
 class _Jobs(Lifecycle, Protocol):
@@ -82,7 +85,10 @@ class Packing:
             self._table.effects.append(Acknowledge())  # after an upgrade, go on without waiting for a heartbeat
 
     def _pack_oldest(self, room: int) -> int:
-        """Pack the oldest runs whose outcomes are committed, up to about `room` bytes. Return their estimated size."""
+        """Pack the oldest runs whose outcomes are committed, up to about `room` bytes. Return their estimated size.
+
+        A run that should not be packed, such as one that is too large, leaves the list and keeps its row.
+        """
         jobs, packable = self._jobs, self._retention.packable
         taken: list[tuple[float, PackedRun]] = []
         size = 0

@@ -96,7 +96,8 @@ class JobParts(ABC):
         self.timers = SortedSet()
         """The pending timers, as sorted tuples.
 
-        A delayed or postponed run has (time, run), and a flow's timer has (time, run, command).
+        A delayed or postponed run has (time, run), and a flow's wait has (time, run, command number). A negative number
+        stands for a run's deadline, or for a history that has grown too large.
         """
         self.families = Families(self.get)
         self.sensitivity = Sensitivity(self.get, environment.catalog.declared)
@@ -170,7 +171,11 @@ class JobParts(ABC):
         return answers
 
     def add_queue(self, queue: Queue, last_start: float) -> None:
-        """Create the `Backlog` that tracks a queue's runs. Its rate limits count from `last_start`."""
+        """Create the `Backlog` that tracks a queue's runs.
+
+        An earlier leader may have started runs until `last_start`. A rate limit then waits one interval from that time,
+        but at most `MAX_FAILOVER_PAUSE_SECONDS`.
+        """
         self.backlogs[queue.id] = Backlog(queue, last_start, self.labels, self.active)
 
     def backlog(self, name: str) -> Backlog:

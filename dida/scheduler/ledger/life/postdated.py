@@ -24,7 +24,7 @@ The search is repeated because a flow's timer may be set again.
 """
 
 Timer = tuple[Any, ...]
-"""An entry of `Jobs.timers`: the due time, the run's id, and for a flow's timer the number of its command."""
+"""An entry of `Jobs.timers`: the due time, the run's id, and possibly a command number or `DEADLINE_TIMER`."""
 
 
 class PostdatedTimers:

@@ -1,4 +1,7 @@
-"""Retries durable runs. A retry is refused if it would rely on calls whose effects may have been undone."""
+"""Retries durable runs.
+
+By default, a retry is refused if it would rely on calls whose effects may have been undone.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,7 @@ from dida.scheduler.ledger.store.rows import (
 
 MAX_LISTED_CALLS = 5
 START_OVER = (0, 0)
-"""The value of `Job.rewind` which means that a flow's retry begins with an empty history."""
+"""The value of `Job.rewind` which means that a flow's retry starts over, with a new history."""
 
 
 def _is_among(ranges: Iterable[tuple[int, int]], number: int) -> bool:

@@ -70,10 +70,10 @@ class StoredStarts:
             yield
 
     def is_read_from(self, job: Job, since: float) -> bool:
-        """Return True if the next leader will need a run's row to enforce a rate limit.
+        """Return True if the next leader will need a run's row for the rate limit of its queue or queue key.
 
         This applies to a run that began before `since`, when start times were not stored separately. It lasts as long
-        as that start may still count against the limit.
+        as that start may still count against the limit. Operators' rate limits are not considered.
         """
         if not 0 < job.began < since or (backlog := self._jobs.backlogs.get(job.queue)) is None:
             return False

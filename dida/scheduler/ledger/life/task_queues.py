@@ -113,7 +113,8 @@ class TaskQueues:
     def provide(self, queue: str) -> str:
         """Create a queue if it is missing, with the limits that the code declares for it.
 
-        Return an error message if that fails, and otherwise an empty string.
+        An existing queue that is `undeclared` becomes declared. Return an error message if the queue cannot be created,
+        and otherwise an empty string.
         """
         backlog = self._jobs.backlogs.get(queue)
         if backlog is None or backlog.settings.undeclared:

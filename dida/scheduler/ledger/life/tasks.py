@@ -81,8 +81,8 @@ class Tasks:
     def revoke(self, request: Revoke) -> dict[str, list[str]]:
         """Revoke task ids, and cancel their runs. Raises BadRequest.
 
-        A run that is already executing is cancelled only with `request.terminate`. The result lists the ids whose runs
-        were interrupted (`terminated`), and the ids that have no open run (`unknown`).
+        An active run, such as an executing step or a started flow, is cancelled only with `request.terminate`. The
+        result lists the ids whose runs were interrupted (`terminated`), and the ids that match no open run (`unknown`).
         """
         if not self._jobs.environment.may_postpone:
             raise BadRequest(f"revoke {NEEDS_FORMAT}")
@@ -158,7 +158,7 @@ class Tasks:
         return True
 
     def is_killed(self, job: Job) -> bool:
-        """Return True if a run was revoked with `kill`, so that its step gets no time to clean up."""
+        """Return True if this leader has revoked a run with `kill`, so that its step gets no time to clean up."""
         return job in self._killed
 
     def was_interrupted(self, job: Job) -> bool:

@@ -2,7 +2,7 @@
 
 `add` queues a run, `start` launches it, `on_step` advances it, and `end` and `finish` close it.
 
-Each transition changes rows and adds effects. Nothing leaves the leader until their batch is committed, so a step is
+Each transition changes rows and adds effects. No effect is carried out until its batch is committed, so a step is
 recorded before the next one is launched. `dida.scheduler.ledger.life.setbacks` handles the steps that do not succeed.
 """
 
@@ -32,7 +32,7 @@ from dida.scheduler.ledger.workflows.history import digest
 
 
 class Transitions(JobParts):
-    """Moves a durable run from phase to phase. The first five methods are its whole lifecycle, in sequence."""
+    """Moves a durable run from phase to phase. The first five methods are its usual lifecycle, in sequence."""
 
     def add(self, job: Job) -> None:
         """Queue a new run. Raises BadRequest."""
@@ -176,8 +176,8 @@ class Transitions(JobParts):
     def _must_queue(self, job: Job) -> bool:
         """Return True if a started run must go back into its queue before its next step.
 
-        It must if the step has a rate limit, or if no worker has room for the step. It normally also gives way if
-        another queue is waiting for the same kind of worker and may be next.
+        It must if the step's operator has a rate limit, or if an unmet `Need` keeps the step from starting. It normally
+        also gives way if another queue is waiting for the same kind of worker and may be next.
         """
         if self.labels.rate_of(job) or self.labels.lacking(job):
             return True

@@ -20,7 +20,7 @@ from dida.scheduler.ledger.queueing.labels import LabelledSteps, Need
 from dida.scheduler.ledger.store.rows import Job
 
 MAX_QUEUES_WITHOUT_RESTS = 4
-"""The number of active queues up to which every tick simply visits them all.
+"""The number of active queues up to which a tick simply visits them all, unless some are still resting.
 
 For so few queues, that is cheaper than tracking and skipping the blocked ones.
 """

@@ -17,10 +17,10 @@ from dida.scheduler.ledger.queueing.rates import Rate
 from dida.scheduler.ledger.store.rows import Job
 
 MAX_MISSED_STARTS, MAX_STARVATION_SECONDS = 8, 30.0
-"""The number of missed starts, and the seconds of waiting, after which a run reserves its rate limits.
+"""The number of missed starts, or the seconds since the first one, after which a run may reserve its rate limits.
 
-A run does not reserve them sooner, because a reservation leaves them unused for a moment. Most runs find all their
-limits free by chance before then.
+The time counts only if the run has missed at least two starts. A run does not reserve its limits sooner, because a
+reservation leaves them unused for a moment. Most runs find all their limits free by chance before then.
 """
 MIN_BOOKING_SECONDS = 0.1
 """The shortest time for which a booking stays valid, in seconds."""

@@ -1,9 +1,11 @@
 """Builds *epilogues*: runs that react to another run's failure or cancellation, and are queued in the same commit.
 
-An operator's `on_failure` hook is the epilogue of all its failures. A framework names its own with each run
-(`CallInfo.epilogue`). Its steps report their exceptions themselves, so its epilogue runs only for cancellations and for
-failures that the system causes. Epilogues wait in the default queue, since the run's own may be paused or have no
-worker. A pause of the default queue holds back hooks, but not a framework's epilogue, for which a result is waiting.
+An operator's `on_failure` hook is the epilogue of its failures, unless a framework has named its own with the run
+(`CallInfo.epilogue`). A framework's steps report their exceptions themselves, so its epilogue runs only for
+cancellations and for failures that the system causes.
+
+Epilogues wait in the default queue, since the run's own may be paused or have no worker. But a hook whose task declares
+a queue waits there. A pause holds back hooks, but not a framework's epilogue, for which a result is waiting.
 """
 
 from __future__ import annotations

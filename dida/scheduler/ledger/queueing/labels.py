@@ -108,7 +108,10 @@ class LabelledSteps:
         return need.label if need else ""
 
     def of_queue(self, job: Job) -> str:
-        """Return the labels that a run's queue requires of a worker, separated by spaces."""
+        """Return the labels that a run's queue requires of a worker, separated by spaces.
+
+        The result is empty for an internal run that any worker may take (`is_for_any_worker`).
+        """
         queue = self._queues.get(job.queue)
         on = queue.on if queue else ""
         reservations = self._environment.catalog.offers.reservations
@@ -278,7 +281,10 @@ class LabelledSteps:
         return max(self._environment.processes(need.label), quick) - self._counts[need]
 
     def has_place(self, need: Need) -> bool:
-        """Return True if a worker has a free pool process or labelled thread for `need`. Rate limits are ignored."""
+        """Return True if `need` asks for no pool process or labelled thread, or if another such step may be launched.
+
+        Rate limits are ignored. A pool's steps may be launched before a process is free (`LOOKAHEAD`).
+        """
         return not (need.label or need.pool) or self.free(need.place) > 0
 
     def is_served_by(self, job: Job, workers: Places) -> bool:
