@@ -96,7 +96,10 @@ class Progress:
 
 
 class CurrentStep:
-    """The step that a worker is executing. `ms` is the time since it became due, over all attempts."""
+    """The step that a worker is executing.
+
+    `ms` is the time since the step became due. It can start again at 0, as when the step moves to another worker.
+    """
 
     position: int
     operator: str
@@ -382,7 +385,7 @@ class Figures:
 class Trend:
     """Time series of run counts, with a point every `interval` seconds from `start`; null where nothing was recorded.
 
-    `queues` has each queue's peak number of due runs.
+    `queues` has the peak numbers of due runs in the longest queues. `omitted_queues` counts those that did not fit.
     """
 
     start: int
@@ -396,7 +399,8 @@ class Trend:
 class Statistics:
     """Recent throughput, errors and latency.
 
-    `runs` has a point every `interval` seconds, oldest first. The others cover the last `window` seconds.
+    `runs` has a point every `interval` seconds, oldest first. `operators` and `deployments` cover the steps of the last
+    `window` seconds.
     """
 
     interval: float
@@ -435,7 +439,10 @@ class FailureGroup:
     reason: str
     reason_parts: ReasonParts | None
     mostly_on: UsualWorker | None
-    """The worker on which nearly all of these runs failed, if there is one and other workers have the task too."""
+    """The worker on which nearly all of the newest of these runs failed.
+
+    It is given only if several runs have failed, and other workers have the task too.
+    """
 
 
 class FailureList(_Warned):
@@ -446,7 +453,7 @@ class FailureList(_Warned):
 
 
 class StoredBlob:
-    """A stored blob. An operator receives `{"reference": REFERENCE}` as a `dida.Blob`."""
+    """A stored blob. To use it, pass `{"reference": REFERENCE}` for a parameter of the type `dida.Blob`."""
 
     reference: str
     size: int

@@ -18,9 +18,10 @@ TEMPORARY_STATUSES = (429, 503, 504)
 
 
 def resumable(method: str, path: str, headers: Mapping[str, str], response: Response) -> Response:
-    """Replace a temporary error with an empty event stream, if the client is a browser's EventSource.
+    """Replace a temporary error on an event-stream route with an empty stream, so that an EventSource reconnects.
 
-    The EventSource then reconnects. Any other client gets the response unchanged.
+    A client counts as an EventSource if it asks for `text/event-stream` or sends `Last-Event-ID`. Other clients get the
+    response unchanged.
     """
     if EVENT_STREAM not in headers.get("accept", "").lower() and "last-event-id" not in headers:
         return response

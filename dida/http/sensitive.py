@@ -19,8 +19,8 @@ T = TypeVar("T")
 def filtered(call: Call[T], caller: Caller, with_arguments: bool = False, with_errors: bool = False) -> Call[T]:
     """Wrap a call to the nodes, so that their replies show only what the HTTP caller may see.
 
-    The arguments of a sensitive run are hidden unless `with_arguments` is set. Its error messages are hidden unless
-    `with_errors` is set. That holds even for a caller with the runner permission.
+    A caller needs the runner permission to see a sensitive run's arguments or error messages. Even then, the arguments
+    are shown only with `with_arguments`, and the messages only with `with_errors`.
     """
     try:
         effect = next(call)

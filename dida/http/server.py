@@ -1,9 +1,9 @@
 """The gateway's HTTP server, which limits connections, requests and bodies, and serves `dida.http.api`.
 
 A request must be complete in time, and its body is refused as soon as it is too long. When there are too many
-connections, the one that has been idle or unfinished longest is closed for the new one.
+connections, an idle or unfinished one is closed for the new one.
 
-The module is a little long because all limits on a request are enforced here.
+The module is a little long because it enforces these limits in one place.
 """
 
 from __future__ import annotations
@@ -94,7 +94,10 @@ class BoundedChannel(HTTPChannel):
         self.is_known = False
         """True if the client of the latest request had any permission."""
         self.visit: Visit | None = None
-        """The connection's authentication state, which limits it until it authenticates. None on an open system."""
+        """The connection's authentication state, which limits it until it authenticates.
+
+        It is None on an open system. Without TLS, it is also None for root and for the gateway's own account.
+        """
         self._deadline: IDelayedCall | None = None
 
     @property
@@ -172,7 +175,7 @@ class BoundedRequest(Request):
     """The path of its route, for the metrics."""
     _received = 0
     _most = MAX_BODY
-    """The size limit for this request's body, in bytes."""
+    """The size limit for this request's body, in bytes. It does not apply to a blob."""
     _refused = False
     upload: Upload | None = None
     """Collects the body in a temporary file, if it is a blob or is longer than `MAX_BODY`."""
@@ -260,7 +263,7 @@ class Gateway(Site):
         """Write no access log."""
 
     def most_from(self, request: Request) -> int:
-        """Authenticate a request by its headers, and return the size limit for its body."""
+        """Authenticate a request by its headers, and return the size limit for an ordinary body from its client."""
         try:
             known = self.guard.caller(request).granted != NOTHING
         except UnicodeDecodeError:

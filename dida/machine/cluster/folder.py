@@ -186,9 +186,10 @@ class MachineFolder:
 
 
 def _with_dates(machine: Machine, pem: str) -> Machine:
-    """Return a copy of `machine` whose validity times agree with the certificate `pem`.
+    """Return a copy of `machine` with `valid_from` taken from the certificate `pem`.
 
-    The times may need correcting because the issuer's clock can differ from this machine's.
+    If the certificate expires before `machine.expires`, that time and `renew_at` are moved earlier. This happens when
+    the issuer's clock is behind this machine's.
     """
     from cryptography import x509
 

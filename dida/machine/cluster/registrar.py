@@ -74,7 +74,10 @@ def renew_request(folder: MachineFolder, workers: int) -> Renew:
 
 
 def found(folder: MachineFolder, name: str, settings: ClusterSettings, workers: int, now: datetime) -> None:
-    """Found a cluster: create its certificate authority, and enrol this machine as its first server."""
+    """Found a cluster: create its certificate authority, and enrol this machine as its first server.
+
+    Any files in `folder` are deleted first, except the machine's key.
+    """
     make_key(folder.path)
     for stale in folder.path.iterdir():  # of an attempt that was interrupted
         if stale.name != KEY:
@@ -88,7 +91,7 @@ def enrol_first(
 ) -> None:
     """Enrol this machine as a server, using the certificate authority in its own directory.
 
-    `earlier` has any members from before a recovery.
+    `earlier` is merged into the new roster. It can have access tokens, and members from before a recovery.
     """
     key = make_key(folder.path).public_key()
     joined = max([now.timestamp(), *(it.joined + 1 for it in earlier.members.values() if it.name == name)])
@@ -196,7 +199,7 @@ class Registrar:
         return Enrolment(member.role, certificates, settings.lifetime)
 
     def note_contact(self, roster: Roster, key: str, now: datetime) -> None:
-        """Record in the roster that a member has just been in contact, unless it has a recent entry."""
+        """Try to record in the roster that a member has just been in contact, unless it has a recent entry."""
         if key in roster.members and now.timestamp() >= roster.last_contact(key) + CONTACT_INTERVAL:
             news = Roster(contacts={key: now.timestamp()})
             with suppress(UserError, OSError):  # a full disk must not prevent a renewal

@@ -82,9 +82,9 @@ class Facts:
     leave_marker: str = ""
     """The path of the marker file that `dida leave` writes. It is empty if there is no such file."""
     has_own_system: bool = False
-    """True if the machine has a standalone system to run, apart from any cluster.
+    """True if a machine that has left its cluster has a standalone system to run. Other machines leave it False.
 
-    That is so if the project has records from outside the cluster, or if the user asks for a temporary system.
+    It has one if the project has records from outside the cluster, or if the user asks for a temporary system.
     """
     listed: tuple[str, ...] = ()
     """The server names in DIDA_SERVERS. Only `dida server` sets this field, `founding` and `has_records`."""
@@ -386,7 +386,8 @@ def _removed_error(name: str) -> Forbidden:
 def was_removed(name: str, servers: ServerList, roster: Roster, generation: Generation) -> bool:
     """Return True if a server was deliberately removed from the cluster.
 
-    Return False for a server that was dropped only by a disaster recovery, since such a server may rejoin.
+    Return False for a server that was dropped only by a disaster recovery, since such a server may rejoin. After a
+    recovery, that is assumed of any former server that is missing from the roster.
     """
     if name not in servers.former:
         return False

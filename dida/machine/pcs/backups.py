@@ -49,7 +49,7 @@ class ScheduleState(Struct, frozen=True):
 
     to: str
     since: float
-    """The Unix time of the newest backup, or else of when backups were set up."""
+    """The Unix time of the newest backup seen, or of when backups were set up here, whichever is later."""
     allowed: float
     """The seconds after `since` at which the next backup becomes overdue."""
     problem: str = ""
@@ -94,7 +94,8 @@ def system_name(folder: Path) -> str:
 def store_system_name(folder: Path, data: str | None) -> None:
     """Store the name that identifies a one-machine system in its backups.
 
-    A system that has run before keeps its name. A copy of its directory gets a new name.
+    A system that has run before keeps its name. A copy of its directory gets a new name if the original is still at its
+    path on this machine.
 
     Once the system has records, the name is also stored in the data directory, because a container may lose everything
     else.

@@ -59,9 +59,9 @@ class NodeTable:
 
 
 def stop_error(entry: NodeEntry, lines: list[str]) -> str:
-    """Return an error message for a node that did not exit cleanly, or else an empty string.
+    """Return an error message for a node that is known to have exited uncleanly, or else an empty string.
 
-    The message quotes the last error in `lines`, the node's output.
+    The message quotes the last error in `lines`, the node's output. An adopted node's exit status is not known.
     """
     if not _FAILED_EXIT.match(entry.ended):
         return ""
@@ -73,8 +73,8 @@ def stop_error(entry: NodeEntry, lines: list[str]) -> str:
 def joint_activity(status: Mapping[str, Any], ids: Iterable[str], cpu_seconds: dict[str, float]) -> Activity:
     """Return the combined CPU activity of nodes that start together and may wait for each other.
 
-    A node's CPU time should still count after the node is ready. But the PCS's `status` lists only nodes that are slow
-    to start. So this function remembers each node's latest CPU time in `cpu_seconds`.
+    A node's CPU time should still count after the node is ready. But the PCS's `status` then no longer lists its
+    activity. So this function remembers each node's latest CPU time in `cpu_seconds`.
     """
     reported = status.get("activity", {})
     found = {id: Activity(*reported[id]) for id in ids if id in reported}

@@ -31,7 +31,7 @@ from dida.protocols.wire.servers import ChangeServers, ServerList
 MAX_FAILURES = 10
 """Failed attempts to join or renew that one address may make in a row."""
 FAILURE_EXPIRY_SECONDS = 3.0
-"""Seconds after which one failed attempt to join or renew no longer counts against an address."""
+"""An address's failed attempts to join or renew are forgotten one at a time, at this interval in seconds."""
 MAX_ADDRESSES = 10_000
 PROBE_TIMEOUT = 2.0
 PRESENCE_SECONDS = 30.0

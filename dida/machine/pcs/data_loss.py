@@ -31,7 +31,10 @@ class DataLoss:
         )
 
     def on_ready(self, status: Mapping[str, Any]) -> str:
-        """Check the status of a node that has become ready. Return a report if it shows a new data loss."""
+        """Check the status of a node that has become ready. Return a report if it shows a new data loss.
+
+        Nodes that store their records on disk are not checked.
+        """
         if not status.get("lineage") or "disk" in status:
             return ""
         before, self._lineages[status["group"]] = self._lineages.get(status["group"]), status["lineage"]

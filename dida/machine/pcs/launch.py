@@ -122,9 +122,9 @@ def data_folder(data: str, id: str) -> str:
 
 
 def number_of(request: Start) -> int:
-    """Return the replica number for the storage node that `request` starts, or 0 for another role.
+    """Return `request.replica`. If that is 0 for a storage node, derive its replica number from `request.storage`.
 
-    Raises UserError if an address in `request.storage` is invalid.
+    Raises UserError if it finds an invalid address there.
     """
     if request.replica or request.role != "storage":
         return request.replica

@@ -18,14 +18,14 @@ from dida.protocols.wire.tokens import TOKEN_VERBS
 STOP_DEADLINE = 40.0
 """Time-out for `stop`, in seconds: nodes finish their current work first."""
 END_DEADLINE = 10.0
-"""The timeout for stopping a node that has no work to finish, in seconds."""
+"""Seconds for which an exiting puppetmaster waits for a worker, a gateway or a scheduler to stop."""
 STOP_ORDER = (
     (("worker",), END_DEADLINE),
     (("http",), END_DEADLINE),
     (("scheduler",), END_DEADLINE),
     (("storage",), STOP_DEADLINE),
 )
-"""The order in which roles are stopped, each with its timeout."""
+"""The order in which roles are stopped, each with the puppetmaster's timeout. `shutdown` uses only the order."""
 ROLES = ("storage", "worker", "scheduler", "http")
 """The roles of the nodes that a PCS starts."""
 
@@ -61,13 +61,19 @@ class NodeEntry:
     restarts: int = 0
     """Restarts after failures."""
     failures: int = 0
-    """The number of consecutive failures, each soon after a start."""
+    """The number of consecutive failures. A failure after a long uptime starts the count again at 1."""
     last_failure: str = ""
-    """How the process exited at its last failure, with its last error message."""
+    """How the process exited at its last failure. An exit status is followed by the last line of its output.
+
+    A graceful or requested exit clears it.
+    """
     restarting: bool = False
     """Whether it has ended and will be restarted."""
     drain: float = 0.0
-    """Seconds that the node gets to finish its work when it stops (`--drain`). An older PCS leaves this at 0."""
+    """The node's `--drain`: its usual seconds to finish its work when it stops. A worker may take longer.
+
+    An older PCS leaves this at 0.
+    """
 
 
 @frozen
@@ -141,7 +147,7 @@ class Stop(Request, frozen=True):
     within: Seconds | None = None
     """Seconds that the node gets to stop gracefully, before a second SIGTERM makes it exit at once.
 
-    If this is None, the node's own `--drain` time applies.
+    A worker first finishes any steps that cannot run again. If this is None, the node's own `--drain` time applies.
     """
     forget: bool = False
     """True if the node is no longer needed, so that it is not reported as dead."""
@@ -249,4 +255,7 @@ PCS = vocabulary(
     *TOKEN_VERBS,
     *OF_PROJECT,
 )
-"""All request types that a PCS accepts. Unlike on other nodes, `crash` may name the node to kill."""
+"""The request types of a PCS. Outside a cluster, it does not accept those for membership and tokens.
+
+Unlike on other nodes, `crash` may name the node to kill.
+"""

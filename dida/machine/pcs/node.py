@@ -105,7 +105,7 @@ class PcsNode(NodeCommands):
         self.backups: BackupPort | None = None
         """The handler of the backup verbs, or None unless `dida up` runs this PCS for a project."""
         self.supervisor_problems: list[str] = []
-        """The persistent errors of the supervisor's periodic tasks, for the status."""
+        """The problems that the supervisor's periodic tasks have or have found, for the status."""
         self.slow_nodes: Callable[[], Mapping[str, object]] = dict
         """Returns the activity of the processes that are slow to start or to stop."""
         self._restarts = PlannedRestarts(monotonic)
@@ -114,7 +114,10 @@ class PcsNode(NodeCommands):
         self.table = table
         self.shutdown = OrderlyStop(table)
         self.serves = serves
-        """The owner name of the puppetmaster that started this PCS, if any. It sends `own` while it is alive."""
+        """Who started this PCS: a puppetmaster's owner name, a fixed word for `dida up`, or else empty.
+
+        A puppetmaster sends `own` under that name while it is alive.
+        """
         self._owners = 0
         self._was_owned = False
 
@@ -165,7 +168,10 @@ class PcsNode(NodeCommands):
         )
 
     def cmd_system(self, request: System) -> Answer:
-        """List all known nodes by role. A PCS that is known only by its address has an empty id."""
+        """List the known nodes by role, without those that have ended here.
+
+        A PCS that is known only by its address has an empty id.
+        """
         nodes: list[NodeEntry | Elsewhere] = [entry for entry in self.table.entries() if entry.state != "ended"]
         nodes += self.table.elsewhere
         known = [(node.role, node.replica, node.id, Address.parse(node.url)) for node in nodes]

@@ -43,10 +43,10 @@ REFRESH_INTERVAL = 2.0
 STABLE_UPTIME_SECONDS = 60.0
 """The uptime after which a node's count of consecutive failures starts again, in seconds."""
 IDLE_POLLS_BEFORE_FORCING = 4
-"""How many polls in a row must find a stopping worker safe to interrupt before it is forced to exit.
+"""How many polls in a row must find a stopping worker safe to interrupt, after one has found it unsafe.
 
 It is safe once it runs no step that cannot be repeated. The extra polls give it time to report the last such step's
-result.
+result before it is forced to exit.
 """
 GRACEFUL_EXITS = ("exit status 0", "signal SIGTERM", "signal SIGINT")
 """The exit statuses and signals that count as a graceful shutdown, and not as a failure."""
@@ -74,7 +74,8 @@ class NodeProcess:
     """Supervises one node's process, and maintains the node's row in the PCS's table.
 
     `words` is the node's command line. `drain` is the number of seconds that the node gets to finish its work when it
-    stops. After `grace` more seconds it is killed, unless it is making progress.
+    stops. After `grace` more seconds it is killed. Progress delays that for a limited time, and a worker's steps can
+    delay it further.
     """
 
     def __init__(
@@ -231,9 +232,9 @@ class NodeProcess:
         """Stop the process gracefully, with SIGTERM. The Deferred fires when it has exited.
 
         If `within` is given, a second SIGTERM after that many seconds makes the node exit at once. Once the node's
-        `--drain` time is over, it is killed if it makes no progress.
+        `--drain` time is over, it is killed if it makes no progress, or takes far too long.
 
-        Neither happens while a worker is running steps that cannot be repeated.
+        Neither happens while a worker reports that it is running steps that cannot be repeated.
         """
         if not self.alive:
             return succeed(None)
@@ -298,7 +299,7 @@ class NodeProcess:
         return "unrepeatable" in await self._worker_status()
 
     async def _worker_status(self) -> Mapping[str, Any]:
-        """Return a worker's status, or an empty mapping for another role or a silent worker.
+        """Return a worker's status, or an empty mapping for another role, or for a worker that is silent or not ready.
 
         A worker that is too busy to answer is asked again.
         """
