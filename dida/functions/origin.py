@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 current_run = StepVariable("current_run", "")
 """The id of the run whose step executes in this context."""
 on_direct_call: ContextVar[Callable[[str, str], None] | None] = ContextVar("on_direct_call", default=None)
-"""A callback that gets the kind and name of each operator that is called directly. It is set only in a flow."""
+"""A callback that gets the kind and name of a task or function operator that is called directly. Set only in a flow."""
 atomic_body: StepVariable[Defaults | None] = StepVariable("atomic_body", None)
 """The project's defaults while the body of an atomic step is running, and otherwise None."""
 sql_body: ContextVar[Any] = ContextVar("sql_body", default=None)
@@ -55,7 +55,7 @@ class OpenBulk(Protocol):
 
 
 open_bulk: ContextVar[OpenBulk | None] = ContextVar("open_bulk", default=None)
-"""The enclosing `dida.bulk` block, which collects the runs that are sent, or None."""
+"""The enclosing `dida.bulk` block, or None. `bulk_for_send` says whether it takes the caller's sends."""
 
 
 def bulk_for_send() -> OpenBulk | None:
@@ -83,7 +83,7 @@ def check_send(request: Run, has_key: bool) -> None:
     """Warn if an atomic step starts a run that has neither an idempotency key nor the `unique` option.
 
     An atomic step is a transaction, so every retry would start the run again. Raises InvalidValue instead of warning if
-    the project's defaults forbid this.
+    the project's defaults forbid this. A thread that the step has started still gets only the warning.
     """
     defaults = atomic_body.get()
     if defaults is None or has_key or option_of(request, "unique"):

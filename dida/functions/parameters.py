@@ -22,8 +22,8 @@ VARIABLE = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 class Parameters:
     """Decodes an input text into the arguments of a Celery or Django task.
 
-    The rules are the same as for an operator. But these tasks get only JSON values, so annotations of other types are
-    ignored.
+    The rules are the same as for an operator, unless the task takes `*args` or `**kwargs`. But these tasks get only
+    JSON values, so annotations of other types are ignored.
     """
 
     def __init__(self, function: Callable[..., Any], name: str, skipped: int = 0) -> None:
@@ -43,7 +43,10 @@ class Parameters:
             self.text, self.schema = self._signature.text, self._signature.schema
 
     def read(self, text: str, form: str = "", rule: CallRule | None = None) -> Arguments:
-        """Decode an input text into the task's arguments. Raises InvalidValue if they do not match its signature."""
+        """Decode an input text into the task's arguments. Raises InvalidValue if they do not match its signature.
+
+        The signature is not checked if it has `*args` or `**kwargs`.
+        """
         if self._signature is None:
             return _read_variable(text, form)
         values = self._signature.bind(text, form).values

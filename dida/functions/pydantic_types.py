@@ -215,7 +215,7 @@ def _serialization_key(field: Schema) -> str:
 
 
 def _paths(field: Schema) -> list[list[Any]]:
-    """Return the key paths at which pydantic looks for a field when it validates."""
+    """Return the key paths of a field's validation alias, or its name as the only path if it has no such alias."""
     alias = field.get("validation_alias") or field["name"]
     return [[alias]] if isinstance(alias, str) else alias if isinstance(alias[0], list) else [alias]
 

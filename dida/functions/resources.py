@@ -125,7 +125,8 @@ class Resource(Generic[T]):
     def close(self) -> None:
         """Close the resource's value, so that the next call creates a new one.
 
-        If the factory is a generator, it is resumed after its `yield`. Otherwise the value's own `close` is called.
+        If the factory is a generator, it is resumed after its `yield`. Otherwise the value's own `close` is called. A
+        value that belongs to an event loop is closed only if that loop still runs, and its `aclose` is preferred.
         """
         with self._lock:
             closers, self._closers, self._values = self._closers, [], {}
@@ -169,7 +170,7 @@ def resource(factory: Callable[[], Any], /) -> Resource[Any]:
     """Evaluate a function once in each runner, on first use. Await the call if it is an ``async def``.
 
     The value is closed on reload and at shutdown. If the function is a generator, it is resumed after its ``yield``.
-    Otherwise the value's ``close()`` is called.
+    Otherwise the value's ``close()`` is called, or the ``aclose()`` of a value that belongs to an event loop.
     """
     return Resource(factory, sys._getframe(1).f_globals)
 

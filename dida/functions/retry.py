@@ -33,7 +33,7 @@ class Retry(Exception):
 class Continue(Retry):
     """A `Retry` that also gives the step a new input, and optionally a new queue or priority.
 
-    The adapters for other task frameworks raise it.
+    The Celery adapter raises it.
     """
 
     def __init__(self, after: float, continuation: Continuation, why: str) -> None:

@@ -55,7 +55,10 @@ class SqlStep:
         self._original_outputs: dict[str, str] = {}
 
     def is_own_call(self) -> bool:
-        """Return True if this step is what calls the function, and False for another caller, such as a hook."""
+        """Return True if a call of the function counts as this step's own.
+
+        Here every call does. Celery's subclass returns False for another caller, such as a hook.
+        """
         return True
 
     def input(self) -> str:

@@ -1,4 +1,4 @@
-"""Typed access to records. Every change is a compare-and-swap, so all of them are ordered."""
+"""Typed access to records. Values are written by compare-and-swap, so those writes are ordered."""
 
 from __future__ import annotations
 
@@ -27,8 +27,9 @@ MAX_CONFLICTS = 10_000
 class AnyDeleted(Request, frozen=True):
     """A request that asks whether any of these blobs, which were stored with `keep=True`, has been deleted.
 
-    It is answered locally, and never sent to a node. The answer is False if the blob store is unreachable, because code
-    that only passes blob handles along should not need the store.
+    It is answered locally, and never sent to a node. The answer is False if the blob store is unknown or unreachable,
+    because code that only passes blob handles along should not need the store. It is also False while a step repeats
+    writes that it has already made.
     """
 
     references: tuple[str, ...]

@@ -25,7 +25,7 @@ FAILED_WITH = "failed: "
 MAX_TEXT = 500
 """The length limit for an exception's message, in characters."""
 MAX_TRACE = 8000
-"""The length limit for a traceback, in characters. A longer one loses its middle."""
+"""The length limit for a step's traceback, in characters. A longer one loses its middle."""
 MAX_FRAMES = 20
 MAX_REASON = 4000
 """The length limit for a run's failure reason, in characters."""
@@ -107,7 +107,10 @@ def is_debugger_exit(problem: BaseException) -> bool:
 
 
 def raised(problem: BaseException) -> Raised:
-    """Describe any exception, even one whose `__str__` fails. A group is described by its first exception."""
+    """Describe any exception, even one whose `__str__` fails.
+
+    A group is described by its first non-retryable exception, or else by its first one.
+    """
     cause, *others = leaves(problem)
     try:
         text = str.__str__(str(cause))

@@ -27,10 +27,10 @@ from dida.functions.leaves import JSON_LEAVES, is_leaf
 MAX_DESCRIPTION_BYTES = 32 * 1024
 """The size limit for a compressed description of unset fields, which shares a protocol line with the input."""
 TOO_MANY = "too many"
-"""The placeholder that is sent when the description of unset fields is too long.
+"""The placeholder that is sent when the description of unset fields is too long or too deeply nested.
 
 The sender does not raise an error, because the receiver may not need the description. A project with an older
-`defaults` setting does not use it.
+`defaults` setting does not use descriptions.
 """
 _UNSET = "?"
 _EXTRA = "*"
@@ -54,7 +54,7 @@ def restore_unset(value: Any, description: str, may_have_moved: bool = False) ->
     """Mark fields of the Pydantic models in `value` as unset, as listed in `description`.
 
     Set `may_have_moved` if a validator may have reordered items. A field is then marked only if it still has its
-    default. Raises InvalidValue.
+    default, or a value that its factory may have made. Raises InvalidValue.
     """
     if description == TOO_MANY:
         raise InvalidValue(

@@ -20,7 +20,7 @@ These warnings are logged. `dida.testing` filters them out by this phrase, so th
 collector: StepVariable[Callable[[str], None] | None] = StepVariable("warnings", None)
 """The callback that receives the warnings of the current step or flow, or None outside one."""
 _recent_advice: deque[str] = deque(maxlen=100)
-"""The first part of each recent warning from `advise`.
+"""The first part of each recent warning that `advise` has reported in a step or a flow.
 
 `is_advice` uses these texts to recognize such warnings among those of a test.
 """

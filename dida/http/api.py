@@ -118,7 +118,7 @@ class RunFilterQuery(Query):
     expected: bool | None = None
     """Whether to include expected errors. By default, failures and searches by cause leave them out."""
     sent_by: Name | None = None
-    """Runs that were started by the run with this id. The id must not be abbreviated."""
+    """Runs that were started by the run with this id. Give the full id, since a short one does not always work."""
 
 
 class RunsQuery(RunFilterQuery):
@@ -308,8 +308,8 @@ def change_record(request: Exchange) -> Call[Response]:
     """Write a record, or delete it if the request has no body.
 
     Conditional headers become a compare-and-swap, which is tried before the record is read. That order has two
-    benefits. A retried request gets the same reply as the first one. And after a failed swap, the read is up to date on
-    any replica.
+    benefits. A retry with the key that a gateway has issued can get the first request's reply. And after a failed swap,
+    the read is up to date on any replica.
     """
     (key,), body, id = request.words, request.body, issued_id(request)
     wanted, unwanted = (conditions.tags(request.headers, name) for name in conditions.HEADERS)

@@ -81,7 +81,9 @@ class ScheduleSettings(Struct, forbid_unknown_fields=True):
 class RetryOptions(Struct, forbid_unknown_fields=True):
     """The options for retrying a run.
 
-    `fresh` ignores what was recorded. `continue` resumes a flow at its failed call even if it has cleaned up.
+    `fresh` runs the failed step from the start, without what it has recorded. A flow still reuses its finished calls,
+    unless it has to start over. `continue` resumes a flow at its failed call even if it has made calls to clean up.
+    That is refused once a compensation has undone part of the flow.
     """
 
     fresh: bool = False

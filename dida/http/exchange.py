@@ -42,7 +42,7 @@ class Response:
 
     status: int
     members: Any = None
-    """The body: bytes, or a value to encode as JSON."""
+    """The body: bytes, or a value to encode as JSON. It is None if the body is empty or streamed."""
     headers: dict[str, str] = field(factory=dict)
     events: RunEvents | StreamEvents | None = None
     """The source of the body's server-sent events, if the response streams one run's steps or items."""
@@ -91,11 +91,11 @@ class Route:
     statuses: Mapping[int, str] = field(factory=dict)
     """The descriptions of the route's success statuses and of its special error statuses."""
     headers: Mapping[str, str] = field(factory=dict)
-    """The request headers that the route accepts, each with a pattern for its value."""
+    """The request headers that OpenAPI lists for the route, each with a pattern that is not enforced."""
     form: str = JSON
     """The content type of the response."""
     open: bool = False
-    """True if the route needs no permission."""
+    """True if the route itself needs no permission. Its handler may still check one, as `pass_line` does."""
     admin: bool = False
     optional_body: bool = False
     """True if an empty body counts as `{}`."""

@@ -1,4 +1,4 @@
-"""The gateway's access checks: it refuses cross-site requests, and authenticates clients.
+"""The gateway's access checks: it refuses cross-site writes and unknown host names, and authenticates clients.
 
 A page in a browser can send requests to any host, this machine included. The browser says where the page comes from
 (`Origin`), and which name it has asked for (`Host`). A name that the gateway does not know may belong to another site
@@ -41,7 +41,10 @@ class Guard:
         return self.gate.shown(request.transport, request.getHeader("authorization") or "")
 
     def refusal(self, request: Request, method: str, upload: bool = False) -> Response | None:
-        """Return an error response if a request's `Host`, `Origin` or content type is not acceptable, or else None."""
+        """Return an error response if a request's `Host`, `Origin` or content type is not acceptable, or else None.
+
+        For GET, HEAD and OPTIONS, only `Host` is checked.
+        """
         try:
             return self._refusal(request, method, upload)
         except ValueError:  # unbalanced brackets, or invalid characters

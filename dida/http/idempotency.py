@@ -5,7 +5,7 @@ for a different body. To detect that, a probe goes first: a commit that is alway
 of an absent record named after the body. The remembered refusal names the first body, and no record is written.
 
 A request without a key has an id from the gateway's session. If its outcome is unknown, the client is told that id,
-which any gateway then accepts as a key and passes on unchanged.
+which any gateway then accepts as a key and passes on unchanged. A PUT or DELETE of a record ignores any other key.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ def new_session() -> str:
 
 
 def issued_id(request: Exchange) -> str | None:
-    """Return the request's idempotency key if a gateway has generated it, or else None."""
+    """Return the request's idempotency key if it has the form of those that gateways generate, or else None."""
     key = request.headers.get("idempotency-key", "")
     return key if _ISSUED.fullmatch(key) else None
 
@@ -74,7 +74,10 @@ def call_key_of(request: Exchange) -> str | None:
 
 
 def scoped_key(request: Exchange, key: str) -> str:
-    """Prefix an idempotency key with the caller's token name, unless a gateway generated it. Raises BadRequest."""
+    """Prefix an idempotency key with the caller's token name, if there is one. Raises BadRequest.
+
+    A key in the form that gateways generate is returned unchanged.
+    """
     if _ISSUED.fullmatch(key):
         return key
     prefix = f"{request.caller.name}/" if request.caller.name else ""

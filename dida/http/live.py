@@ -28,7 +28,10 @@ from dida.http.events import Event
 LONG_POLL_SECONDS = 10.0
 """How long the scheduler may hold a long poll for changed runs, in seconds."""
 MAX_RUNS_PER_EVENT = 100
-"""The most runs in one event. If more have changed than a page could show, only the newest are sent."""
+"""The most runs in an event that reports changes. If more have changed, only the latest changes are sent.
+
+It does not apply to the list of newest runs that a client gets when it connects or catches up.
+"""
 RUN_POLL_PAUSE_SECONDS = 0.5
 """Seconds between two polls for changed runs."""
 NODE_POLL_PAUSE_SECONDS = 0.5
@@ -97,7 +100,10 @@ class Live:
         return len(self._followers)
 
     def add(self, request: Request) -> None:
-        """Subscribe a client until it disconnects. It first gets the current nodes and the newest runs."""
+        """Subscribe a client until it disconnects.
+
+        It first gets the last known state of the nodes, if there is one, and the newest runs, if a scheduler answers.
+        """
         request.notifyFinish().addBoth(lambda gone: self._followers.pop(request, None))
         self._followers[request] = _Follower(request, self._reactor.seconds, lambda: self._begin(self._greet(request)))
         if self._nodes:

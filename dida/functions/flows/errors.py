@@ -59,7 +59,7 @@ def foreign(where: str) -> Command:
 
 
 def is_foreign(problem: BaseException) -> bool:
-    """Return True if an exception comes from using asyncio, or a similar library, without an event loop."""
+    """Return True for a RuntimeError that seems to come from using asyncio, or a similar library, without a loop."""
     if not isinstance(problem, RuntimeError):
         return False
     frames = [frame for frame, _ in traceback.walk_tb(problem.__traceback__)]

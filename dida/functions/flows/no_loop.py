@@ -41,9 +41,10 @@ def _is_bystander() -> bool:
 
 @contextmanager
 def no_loop(name: str, on_use: Callable[[], NoReturn]) -> Iterator[None]:
-    """Install a fake asyncio loop and task in this thread, which call `on_use` when they are used.
+    """Install a fake asyncio loop and task in this thread, which call `on_use` when the flow's code uses them.
 
-    If a real loop is running, do nothing: its awaitables then yield, which the replay detects.
+    Finalizers and log handlers get a RuntimeError instead. If a real loop is running, do nothing: its awaitables then
+    yield, which the replay detects.
     """
     if asyncio._get_running_loop() is not None:
         yield

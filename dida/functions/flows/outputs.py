@@ -55,7 +55,7 @@ class Outputs:
 
     @property
     def is_replaying(self) -> bool:
-        """True while the flow handles an event that it has handled before, or is being discarded."""
+        """True while the flow handles an event that it has handled before, and once it has ended or is discarded."""
         return self._closed or (self._progress is not None and self._event < self._progress.reached[0])
 
     def require(self, feature: str) -> None:

@@ -83,15 +83,15 @@ class Replay:
         """A lower bound on the size of the flow's history so far."""
         self.closed = False
         self.input = ""
-        """The flow's input. Like the values of events, it carries the contents of the blobs that it refers to."""
+        """The flow's input. `large.fetch` attaches the blobs that it refers to. It is emptied once it is decoded."""
         self.references: Members = no_members
         """The function that finds the blob references inside the input."""
         self.unsaved: dict[Reference, bytes] = {}
         """The blobs that must be stored before its commands are sent."""
         self.converting: AbstractContextManager[object] = nullcontext()
-        """A context manager around encoding, hashing and decoding. Up to a cap, that time extends a turn's limit."""
+        """A context manager around encoding, hashing and decoding. A worker may use it to extend a turn's limit."""
         self.targets: dict[Any, None] = {}
-        """The functions that the flow has called, so that tests can run them wherever they are defined."""
+        """The functions, classes and names in the flow's calls and compensations, so that tests can find them."""
         self.may_run_ahead: Callable[[object], bool] = may_run_ahead
         self._main = main
         self._root: Task | None = None
@@ -109,13 +109,14 @@ class Replay:
         self._callers: list[tuple[int, float, float]] = []
         """What a retry needs to know about each call, to tell planned calls from cleanup after a failure.
 
-        Each entry has the call's command number, its task's `Task.known`, and the event count when its `map` began.
-        Outside a map, that count is infinite.
+        Each entry has the call's command number, its task's `Task.known`, and the event count when its `map` began. The
+        second is infinite in a cancelled task, and the third outside a map.
         """
         self._failed_call_rewind: tuple[int, int] | None = None
-        """The event and command counts just before the first failed call, to which a retry may rewind.
+        """The event and command counts just before the flow learned that a call had failed. A retry may rewind there.
 
-        It is reset to None once rewinding there could repeat other work.
+        It is reset to None by a timeout, or once rewinding there could repeat other work. A failed call sets it only
+        while it is None.
         """
         self.varied = -1
         """The event count at the last `flow.now` or `flow.uuid`, whose results may differ in a retry."""
@@ -203,7 +204,8 @@ class Replay:
     def _settle(self) -> None:
         """Run the flow's coroutines until all of them are waiting.
 
-        A signal is delivered only when no coroutine is ready to run. That way, the oldest signal wins any race.
+        A signal is delivered only when no coroutine is ready to run. That way, the oldest signal wins any race. A
+        `legacy` flow gets its signals at once instead.
         """
         while not self.closed:
             if self._ready:
@@ -318,7 +320,7 @@ class Replay:
     def pack(self, text: str, what: str) -> str:
         """Return an input or output for use in a command: a large one becomes a blob reference.
 
-        Raises InvalidValue.
+        In a `legacy` flow it stays inline. Raises InvalidValue.
         """
         with self.converting:
             text = expanded(text) if self.legacy else pack(text, what)

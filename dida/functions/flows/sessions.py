@@ -1,10 +1,11 @@
 """A worker's cache of suspended flows. Without it, each turn would replay the flow's whole history.
 
-The most recently used flows are always cached. In a larger batch, that alone would evict each flow just before its
-turn. So older ones that wait for a call stay too, while there is room. These *extra* flows never displace a recent one.
+The most recently used flows are cached, up to `MAX_CACHED_BYTES`. In a larger batch, that alone would evict each flow
+just before its turn. So older ones that wait for a call stay too, while there is room. These *extra* flows never
+displace a recent one.
 
-A process seldom gets memory back from the flows that it evicts. So the cache stops growing before the room runs out,
-and from then on only reuses what it has.
+A process seldom gets memory back from the flows that it evicts. So the cache tries to stop growing before the room runs
+out, and to reuse what it has from then on.
 """
 
 from __future__ import annotations
@@ -17,9 +18,9 @@ from dida.functions.flows.replay import Replay
 from dida.protocols.wire.flows import Turn, Turned
 
 MAX_RECENT_FLOWS = 2000
-"""How many of the most recently used flows are cached, whatever they wait for."""
+"""How many of the most recently used flows are cached, whatever they wait for, if they fit in `MAX_CACHED_BYTES`."""
 MAX_CACHED_BYTES = 2**27
-"""The limit on the total size of the events that the cached flows have received."""
+"""The limit on the total size of the cached flows' inputs and events. A blob counts for a fraction of its size."""
 EXTRA_FLOW_TTL_SECONDS = 600.0
 """Seconds until a cached flow expires, once it is no longer among the most recently used.
 
@@ -34,8 +35,8 @@ class Sessions:
 
     Evicted flows are put in the list `evicted`. The caller must close them, since closing a flow runs its code.
 
-    Besides the `max_flows` most recently used flows, older ones may stay while `has_room()` reports free memory. They
-    may enlarge the cache only while `may_grow()` is true. `now()` returns the time in seconds.
+    Besides the `max_flows` most recently used flows, older ones may stay while `has_room()` reports free memory. While
+    `may_grow()` is false, the cache tries to keep them from enlarging it. `now()` returns the time in seconds.
     """
 
     def __init__(
