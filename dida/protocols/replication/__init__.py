@@ -1,4 +1,4 @@
-"""The protocols that storage nodes speak with each other. Each module begins with an example exchange.
+"""The protocols that storage nodes speak with each other. Each module in this table begins with an example exchange.
 
 | protocol | messages | rules, in `dida.storage.replication` |
 | --- | --- | --- |
@@ -7,6 +7,6 @@
 | pings | `pings` | `detection` |
 | changes of membership | `views` | `views` |
 
-The examples leave out each line's tag, and the fields `cluster` and `lineage` that every request carries. This package
-does no I/O: `dida.storage.server.peers` sends the messages.
+The examples leave out each line's tag, and the requests' fields `cluster` and `lineage`. This package does no I/O:
+`dida.storage.server.peers` sends the messages.
 """

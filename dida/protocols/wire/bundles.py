@@ -58,7 +58,10 @@ def _check_name(name: str) -> None:
 
 
 def pack(files: Mapping[str, bytes]) -> bytes:
-    """Return a ZIP bundle of the files, which depends only on their names and contents. Raises BadRequest."""
+    """Return a ZIP bundle of the files. Raises BadRequest.
+
+    It records no file times, so packing the same files again on the same machine gives the same bundle.
+    """
     with ZipFile(buffer := BytesIO(), "w") as archive:
         for name, content in sorted(files.items()):
             _check_name(name)
@@ -85,7 +88,7 @@ def unpack(bundle: bytes) -> dict[str, bytes]:
 
 
 def names_in(bundle: bytes) -> list[str]:
-    """Return the names of a bundle's files without unpacking them, or an empty list if the bundle is invalid."""
+    """Return the names of a bundle's files without unpacking them, or an empty list if it is not a ZIP archive."""
     try:
         return ZipFile(BytesIO(bundle)).namelist()
     except (BadZipFile, EOFError, RuntimeError, ValueError):

@@ -1,4 +1,4 @@
-"""Structured data that accompanies the message of a failure or a wait, so that no code has to parse the text."""
+"""Structured data that accompanies the message of a failure or a wait, to avoid parsing the text."""
 
 from __future__ import annotations
 

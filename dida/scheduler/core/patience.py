@@ -23,7 +23,10 @@ from dida.scheduler.runs import epochs
 from dida.scheduler.runs.run_record import RunRecord
 
 MAX_ASKS = 24
-"""The most times that a live but silent worker is asked whether it has a step. Each try waits for HOP_TIMEOUT."""
+"""The most times that a slow worker is asked whether it has a step. Each try waits up to `HOP_TIMEOUT`.
+
+The dispatcher keeps asking beyond this if the worker has gone silent and no other worker can execute the step.
+"""
 OUTCOME_GRACE_SECONDS = 30.0
 """The grace period, in seconds, in which a live worker can report a step that has ended or passed its deadline."""
 

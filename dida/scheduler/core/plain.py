@@ -188,9 +188,10 @@ class PlainRuns:
             self._context.tasks.notify(run)
 
     def hand_over(self, leader: Leader, now: float) -> None:
-        """Ask the leader to adopt the open runs that this standby started before it was restarted.
+        """Ask the leader to adopt this standby's open runs that an earlier scheduler process has started.
 
-        The leader needs these runs, because workers now send it their reports on them.
+        This happens only if a recent leader had this standby's URL. Workers then send their reports on these runs to
+        the current leader.
         """
         if self._context.url in leader.urls and now >= self._handed_over + HAND_OVER_INTERVAL:
             self._handed_over = now

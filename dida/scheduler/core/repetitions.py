@@ -64,9 +64,10 @@ class FirstReplies:
         return reply if isinstance(reply, Error) else Ok(reply.words, {**expect_ok(reply).object, REPLAYED: True})
 
     def keep(self, request: Request, reply: Ok | Error) -> bool:
-        """Store the first reply to a request, and return False if it is not stored.
+        """Store the first reply to a request. Return False if this request or reply is not of a kind that is stored.
 
-        The reply goes into the ledger's next batch, or into memory if this scheduler has no ledger.
+        The reply goes into the ledger's next batch, or into memory if this scheduler has no ledger. While the storage
+        is full, the ledger silently discards it.
 
         A refusal is stored only if the client generated the request's id. Users who choose their own id repeat the
         request until it is accepted.

@@ -53,7 +53,7 @@ class ResultRequests:
         return key in self._readers
 
     def get(self, request: GetResults) -> Work[Ok]:
-        """Return the requested results that the client does not have yet.
+        """Return one page of the requested results, leaving out those whose revision the client already has.
 
         If there are none and `request.wait` is set, wait a limited time for one to arrive.
         """

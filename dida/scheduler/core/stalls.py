@@ -19,7 +19,7 @@ from dida.scheduler.runs.runs import Runs
 
 MAX_NOTES = 5
 WAITER_STALL_SECONDS = 20.0
-"""The seconds after which a stalled queue is reported, if all its executing tasks are waiting for other runs."""
+"""The seconds after which a stalled queue is reported, if it is full and its executing tasks all await other runs."""
 
 _Place = Literal["thread", "process"]
 
@@ -35,9 +35,9 @@ class _Task(NamedTuple):
 
 
 def stall_notes(runs: Runs, ledger: Ledger | None, environment: LedgerEnvironment) -> list[str]:
-    """Return status notes that name the oldest task behind each stalled queue.
+    """Return up to `MAX_NOTES` status notes, each naming the oldest task behind a stalled queue.
 
-    `ledger` is None unless this scheduler leads.
+    A queue is left out if that task has not been running for long. `ledger` is None unless this scheduler leads.
     """
     now, limit = environment.wall(), environment.stalled_after
     stalled: dict[str | None, set[_Place]] = {}

@@ -49,7 +49,8 @@ class StoppingWorkers:
     def is_hopeless(self, waiter: RunRecord) -> bool:
         """Return True if none of the runs that a step is waiting for can make progress.
 
-        A run can make progress if it is executing, or can start on a worker that is not stopping.
+        A run can make progress if it is executing, or can start on a worker that is not stopping. If it is itself held
+        up by other runs, those decide. A wait that is only assumed (`RunWait.is_assumed`) is never hopeless.
         """
         if waiter.wait is not None and waiter.wait.is_assumed:
             return False

@@ -28,9 +28,10 @@ class TurnSender:
         self._election = election
 
     def send(self) -> bool:
-        """Ask workers to advance all workflows that are ready, and return True if any request was sent.
+        """Ask workers to advance the workflows that are ready, and return True if any request was sent.
 
-        Each reply wakes the ledger. So a workflow's new events and its resulting commands can be committed together.
+        The ledger limits how many requests may be in flight. Each reply wakes the ledger. So a workflow's new events
+        and its resulting commands can be committed together.
         """
         ledger = self._election.state.ledger
         if ledger is None or not ledger.jobs.flows.runnable or self._election.state.earlier_lease:

@@ -33,7 +33,8 @@ PAGE = 1000
 def outdated(ledger: Ledger, request: ListOutdated) -> Ok:
     """Return a page of the open flows that are not pinned to the current deployment.
 
-    Without a deployment, all open flows count as outdated.
+    Without a deployment, all open flows count as outdated. With `request.run`, only that run and its descendants are
+    considered, and the run itself counts as outdated whatever its code.
     """
     jobs, top = ledger.jobs, ledger.job(request.run) if request.run else None
     found = (
@@ -63,7 +64,11 @@ class Upgrades:
         self._election = election
 
     def upgrade(self, request: Upgrade) -> Work[Ok]:
-        """Move one flow to the current code. If that is not possible, the reply has a `reason`."""
+        """Move one flow to the current code, or with `dry_run` only check that it could move.
+
+        If the flow cannot move, the reply has a `reason`. Raises BadRequest if the run is not an open flow, and
+        Unavailable if there is no worker.
+        """
         ledger = self._election.ledger()
         self._election.check_upgraded("upgrade")
         job, jobs = ledger.job(request.run), ledger.jobs
@@ -106,7 +111,8 @@ class Upgrades:
     def _missing(self, ledger: Ledger, job: Job, code: str) -> str:
         """Return a message if the version `code` lacks a task that a flow needs, or else an empty string.
 
-        It needs the flow itself, the later steps of its chain, and the compensations that it has registered.
+        It needs the flow itself, the later steps of its chain, and the compensations that it has registered. Raises
+        Unavailable if there is no worker.
         """
         catalog, workers = self._context.runs.catalog.of(code), self._context.workers.reachable
         owed = {each.undo[0] for each in _family(ledger, job) if each.undo and each is not job}
@@ -123,9 +129,10 @@ class Upgrades:
         return ""
 
     def _replay(self, ledger: Ledger, job: Job, code: str) -> Work[str | None]:
-        """Replay a flow on the version `code`, and return the reason why it does not match the flow's history.
+        """Replay a flow on the version `code`, and return the reason why it cannot move to that version.
 
-        The result is empty if it matches, and None if the replay must be repeated.
+        The result is empty if the replay has succeeded and matches the flow's history. It is None if the replay must be
+        repeated.
         """
         flows, history = ledger.jobs.flows, ledger.jobs.flows.histories[job.id]
         catalog = self._context.runs.catalog

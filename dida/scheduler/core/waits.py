@@ -19,7 +19,7 @@ from dida.scheduler.runs.runs import Runs
 WAIT_EXPIRY_SECONDS = 10.0
 """The seconds without a report after which a wait counts as over. Workers report it several times a second."""
 MAX_EXAMINED_RUNS = 32
-"""The most awaited runs that are examined for one waiting step. A workflow may have thousands of open calls."""
+"""The limit on a list of awaited or blocking runs, including their calls. A workflow may have thousands of calls."""
 
 OpenRun = Job | RunRecord
 """A durable run or a plain one."""

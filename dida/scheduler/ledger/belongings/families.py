@@ -31,7 +31,7 @@ class Families:
         return list(self.children.get(job.id, ()))
 
     def pass_to_parent(self, job: Job) -> Iterable[Job]:
-        """Reassign a run's open children to its parent, and return them.
+        """Reassign a run's open children to its parent, and return them. A run without a parent keeps its children.
 
         The parent's compensations must wait until these children have ended.
         """

@@ -29,7 +29,7 @@ class Sensitivity:
         self._declared = declared
 
     def covers(self, job: Job) -> bool:
-        """Return True if a run's values must be hidden, because its task is sensitive or may still prove to be."""
+        """Return True if a run's values must be hidden, because the run is sensitive or may still prove to be."""
         return self._is_sensitive(job) or (
             (job.may_be_sensitive or self._declared.has_incomplete) and self._may_be_sensitive(job)
         )

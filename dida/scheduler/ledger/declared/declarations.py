@@ -1,8 +1,10 @@
 """Applies the queues and schedules that `dida worker` processes declare, even if they run different code versions.
 
 A declaration is compared with the last one that was applied, not with the current settings. So a rollback restores the
-old settings, and an admin's change lasts until the declaration itself changes. Nothing is ever deleted or resumed, and
-the limits that `dida up` or `dida deploy` has applied are left alone.
+old settings, and an admin's change lasts until the declaration itself changes. No queue or schedule is deleted or
+resumed, and the limits that `dida up` or `dida deploy` has applied are left alone.
+
+The schedules of periodic tasks follow other rules, and can be deleted (`dida.scheduler.ledger.declared.periodic`).
 """
 
 from __future__ import annotations
@@ -87,9 +89,9 @@ class Declarations:
         return _bounded([*lines, *self._problems, *self._periodic.problems])
 
     def notes(self) -> list[str]:
-        """Return status notes on the queues and schedules that differ from what workers declare.
+        """Return status notes on declarations that conflict, are overruled or are missing.
 
-        Only differences that block no run are included.
+        More serious cases are in `problems`. An admin's change to the settings gets no note.
         """
         lines = [
             f"no worker has declared the queue {name}: if it is a mistake, run dida queue delete {name}"

@@ -40,7 +40,7 @@ def establish(table: Table, scheduler: str, home: str, new_name: str) -> None:
 
 
 def rename_after_recovery(table: Table, token: str, is_separate: bool) -> None:
-    """Give a new name to a system that was recovered from a backup.
+    """Give a new name to a system that was recovered from a backup. A system without a name gets none.
 
     With `is_separate`, the name is just the random `token`. Otherwise it is the original system's name, a dot and
     `token`.

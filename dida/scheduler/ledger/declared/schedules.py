@@ -37,9 +37,12 @@ from dida.scheduler.ledger.store.rows import (
 
 MAX_SCHEDULES = 1000
 MAX_CATCH_UPS_PER_BATCH = 100
-"""The most overdue occurrences of one schedule that are handled in one batch."""
+"""The most overdue occurrences of one schedule that one `tick` handles. A batch may include several ticks."""
 MAX_LATENESS_SECONDS = 10.0
-"""The seconds of lateness after which a scheduled time counts as missed. A failover takes less."""
+"""The seconds of lateness after which a scheduled time is skipped, if the schedule's `catch_up` is "none".
+
+A failover normally takes less.
+"""
 MAX_CLOCK_SETBACK_SECONDS = 2 * 3600.0
 """The seconds by which the clock may be set back before a schedule is reported as blocked."""
 ON_DEMAND_KEY_PREFIX = "schedule/"
@@ -188,7 +191,7 @@ class Schedules:
     def run_now(self, request: RunSchedule) -> str:
         """Start an extra run of a schedule now, and return its id. Raises BadRequest and Unavailable.
 
-        A repeated request returns the same run.
+        If the request has an id, repeating it returns the same run.
         """
         digest = computed(request.id or f"?{self._jobs.number}", request.name, (), "").partition("-")[2]
         key = ON_DEMAND_KEY_PREFIX + digest if request.id else ""

@@ -1,7 +1,7 @@
 """Frees space in a nearly full storage by deleting ended runs early, and reports that.
 
-Successes are deleted first. A failure may still need a person, so failures are deleted last, and only if they are what
-fills the storage.
+Successes are deleted first. A failure may still need a person, so failures are deleted last, and only if they are many
+and take a noticeable share of the storage.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ FAILURE_SHARE = 0.05
 Below that share, deleting them would free too little.
 """
 DROP_REPORT_SECONDS = 600.0
-"""How long the status reports that runs were deleted early. It is also the interval between log warnings."""
+"""How long the status reports that runs were deleted early. It is also the usual interval between log warnings."""
 
 
 class Crowding:

@@ -126,7 +126,7 @@ class PackedRuns:
         return self._find(self.runs, f"task {task}")
 
     def named(self, name: str) -> Iterator[Job]:
-        """Yield the runs that match an abbreviated id, most recently packed first.
+        """Yield the top-level runs that match an abbreviated id, then the calls, each most recently packed first.
 
         `name` is a short id, or a prefix such as `r7`. A prefix matches only top-level runs.
         """

@@ -1,8 +1,8 @@
 """Receipts are deduplication records for requests that have changed something, and for signals that flows have read.
 
-Invariant: while a request has a receipt, its repetitions and late copies change nothing. A receipt is committed in the
-same batch as its change. It lasts a day under a user's key and an hour under a generated id. If all receipts together
-exceed their budget, the oldest are dropped early.
+Invariant: while a request has a receipt, its repetitions and late copies change nothing. A receipt is normally
+committed in the same batch as its change, but that of a deletion follows later. It lasts a day under a user's key and
+an hour under a generated id. If all receipts together exceed their budget, the oldest are dropped early.
 
 Receipts are `Key` rows, which earlier releases retain until they expire.
 """
@@ -112,7 +112,7 @@ class Receipts:
 
     def __init__(self, table: Table, environment: LedgerEnvironment, retention: Retention) -> None:
         self.is_storage_full = False
-        """True while the storage refuses batches that enlarge the ledger.
+        """True while the storage is so full that it refuses, or will soon refuse, batches that enlarge the ledger.
 
         No receipts are added then, so that the purge of a queue can still be committed.
         """
@@ -156,7 +156,7 @@ class Receipts:
             series.add(Key(id, text, self._environment.wall() // 1 + series.seconds))
 
     def add_missing(self, ids: Iterable[str], text: str) -> None:
-        """Create a receipt for each of the ids that has none yet."""
+        """Create a receipt for each of the ids that has none yet, unless the storage is full."""
         for id in ids:
             if self.find(id) is None:
                 self.add(id, text)

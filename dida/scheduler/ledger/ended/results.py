@@ -4,9 +4,9 @@ A result may belong to a group, which adds up their weights, so that its writers
 group's results are never dropped for room, and expire together with the last of them. Storing a result under the
 group's own name closes it. That deletes its parts, whose keys are GROUP/…, and releases its other results.
 
-Finished results outside open groups are packed (`dida.scheduler.ledger.store.packs`), except for the newest. A key is
-either *loose*, with a row of its own, or in one pack, never both. A pack is deleted when its last result expires. Until
-then, its expired results are hidden.
+Older finished results outside open groups are packed (`dida.scheduler.ledger.store.packs`), unless they are large or
+refer to blobs. A key is either *loose*, with a row of its own, or in one pack, never both. An expired result in a pack
+is hidden until the pack is rewritten or deleted.
 """
 
 from __future__ import annotations
@@ -49,7 +49,10 @@ MAX_EXPIRED = 1000
 MAX_PACKED_VALUE_CHARS = 8192
 """The length of the longest value that may be compressed into a pack, in characters."""
 MAX_PACK_CHANGES_PER_BATCH = 4
-"""The most packs of one kind that one batch creates, deletes, or rewrites to remove expired results."""
+"""The most steps of upkeep that `Results.tick` takes in one batch, for each kind of pack.
+
+A step packs some results, deletes an expired pack, or removes the expired results from a pack.
+"""
 EXPIRED_IN_PACK_SECONDS = 3600.0
 """The seconds for which an expired result may stay in a compressed pack whose other results are still valid.
 
@@ -142,7 +145,10 @@ class Results:
         self._loose_bytes = 0
         self._grouped_bytes = 0
         self._ceiling = BUDGET_BYTES
-        """The current size limit for all results, in bytes. It is lower while the storage is nearly full."""
+        """The size in bytes above which results are evicted. It is lower while the storage is nearly full.
+
+        The results of open groups, and a reserve for the newest results, may exceed it.
+        """
         self._tidied: list[LedgerEffect] | None = None
         """Identifies the last batch in which `tick` did its work, by its list of effects. Each batch has a new list."""
         self.revision = 0
@@ -186,10 +192,13 @@ class Results:
         return (sealed.is_busy and sealed.may_have(key)) or (finished.is_busy and finished.may_have(key))
 
     def put(self, request: PutResult, now: float, is_crowded: bool) -> int:
-        """Store or delete a result, and return the sum of the weights of all results in its group.
+        """Store or delete a result, and return the sum of the weights of all results in its open group, or 0.
 
         Callers must check `must_wait` first. A result that is marked as final (sealed) is not overwritten until it
-        expires. If the storage is nearly full (`is_crowded`), older results are evicted to make room.
+        expires. A part of a group that is already closed is not stored.
+
+        Older results are evicted to stay within the size limit. That limit is lower if the storage is nearly full
+        (`is_crowded`).
 
         Raises StorageFull, but only for a result in an unfinished group.
         """
