@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from dida.supervisor.control import Control
 
 STOP_TIMEOUT = 120.0
-"""Seconds to wait for a stopping system that makes no progress.
+"""Seconds to wait for a stopping system that makes no progress. `stop_system` adds the longest drain time to it.
 
 This allows enough time for the nodes to stop, followed by the process-creation service (PCS).
 """
@@ -33,7 +33,7 @@ DISCARDED = "this system was memory-only: its records and runs are discarded"
 def interrupt(number: int, frame: object) -> None:
     """Handle a stop signal in the supervisor by raising KeyboardInterrupt.
 
-    Any later SIGTERM is ignored, so that it cannot interrupt the shutdown.
+    It also replaces the handler of SIGTERM, so that a later SIGTERM does not raise again during the shutdown.
     """
     signal.signal(signal.SIGTERM, lambda number, frame: None)
     raise KeyboardInterrupt
@@ -54,7 +54,8 @@ class _Onlooker:
     def is_waiting(self, is_time_up: bool) -> bool:
         """Return True while the system waits for its workers' steps, and tell the user about them.
 
-        If `is_time_up`, cut short a drain that waits for durable steps.
+        If `is_time_up`, cut short a drain that waits for durable steps. Steps that cannot be repeated are still
+        awaited.
         """
         is_waiting = False
         with suppress(DidaError):

@@ -1,6 +1,7 @@
 """Marks a blob store with the cluster that uses it.
 
-This prevents founding a second cluster on the store, which would delete the first one's blobs.
+Founding a second cluster on the store is then refused, or at least causes a warning. That cluster would delete the
+first one's blobs.
 """
 
 from __future__ import annotations

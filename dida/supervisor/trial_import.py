@@ -33,6 +33,9 @@ def try_imports(
     """Have the running workers test-import the new code. Return True if an import failed on a busy port or lock.
 
     The worker's old code presumably holds that port or lock. Raises Unavailable if an import fails for another reason.
+
+    One worker is enough for each set of labels. Workers that cannot do the test are skipped, so the code may stay
+    unchecked.
     """
     tried: set[tuple[str, ...]] = set()
     has_conflict = False

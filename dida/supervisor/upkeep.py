@@ -32,9 +32,9 @@ class Upkeep:
         self._exchange = Exchange(folder, peers)
 
     def check(self) -> None:
-        """Raise Forbidden if this machine must stop.
+        """Raise an error if this machine must stop.
 
-        That is the case if the cluster has revoked its key, or if a disaster recovery has replaced it.
+        For example, the cluster may have revoked its key, or a disaster recovery may have replaced it.
         """
         facts.require(self._folder.path.parent, Action.KEEP_RUNNING)
         if self._removed:

@@ -44,14 +44,17 @@ class SchedulerLinks:
         self._missing: dict[Address, ReconnectingClient] = {}
         """The links to the workers that did not answer at the last tick."""
         self._answers: dict[Address, deque[float]] = {}
-        """For each worker in `_missing`, the times of its latest answers to pings on a new connection."""
+        """For workers in `_missing`, the times of their latest answers to probes."""
         self._now = reactor.seconds
         self.watch.on_answer = self._on_answer
         storage.on_failure = self.watch.on_failure
         storage.on_delay = self._on_storage_delay
 
     def tick(self) -> None:
-        """Probe the workers that are silent or disconnected. A silent worker keeps its connection and its steps."""
+        """Probe the workers that are silent, or have disconnected without draining.
+
+        A silent worker keeps its connection and its steps.
+        """
         before, self._missing = self._missing, {}
         for worker in self._workers:
             if worker.silent or (worker.link.client is None and not worker.left):

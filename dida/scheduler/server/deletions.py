@@ -1,4 +1,7 @@
-"""Executes each `delete-runs` request only once, even if a retry arrives while it is still in progress."""
+"""Executes `delete-runs` requests, and deduplicates those that have an idempotency key.
+
+A retry that arrives while the original request is still in progress waits for it.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +31,10 @@ class Deletions:
         """
 
     async def delete(self, request: DeleteRuns) -> Ok:
-        """Delete a page of runs, or repeat the first reply if this is a retry. Raises DidaError and NotLeading."""
+        """Delete a page of runs. Raises DidaError and NotLeading.
+
+        A retry with an idempotency key gets the first reply instead, as long as that reply is stored.
+        """
         if not (receipt := receipt_of(request)):
             return await self._delete(request)
 

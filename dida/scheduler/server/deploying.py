@@ -69,7 +69,10 @@ class Checked:
 
 @define(eq=False)
 class Deploying:
-    """Uploads, checks, activates and lists code bundles. Requests raise NotLeading unless this scheduler leads."""
+    """Uploads, checks, activates and lists code bundles.
+
+    Requests raise NotLeading unless this scheduler leads. If no ledger exists yet, a listing is just empty.
+    """
 
     _reactor: Any
     _machine: SchedulerMachine
@@ -304,7 +307,10 @@ class Deploying:
         return [text] if (text := self._newest_edit()[1]) else []
 
     def with_warning(self, started: Any) -> Any:
-        """Add the warning about an overridden file edit to a run's reply, once per edit."""
+        """Add the warning about the newest overridden file edit to a run's reply, at most once per edit.
+
+        A reply that already has a warning is left unchanged.
+        """
         time, text = self._newest_edit()
         if time <= self._warned or "warning" in started.object:
             return started
@@ -314,7 +320,8 @@ class Deploying:
     def tick(self, now: float) -> None:
         """Do the periodic work, which includes deleting unused code bundles.
 
-        Nothing is deleted until the workers have reported the non-durable runs that earlier leaders started.
+        Bundles are deleted only after the workers have reported the non-durable runs that earlier leaders started, or
+        have had the time to do so.
         """
         ledger = self._election.state.ledger
         if ledger is not None:

@@ -57,8 +57,8 @@ _NEW_BYTES = "SELECT total(size) FROM (SELECT * FROM wanted EXCEPT SELECT * FROM
 def is_made(repository: Repository, system: str, scheduled: float, has_passphrase: bool) -> bool:
     """Return True if the backup that was due at the time `scheduled` has already been made.
 
-    Only the system's newest scheduled backup is considered. With `has_passphrase`, that backup does not count if it
-    lacks the cluster's keys although an earlier backup had them. It is then made again.
+    It must be the system's newest scheduled backup. With `has_passphrase`, it does not count while `lost_keys` warns
+    that the backups have stopped including the cluster's keys. It is then made again.
     """
     times = (it.scheduled for it in backups_of(repository, system) if it.scheduled is not None)
     if next(times, None) != scheduled:
@@ -84,7 +84,8 @@ def first_backup(newest_first: Iterable[Manifest]) -> str:
 def _may_have_expired(previous: Manifest, groups: Iterable[Group], grace: float) -> bool:
     """Return True if a blob stored with `keep=True` may have been removed normally since the previous backup.
 
-    That takes a deletion by the user, and then garbage collection after the `grace` period.
+    That takes a deletion by the user, and then garbage collection after the `grace` period. Also return True if the
+    system has since been recovered, or its storage has restarted empty.
     """
     if [group.lineage for group in previous.groups] != [group.lineage for group in groups]:
         return True  # The system was recovered, or has begun afresh.

@@ -51,10 +51,12 @@ def _ask_all(nodes: Iterable[Address], access: Access, request: Request) -> dict
 
 
 def check_stopped(setup: Setup, secrets: Secrets | None, groups: list[Group], known: list[Setup]) -> list[Generation]:
-    """Raise UserError if a server of the original system is still serving.
+    """Raise UserError if a server of the original system answers, and seems to be still serving.
 
-    Otherwise return the system's known generations, which identify its earlier recoveries. They come from its backups
-    and from its remaining machines.
+    A server that cannot be reached counts as stopped.
+
+    Return the system's known generations, which identify its earlier recoveries. They come from its backups and from
+    its remaining machines.
 
     `known` has the settings from all of the system's backups, since later backups may name other servers.
     """

@@ -62,7 +62,11 @@ def lost_backups(where: str) -> str:
 
 
 def possibly_unmounted(where: str) -> str:
-    """Return a warning if the destination looks unmounted: it is empty, or its parent is missing or empty."""
+    """Return a warning if a destination directory looks unmounted, or else an empty string.
+
+    It looks unmounted if it is empty. If it does not exist, its parent must be missing or empty. An empty mount point
+    gives no warning.
+    """
     if "://" in where:
         return ""
     with suppress(OSError):  # Using the destination reports that.

@@ -113,7 +113,7 @@ class Repository:
     """A backup destination: a directory or a bucket. The constructor only checks the form of its location."""
 
     def __init__(self, place: str, owner: Owner | None = None) -> None:
-        """If root creates the directory, it is given to `owner`."""
+        """If root creates the directory, it tries to give it to `owner`."""
         self._owner = owner
         self.files: Files
         self.contents: Files
@@ -180,9 +180,9 @@ class Repository:
                 warn(plain(problem))
 
     def select(self, at: str | None) -> list[str]:
-        """Return the name of the backup with the name or number `at`, or all names, oldest first, if `at` is None.
+        """Return a list of backup names: the one with the name or number `at`, or all of them if `at` is None.
 
-        Raises UserError if there is no such backup.
+        The oldest comes first. Raises UserError if there is no such backup, or if several have that number.
         """
         names = self.names()
         if not names:
@@ -287,7 +287,10 @@ def chunks_in(files: Files, name: str) -> Iterator[bytes]:
 
 
 def _stored_chunks(files: Files, name: str) -> Iterator[bytes]:
-    """Yield a backup's file in chunks. Raises Damaged if it is unreadable, and Unavailable if its server is down."""
+    """Yield a backup's file in chunks. Raises Damaged if it is missing or unreadable.
+
+    In a bucket, a file counts as unreadable only if access to it is refused. Other failures raise Unavailable.
+    """
     try:
         yield from chunks_in(files, name)
     except Unavailable as problem:

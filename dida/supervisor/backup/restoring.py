@@ -99,7 +99,7 @@ def write_rows(state: ReplicaState, writes: Writes) -> None:
 
 
 def replace_leader(state: ReplicaState, url: str) -> None:
-    """Record the scheduler at `url` as the ledger's leader, or no leader if `url` is empty.
+    """Replace the ledger's leader, if it has one, with the scheduler at `url`. An empty `url` means no leader.
 
     Otherwise requests would be forwarded to the former leader.
     """
@@ -115,9 +115,9 @@ def replace_leader(state: ReplicaState, url: str) -> None:
 
 
 def rename_system(state: ReplicaState, token: str, is_separate: bool) -> None:
-    """Give the recovered system a new name.
+    """Give the recovered system a new name, if it has a name already.
 
-    Under that name, it starts no runs from an SQL outbox table until it is told to.
+    Under the new name, it starts no runs from the original's SQL outbox tables until it is told to.
     """
     table = _table(state, Identity)
     rename_after_recovery(table, token, is_separate)
@@ -130,7 +130,10 @@ def has_outbox(state: ReplicaState) -> bool:
 
 
 def pause(state: ReplicaState) -> int:
-    """Pause all queues and schedules. Return the number of durable runs that are already running."""
+    """Pause the ledger's queues and schedules. Return the number of durable runs that are already running.
+
+    If the state has no ledger, nothing is paused.
+    """
     if not state.store.ledger_rows:
         return 0
     table = Table(_rows(state))

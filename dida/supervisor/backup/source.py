@@ -92,7 +92,10 @@ class Source:
         return self.ask(node, request, stretched(PROBE_TIMEOUT))
 
     def ask_all(self, nodes: Iterable[Address], request: Request) -> Answers:
-        """Ask several nodes in parallel, and return the replies of those that answer."""
+        """Ask several nodes in parallel, and return the replies of those that answer with `ok`.
+
+        Raises Forbidden if a node denies access, and UserError if a node is too old for the request.
+        """
         with ThreadPoolExecutor(32) as threads:
             asked = {node: threads.submit(self._probe, node, request) for node in sorted(nodes, key=str)}
         answers = {}
@@ -119,7 +122,10 @@ class Source:
         return _despite_failover(find) if self.nodes["schedulers"] else None
 
     def setup(self, with_secrets: bool) -> tuple[Setup, Secrets | None]:
-        """Return the system's settings and, if requested, any secrets. Both are empty unless `dida up` started it."""
+        """Return the system's settings and, if requested, any secrets.
+
+        Both are empty unless `dida up` or `dida server` started the system.
+        """
         hosts = {node.host for node in self.nodes["storage"]}
         servers = [node for node in self.nodes["pcs"] if node.host in hosts]
         setups = {node: decoding.convert(it, Setup) for node, it in self.ask_all(servers, BackupSetup()).items()}
@@ -186,7 +192,7 @@ class Source:
     def blob_files(
         self, scheduler: Address, id: str, action: Literal["list", "needed"] = "list"
     ) -> Iterator[tuple[str, int]]:
-        """Yield the name and size of each file in the blob store.
+        """Yield the name and size of each blob in the store, and of its `parts` and `kept` files.
 
         With the action `needed`, yield the blobs that runs need instead, each with a size of 0.
         """

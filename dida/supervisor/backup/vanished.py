@@ -109,7 +109,10 @@ class VanishedBlobs:
         return {"vanished_blobs": count, "vanished_example": example}
 
     def _expect_parts(self) -> None:
-        """Mark as needed every blob that a needed blob refers to, recursively."""
+        """Mark as needed the blobs that a needed blob refers to, recursively.
+
+        The references are read from the destination, and a list of them that cannot be read there is skipped.
+        """
         waiting = [name for (name,) in self._db.execute("SELECT name FROM needed")]
         query = "SELECT digest FROM saved WHERE name = :name UNION SELECT digest FROM previous WHERE name = :name"
         while waiting:

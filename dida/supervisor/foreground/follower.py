@@ -25,7 +25,7 @@ RETRY_INTERVAL = 0.2
 WARN_AFTER_SECONDS = 10.0
 """Seconds for which a worker may fail to answer before the user is warned.
 
-From then on, the worker is polled only every `LIST_INTERVAL` seconds.
+The worker is then polled only every `LIST_INTERVAL` seconds, until it answers again.
 """
 MAX_BATCHES = 200
 

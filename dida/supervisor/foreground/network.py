@@ -60,7 +60,7 @@ def _resolve(name: str) -> set[str]:
 
 
 def disconnect_from(reactor: Any, addresses: Collection[str]) -> None:
-    """Abort this process's outgoing connections to these IP addresses.
+    """Abort the reactor's outgoing connections to these IP addresses.
 
     The clients that used them then reconnect by host name.
     """

@@ -45,7 +45,10 @@ def _may_have_replaced(system: str, systems: Mapping[str, Sequence[Manifest]]) -
 
 
 def alternatives(chosen: Manifest, backups: Sequence[Manifest], wants_keys: bool) -> Iterator[str]:
-    """Yield a warning if another backup has keys or records that the chosen one has lost.
+    """Yield warnings about other backups that may be better than the chosen one.
+
+    With `wants_keys`, warn if the chosen backup has no keys but another one has. Also warn if the storage had restarted
+    empty, and the last backup before that has more records.
 
     `backups` are those of the same system, newest first.
     """

@@ -1,4 +1,4 @@
-"""Makes a new cluster's first server wait until a majority of the servers has joined."""
+"""Makes the servers of a new cluster wait until a majority of them has joined."""
 
 from __future__ import annotations
 

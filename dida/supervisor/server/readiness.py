@@ -24,11 +24,14 @@ from dida.supervisor.reporter import Reporter
 
 STARTING = "the server is starting or stopping"
 TOLERATED_PAUSE_SECONDS = 3.0
-"""Seconds for which a pause in the storage node's service is tolerated, since every view change causes one."""
+"""Seconds for which a pause in the storage node's service is tolerated, since every view change causes one.
+
+The server becomes unready at once if the node does not answer, or says that it waits for other nodes.
+"""
 
 
 class WatchStorage(Duty):
-    """Polls this server's storage node, and reports what it is waiting for whenever it is not serving."""
+    """Polls this server's storage node, and reports what it is waiting for if it is not serving for a while."""
 
     name = "watch its storage node"
 
