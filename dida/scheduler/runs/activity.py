@@ -18,7 +18,10 @@ from dida.scheduler.runs.run_record import RunRecord
 POINT_SECONDS, MAX_POINTS = 5.0, 180
 """The seconds per point in the time series of runs, and the most points in it."""
 SLOT_SECONDS, WINDOW_SLOTS = 30.0, 10
-"""The seconds per slot of the sliding window for step statistics, and the number of slots in it."""
+"""The seconds per slot of the sliding window for step statistics, and the number of complete slots in it.
+
+The window also includes the current slot.
+"""
 MAX_OPERATORS = 500
 """The most pairs of operator and deployment that are counted in one slot."""
 BUCKET_GROWTH_FACTOR = 1.1

@@ -22,7 +22,10 @@ from dida.scheduler.ledger.store.rows import Job, Queue
 
 NEVER = float("inf")
 MAX_SET_ASIDE_PER_TICK = 2000
-"""The most blocked runs that one tick sets aside in one queue, so that a long backlog cannot delay the heartbeat."""
+"""How many blocked runs a queue may set aside after each `Backlog.wake`.
+
+The limit keeps a long backlog from delaying the heartbeat. One tick may wake a queue more than once.
+"""
 
 
 def _keys(job: Job) -> list[tuple[bool, str]]:
@@ -46,7 +49,7 @@ class Backlog:
 
     def __init__(self, settings: Queue, now: float, labels: LabelledSteps, active: ActiveQueues[Backlog]) -> None:
         self.settings = settings
-        """The queue's stored settings. After changing them, call `on_change` or `reorder`."""
+        """The queue's stored settings. Call `reorder` after changing a limit, and `on_change` after other changes."""
         self.is_awake = False
         """True while each tick visits this queue. Only `ActiveQueues` sets this."""
         self.queued: dict[Job, int] = {}
@@ -70,14 +73,14 @@ class Backlog:
         Besides started runs, it has runs that wait for a rate limit or a worker and must not be overtaken.
         """
         self.returning: dict[Job, None] = {}
-        """The started runs that need a slot for their next step. They go before queued runs.
+        """The started runs that wait to continue with their next step. They usually go before queued runs.
 
-        They gave up their slot earlier, as flows do.
+        Most gave up their slot earlier, as flows do.
         """
         self.resuming: dict[Job, None] = {}
         """The runs that need a slot for a step that is already launched.
 
-        They gave up their slot while no worker had the step's label.
+        They gave up their slot while no worker had the step's label or operator.
         """
         self.in_line: set[Job] = set()
         """The started runs that wait for a contended record (`dida.scheduler.ledger.steps.record_lines`)."""
@@ -95,7 +98,10 @@ class Backlog:
         self._labels = labels
         self._active = active
         self._lines: dict[Need | None, Line] = {}
-        """The waiting entries, by the need that blocks them. Those with no known obstacle are under None."""
+        """The waiting entries, by the need that blocks them. Those with no known obstacle are under None.
+
+        Entries that wait for their key or its rate are in `_blocked` and `_key_rates` instead.
+        """
         self._open: dict[Need | None, Line] = {}
         """The subset of `_lines` whose first run may be able to start. None of them is empty."""
         self._holders: dict[tuple[bool, str], dict[Job, None]] = {}
@@ -112,7 +118,7 @@ class Backlog:
         self._moves_left = 0
         self._line_of_next: Need | None = None
         self._cancelled = 0
-        """An upper bound on the number of stale entries, whose runs are no longer queued."""
+        """A rough count of the stale entries, whose runs are no longer queued. It decides when to `reorder`."""
         self._tickets = count(1)
 
     @property
@@ -398,7 +404,7 @@ class Backlog:
         return None
 
     def postpone(self, since: float, seconds: float) -> None:
-        """Push back the next start under the rate limits of the queue and its keys, by `seconds`.
+        """Push back the recent starts under the rate limits of the queue and its keys, by up to `seconds`.
 
         The runs that were started at the time `since` are dispatched that many seconds late.
         """
@@ -518,8 +524,9 @@ class Backlog:
         If another run with the same key must go first, start that run instead. Return the started run, or None if no
         run may start.
 
-        The waiting task's thread is idle, so limits on the number of threads are lifted. All other limits still apply.
-        `has_host` means that the waiting task's worker is stopping, but still accepts `awaited`.
+        The waiting task's thread is idle, so limits on the number of threads are lifted. The queue's pause,
+        concurrency, key limits and rate limits still apply. `has_host` means that the waiting task's worker is
+        stopping, but still accepts `awaited`.
         """
         settings = self.settings
         if settings.paused or settings.undeclared or not (has_host or self._labels.threads_for(settings.id, room)):

@@ -1,7 +1,7 @@
 """Enforces rate limits by evenly spacing the starts of a queue, a key or an operator.
 
-A failover never causes a burst. A new leader waits for one interval, at most `MAX_FAILOVER_PAUSE_SECONDS`, in case its
-predecessor has just started a run. For slower rates, the last start is stored
+To avoid a burst after a failover, a new leader assumes that its predecessor has just started a run. For that it waits
+one interval, but at most `MAX_FAILOVER_PAUSE_SECONDS`. For slower rates, the last start is stored
 (`dida.scheduler.ledger.life.stored_starts`).
 """
 
@@ -25,9 +25,10 @@ CATCH_UP_SECONDS = 0.02
 This applies only to high rates. Runs start in batches, which would otherwise hold such a rate below its limit.
 """
 MAX_FAILOVER_PAUSE_SECONDS = 3.0
-"""The longest time that a new leader waits before its first start under a rate limit.
+"""The longest time that a new leader waits in case its predecessor has just started a rate-limited run.
 
-A rate limit whose starts are further apart than this is called *slow*.
+A rate limit whose starts are further apart than this is called *slow*. Its last start is stored, and may make a new
+leader wait longer.
 """
 
 
@@ -143,7 +144,7 @@ class Rate(NamedTuple):
     def store_if_slow(self) -> None:
         """Store the time of the last start in the ledger, if the rate is slow.
 
-        A rate is slow if its interval exceeds `MAX_FAILOVER_PAUSE_SECONDS`, the longest that a new leader waits.
+        A rate is slow if its interval exceeds `MAX_FAILOVER_PAUSE_SECONDS`.
         """
         if self.interval > MAX_FAILOVER_PAUSE_SECONDS and (last := self.starts.last(self.name)) > -inf:
             self.starts.store(self.name, last, self.interval)

@@ -131,7 +131,7 @@ class Proposals:
         )
 
     def _is_allowed(self, job: Job) -> bool:
-        """Return True if nothing in the ledger's state forbids a flow to execute steps speculatively.
+        """Return True if a flow meets the conditions for speculation that both `permit` and the commit check.
 
         The default queue must have no limits, label or pause. The storage must have room, and the other schedulers must
         be upgraded. The flow must not be in the middle of a cancellation.
@@ -175,7 +175,10 @@ class Proposals:
         return taken
 
     def _would_overtake(self, it: Proposal) -> bool:
-        """Return True if other steps are already queued for a record that the proposal updates."""
+        """Return True if other steps are already queued for a record that the proposal updates.
+
+        A proposal that only writes, and checks no record, does not count.
+        """
         return bool(it.steps.checks and self._jobs.lines.contended(it.steps.writes))
 
     def _holds(self, it: Proposal) -> bool:

@@ -1,6 +1,7 @@
 """Carries out the commands of flows.
 
-A command either ends its flow, or is recorded in the history and becomes a child run, a timer or a compensation.
+A command either ends or restarts its flow, or is recorded in the history. A recorded command may start or cancel a
+child run, set a timer, or register a compensation.
 """
 
 from __future__ import annotations
@@ -165,7 +166,8 @@ class Commands:
     def call_again(self, job: Job, number: int, command: Command) -> None:
         """Retry the child run of a call, if the run has ended but the history still shows the call as open.
 
-        The run gets the options that the flow's code passes now.
+        The run gets the options that the flow's code passes now. If the run is no longer stored, or the call is
+        refused, the flow gets an error instead.
         """
         call = self._flows.histories[job.id].open.get(number)
         if call is None or ((child := self._jobs.all.get(call.run)) and child.phase not in ENDED):

@@ -219,7 +219,10 @@ class Turns:
             self._flows.review(job)
 
     def review_builds(self) -> None:
-        """Wake the parked flows that a build has yet to try. Call it periodically, once all workers have reported."""
+        """Wake the parked flows that a build has yet to try. Call it periodically, once all workers have reported.
+
+        Flows that are pinned to a deployment, or that have killed their workers, stay parked.
+        """
         builds = self._flows.builds
         builds.all_reported = True
         if builds.have_changed() and not self._jobs.halted:

@@ -34,9 +34,9 @@ from dida.scheduler.ledger.store.slices import for_each, in_order
 MAX_ONCE_RECORDS, MAX_ONCE_BYTES_PER_STEP = 10_000, 2**26
 """The most `once` records of one step, and their largest total size."""
 MAX_ONCE_BYTES_TOTAL = 2**28
-"""The memory limit for the `ctx.once` results of all runs together, in bytes.
+"""The total bytes of `ctx.once` results, over all runs, at which new `ctx.once` calls are refused.
 
-Ended runs can hold only half this much, so they never use it all up.
+Calls that have already begun still record their results. The size limit for ended runs is half of this.
 """
 RECORD_OVERHEAD_BYTES = 200
 """The bytes that each `once` record counts towards `MAX_ONCE_BYTES_TOTAL`, besides its value."""
@@ -125,7 +125,10 @@ class Attempts:
             self._jobs.streams.supersede(self._jobs.families.root(job), job, after, is_void)
 
     def emit(self, request: Emit, has_room: bool) -> bool:
-        """Append an attempt's new items to the run's stream. Return False if that attempt is no longer current."""
+        """Append an attempt's new items to the run's stream. Return False if that attempt is no longer current.
+
+        Without `has_room`, a gap notice replaces the items. They are dropped if the outermost run has ended.
+        """
         if (found := self._admit(request)) is None:
             return False
         job, row = found
@@ -145,7 +148,8 @@ class Attempts:
     def once(self, request: Once, has_room: bool) -> tuple[bool, str | None]:
         """Look up or store a result of `ctx.once`. Raises DidaError.
 
-        Return whether the request is accepted, and the first value that was recorded under its name.
+        Return whether the request is accepted. If it is, also return the first value that was recorded under its name,
+        or None. A report on an SQL transaction gets the token from `settlement.record_doubt` instead.
         """
         run = request.run.partition("~")[0]
         found, records = self._admit(request), self._records.get(run, {})
@@ -219,14 +223,15 @@ class Attempts:
     def is_overtaken(self, job: Job, epoch: Epoch, attempt: int) -> bool:
         """Return True if a later attempt at the step has superseded the given attempt.
 
-        The stream items of the given attempt then no longer count.
+        A later attempt is known here only once it has emitted items or used a `once` record.
         """
         return job.id in self._latest and self._latest[job.id].rank > (job.generation, epoch, attempt)
 
     def on_success(self, job: Job, epoch: Epoch, attempt: int) -> None:
         """Clean up after a step has succeeded in the given attempt, just before its outcome is recorded.
 
-        The items of any other attempt are superseded, even if this one has emitted nothing.
+        The items of another attempt are superseded, even if this one has emitted nothing. Items that were emitted
+        inside a recorded `once` stay valid.
         """
         if (row := self._latest.get(job.id)) and row.rank != (job.generation, epoch, attempt):
             self._supersede(job)
@@ -254,7 +259,7 @@ class Attempts:
         return self._bytes.get(run, 0) + RECORD_OVERHEAD_BYTES * len(self._records.get(run, ()))
 
     def forget(self, job: Job) -> None:
-        """Delete the latest attempt and the `once` records of a step that has succeeded, or whose run is dropped."""
+        """Delete the latest attempt and the `once` records of a run's step, for example after it has succeeded."""
         if row := self._latest.get(job.id):
             self._table.remove(row)
             self._bytes.pop(job.id, None)

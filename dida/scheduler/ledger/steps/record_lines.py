@@ -71,7 +71,10 @@ class RecordLines:
         self.woken: dict[Job, None] = {}
         """The steps that have been given a turn and have not ended."""
         self.lost_turns: dict[Job, int] = {}
-        """How often each step has conflicted even during its own turn, which writers outside the line can cause."""
+        """How often each step has conflicted even though it was given a turn.
+
+        Writers outside the line can cause that, and so can a turn that has expired.
+        """
         self._jobs = jobs
         self._queues = KeyQueues()
         self._groups: dict[_GroupId, _Group] = {}
@@ -158,7 +161,10 @@ class RecordLines:
                 self._advance(place.group)
 
     def holder_before(self, job: Job) -> str:
-        """Return the id of the run that has the turn on a record which `job` waits for, or an empty string."""
+        """Return the id of a woken run that `job` is waiting behind, or an empty string.
+
+        That run may have the turn on another record, for which a step ahead of `job` is waiting.
+        """
         place = self._places.get(job)
         seen = set()
         groups = [place.group] if place else []

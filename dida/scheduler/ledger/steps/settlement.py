@@ -29,8 +29,9 @@ MAX_ERROR_CHARACTERS = 300
 def record_doubt(job: Job, name: str, token: str) -> str:
     """Update `job.doubt` with the state of the SQL transaction that the latest attempt reports.
 
-    The state `name` is `IN_DOUBT`, `COMMITTED` or `ROLLED_BACK`. Return the token that identifies the doubt. For
-    `IN_DOUBT`, the token of an existing doubt wins over `token`.
+    The state `name` is `IN_DOUBT`, `COMMITTED` or `ROLLED_BACK`. For `IN_DOUBT`, return the doubt's token, which is
+    `token` unless there was a doubt already. The other states return `token`, and change nothing unless it is the
+    doubt's token.
     """
     if name == IN_DOUBT:
         job.doubt = job.doubt or Doubt(token)
@@ -43,7 +44,7 @@ def record_doubt(job: Job, name: str, token: str) -> str:
 def is_in_doubt(job: Job) -> bool:
     """Return True if a step's SQL may have committed, and an attempt must check before the run ends.
 
-    A run that is being cancelled gives up after `MIN_TRIES_BEFORE_ABANDONING` failed checks.
+    After `MIN_TRIES_BEFORE_ABANDONING` failed checks, a further cancellation makes the run give up.
     """
     doubt = job.doubt
     return doubt is not None and bool(job.began) and not (job.cancelling and doubt.tries >= MIN_TRIES_BEFORE_ABANDONING)
@@ -103,9 +104,11 @@ def fail(job: Job, failure: Failure, has_decided: bool) -> str:
 
 
 def close(job: Job, has_decided: bool) -> list[str]:
-    """Stop settling a run that ends without success. Return warnings if its SQL may have committed.
+    """Stop settling a run that ends without success. Return a warning if its SQL has committed or is unsettled.
 
-    `job.doubt` stays set, so that a retry can find out whether it has.
+    There is no warning of unsettled SQL if the run has not begun, or if its step has decided how it ends before
+    `MIN_TRIES_BEFORE_ABANDONING` checks failed. `job.doubt` stays set, so that a retry can find out whether the SQL has
+    committed.
     """
     finish(job)
     doubt = job.doubt

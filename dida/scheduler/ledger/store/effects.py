@@ -28,7 +28,7 @@ class LedgerEnvironment:
     catalog: Catalog = Factory(Catalog)
     max_backlog: int = 1_000_000
     keep: int = 100_000
-    """The most outcomes of ended runs that are retained. See also `keep_packed`."""
+    """The limit on ended runs that have rows of their own. Packed runs are counted separately: see `keep_packed`."""
     overflow: Callable[[], int] = lambda: 0
     """Returns the `--overflow-size` setting in bytes. It is 0 while outcomes cannot move to the blob store."""
     labelled_threads: Callable[[str], int] = lambda label: 0
@@ -59,7 +59,7 @@ class LedgerEnvironment:
     stalled_after: float = 120.0
     """Seconds after which the status reports a queue as stalled, if due runs wait in it and none of its runs ends."""
     pack_rows: int = 100
-    """How many items are compressed into one pack."""
+    """How many items are packed at a time. They may be split among several packs."""
     loose_rows: int = LOOSE_ROWS
     keep_packed: int | None = None
     """The most successful runs that are kept once they are packed; None means `keep`."""
@@ -115,7 +115,7 @@ class Interrupt(Struct, frozen=True):
 
 
 class Release(Struct, frozen=True):
-    """Effect: let the storage drop a step's journal, now that its outcome is recorded."""
+    """Effect: let the storage drop a step's journal, because its outcome is recorded or nothing will resume it."""
 
     child: str
 
@@ -135,7 +135,10 @@ class Deployed(Struct, frozen=True):
 
 
 class Changed(Struct, frozen=True):
-    """Effect: let clients hear that `job` has entered `phase`."""
+    """Effect: let clients hear that `job` has entered `phase`.
+
+    It also follows a flow's turn, with the running phase, even if the phase has not changed.
+    """
 
     job: Job
     phase: str

@@ -232,7 +232,7 @@ class Packs(Generic[T]):
         return hash in self._buckets.get(_bucket(hash), b"") and bool(self._candidates(hash))
 
     def _lookup(self, name: str) -> Iterator[tuple[Pack, int, T]]:
-        """Yield each item named `name`, with its pack and line, newest first. All searches by name use this."""
+        """Yield each item named `name`, with its pack and line, newest first."""
         for pack in self._candidates(hash := _hash(name)):
             for at in _offsets(pack.index, 5, hash):
                 line = pack.index[at + 4]

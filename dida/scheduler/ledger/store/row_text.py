@@ -1,7 +1,8 @@
 """Encodes a row's JSON for storage, so that it takes little of the storage's memory.
 
-Python widens a whole string for one character outside ASCII, and keeps a copy in UTF-8 once it has been sent. So rows
-are stored as ASCII: with JSON's escapes, which every release reads, or from format 7 on compressed.
+Python widens a whole string for one character outside ASCII, and keeps a copy in UTF-8 once it has been sent. So most
+rows are stored as ASCII: with JSON's escapes, which every release reads, or from format 7 on compressed. A long row
+with many other characters stays as it is if it cannot be compressed.
 
 A framework's task has its arguments up to four times: in its message's body and headers, and twice in its `CallInfo`.
 Workers of any release need all of these as they are. Compression stores them once, and needs no knowledge of messages.
@@ -60,8 +61,9 @@ def from_stored(text: str) -> str:
 def _repeats_arguments(row: Row) -> bool:
     """Return True if a row holds several copies of a task's arguments, and so compresses well.
 
-    That is the case for the tasks of a framework such as Celery. The answer must not depend on the run's phase.
-    Otherwise cancelling queued runs could need more memory, even when the storage is full.
+    That is the case for the tasks of a framework such as Celery, unless the input exceeds `MAX_INPUT_CHARACTERS`. The
+    answer must not depend on the run's phase. Otherwise cancelling queued runs could need more memory, even when the
+    storage is full.
     """
     return (
         isinstance(row, Job)

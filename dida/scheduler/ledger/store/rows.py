@@ -100,32 +100,44 @@ class Job(Row, eq=False):
     """
     phase: str = QUEUED
     began: float = 0.0
-    """When the run left its queue.
+    """When the run left its queue, or 0. A retry of the run resets it, and a wait for code to load may move it.
 
     A run may be queued again between two steps, as after a flow. It then keeps this time and its concurrency key while
     it waits for a slot.
     """
     ended: float = 0.0
     code: str | None = None
-    """The deployment that the run is pinned to: empty for the workers' own code, and None until it starts."""
+    """The deployment that the run is pinned to: empty for the workers' own code, and None if it is not pinned yet.
+
+    A run is pinned when it starts. A call or compensation gets its parent's code as soon as it is queued.
+    """
     steps: tuple[Step, ...] = ()
     generation: int = 0
     epoch: int = 0
     """The epoch (execution number) below which the storage rejects the current step's updates, or 0.
 
-    It is set after an execution has failed.
+    It is set when an execution is fenced, for example after a failure, and reset when its journal is released.
     """
     updates: int = 0
-    """How many record updates the failed step had made."""
+    """How many record updates the current step had made when it failed or was postponed.
+
+    It is at least 1 if the step's journal had expired, so that the number is unknown.
+    """
     cancelling: bool = False
     failure: Failure | None = None
     retry_id: str = ""
     flow: bool = False
     """True if its current step is a flow that has begun."""
     rewind: tuple[int, int] | None = None
-    """The point to which a retry cuts back a failed flow's history: an event number and a command number."""
+    """The point to which a retry cuts back a failed flow's history: an event number and a command number.
+
+    (0, 0) means that the flow starts over.
+    """
     fresh: bool = False
-    """True during a fresh retry (`dida retry --fresh`), which may repeat work that was already recorded."""
+    """True while a flow replays its history after `dida retry --fresh`.
+
+    The flow then starts over if the replay diverges, and the calls that it retries are retried afresh too.
+    """
     parent: str = ""
     command: int = -1
     """The command number of the call that started this run, in the history of its parent flow."""
@@ -143,7 +155,10 @@ class Job(Row, eq=False):
     call: CallInfo | None = None
     undo_call: CallInfo | None = None
     delay: float = 0.0
-    """The delay of the call that started this run, in seconds. Its `undo` gets the same delay."""
+    """The delay of the call that started this run, in seconds. Its `undo` gets the same delay.
+
+    It is 0 if the delay was given as a datetime.
+    """
     defaults: str = ""
     """The default values that were generated for the input of the current step."""
     attempts: tuple[int, int] = (0, 0)
@@ -162,7 +177,7 @@ class Job(Row, eq=False):
     They are items of a `map` that had already begun. The failure is the event at `rewind`.
     """
     idle_retry: bool = False
-    """True while a retried flow has only replayed its history, and has made no new progress."""
+    """True while a flow that was retried without a `rewind` point has only replayed its history."""
     warnings: tuple[str, ...] = ()
     stream_before: int = 0
     """The last offset in the run's output stream at the time when the flow's current history began."""
@@ -189,7 +204,10 @@ class Job(Row, eq=False):
     pending_failure: Failure | None = None
     """The failure of the interrupted execution. It is held back while `settling` is set."""
     doubt: Doubt | None = None
-    """Set while it is uncertain whether the current step's SQL has committed. It needs format 5."""
+    """Set when the current step's SQL may have committed, and cleared by a rollback or the step's success.
+
+    It needs format 5.
+    """
     id_scheme: int = 0
     """The scheme for generating the ids of the run's calls (`dida.protocols.wire.run_ids`).
 
@@ -218,7 +236,7 @@ class Job(Row, eq=False):
     They come from the declaration of the compensating task instead. Releases up to 0.7 ignore this field and `unset`.
     """
     may_be_sensitive: bool = False
-    """True if its task's spec was incomplete when the run arrived or ended, so the run may need hiding.
+    """True if its task's spec was incomplete when the run was last checked, so the run may need hiding.
 
     Releases up to 0.8 ignore it.
     """
@@ -284,7 +302,7 @@ class PendingCompensation(Row, eq=False):
     queue: str
     owner: str = ""
     origin: str = ""
-    """The id of the owner's call that registered it."""
+    """The id of the owner's call that registered it, or its own id if the flow registered it directly."""
     number: int = 0
     options: CallOptions | None = None
     call: CallInfo | None = None
@@ -293,7 +311,8 @@ class PendingCompensation(Row, eq=False):
 class RecordedCommand(Struct, frozen=True, array_like=True, omit_defaults=True, tag="c", gc=False):
     """A flow's `Command`, as its history stores it.
 
-    `value` is a digest, `run` is the id of a call's child run, and `until` is the time at which a wait ends.
+    `value` is a digest, except that a `take` has its whole text. `run` is the id of the run for a call or a
+    compensation, and `until` is the time at which a wait ends.
     """
 
     kind: str
@@ -353,8 +372,9 @@ class Chunk(Row, eq=False):
     notices: tuple[tuple[int, int], ...] = ()
     """Corrections for counting the items that a stream has dropped. Only the `is_head` chunk has any.
 
-    A notice is a stream entry that takes one offset but has no items. Each dropped notice is listed as a pair: its
-    offset, and the number of missing items that it reported, minus one.
+    A notice is a stream entry that takes one offset but has no items. A dropped notice is listed as a pair: its offset,
+    and the number of missing items that it reported, minus one. Notices of exactly one item are left out, and
+    neighbouring pairs are merged if there are too many.
     """
 
     @property
@@ -392,7 +412,7 @@ class Postponed(Row, eq=False):
 
     until: float
     error: str
-    """The error with which the attempt before this wait ended."""
+    """The error with which the attempt before this wait ended, or the scheduler's own reason for the wait."""
     runners_lost: int = 0
     """How often the step has lost its runner."""
     since: float = 0.0
@@ -480,8 +500,9 @@ class Key(Row, eq=False):
 
     Either the run is no longer stored, or it was started under another key.
 
-    A row with `start` set is different: it has no run, and stores the last start under a rate limit. A leader that does
-    not know that field still deletes the row when it expires.
+    These rows have other uses too. A receipt has its text in `run` (`dida.scheduler.ledger.ended.receipts`). A merged
+    task's row maps the task's id to a run. A row with `start` set has no run, and stores the last start under a rate
+    limit. A leader that does not know that field still deletes the row when it expires.
     """
 
     run: str
@@ -505,10 +526,10 @@ class Queue(Row, eq=False):
     undeclared: bool = False
     """True if the queue exists only because a run named it.
 
-    It starts no runs until it is declared. This field needs format 5.
+    It holds its runs until it is declared, set or resumed. This field needs format 5.
     """
     declared_limits: tuple[int, float, int, str] = NO_LIMITS[:4]
-    """The `concurrency`, `rate`, `per_key` and `on` values that workers last declared.
+    """The `concurrency`, `rate`, `per_key` and `on` values that were last applied from the workers' declarations.
 
     These are the limits that format 5 knows. `declared` has all limits.
     """
@@ -517,7 +538,7 @@ class Queue(Row, eq=False):
     fair: bool = False
     per_key_rate: float = 0.0
     declared_key_limits: tuple[bool, float] = NO_LIMITS[4:]
-    """The `fair` and `per_key_rate` values that workers last declared.
+    """The `fair` and `per_key_rate` values that were last applied from the workers' declarations.
 
     This field needs format 6, as those two settings do. `declared` has all limits.
     """
@@ -548,15 +569,19 @@ class Queue(Row, eq=False):
 
     @property
     def belongs_to_project(self) -> bool:
-        """True if `dida up` or `dida deploy` has set the queue, so that workers must not change it.
+        """True if `dida up` or `dida deploy` has set the queue, so that workers must not replace its limits.
 
-        Limits of unknown origin count as set that way.
+        Limits of unknown origin count as set that way. Workers may still give limits to a queue that never had any.
         """
         return self.limits != NO_LIMITS if self.from_project is None else self.from_project
 
 
 class LastOutcome(Struct, frozen=True, gc=False):
-    """How a run of a schedule has ended. `time` is the scheduled time that the run stands for."""
+    """How a run of a schedule has ended.
+
+    `time` is the scheduled time that the run stands for. For a periodic task that a schedule's run has sent, it is the
+    task's `start`.
+    """
 
     run: str
     phase: str
@@ -578,14 +603,14 @@ class Schedule(Row, eq=False):
     manual: bool = False
     """True if the schedule is known never to have been declared in a `dida.toml`."""
     declared_by: str = ""
-    """The file or application that last declared the schedule, if any.
+    """The file or application that last declared the schedule. It is cleared when a user sets the schedule directly.
 
     A leader of release 0.5 drops this field. The only consequence is that the schedule is not deleted automatically.
     """
     change_id: str = ""
     """The id of the last conditional change, plus the resulting ETag. It lets a repeated request succeed."""
     paused_next: float | None = None
-    """The value that `next` had before a pause.
+    """The value that `next` had before a pause. It is recomputed if the schedule's timing changes meanwhile.
 
     A leader of release 0.10 drops this field, and the interval then starts anew.
     """
@@ -624,7 +649,10 @@ class Rollout(Row, eq=False):
     """The history of deployments, which says which version is current. There is one such row."""
 
     history: tuple[str, ...] = ()
-    """The deployed versions, with the current one last. An empty string stands for the workers' own code."""
+    """The recently deployed versions, with the current one last. A rollback removes the last one.
+
+    An empty string stands for the workers' own code.
+    """
     undone: str = ""
     """The version that the last rollback replaced."""
     changed: float = 0.0
@@ -647,9 +675,10 @@ class Identity(Row, eq=False):
 
 
 class KnownOutbox(Row, eq=False):
-    """An SQL outbox table whose rows workers have relayed to this system.
+    """An SQL outbox table that a worker's relay has reported to this system.
 
-    The row's id is the name of the database. It needs format 5.
+    The row's id is the name of the database, with a number appended if another database has that name. It needs format
+    5.
     """
 
     system: str

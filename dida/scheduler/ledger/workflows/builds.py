@@ -30,7 +30,10 @@ class Builds:
 
     def __init__(self, jobs: Lifecycle, histories: Mapping[str, History]) -> None:
         self.all_reported = False
-        """True once all workers have reported to this leader. Until then, a build that seems gone may only be late."""
+        """True once all workers have reported to this leader, or their time for it is up.
+
+        Until then, a build that seems gone may only be late.
+        """
         self._jobs = jobs
         self._histories = histories
         self._refused_by: dict[Job, set[str]] = {}
@@ -39,7 +42,10 @@ class Builds:
         """For each set of requirements, one parked flow and the builds that could run it. None if a scan is due."""
 
     def preferred(self, job: Job) -> str | None:
-        """Return the build that last advanced a run, or else the build of its nearest ancestor that has one."""
+        """Return the build that last advanced a run, or else the build of its nearest ancestor that has one.
+
+        Return None if there is none, or if the run is pinned to a deployment.
+        """
         if job.code:
             return None
         if job.build is None and (parent := self._jobs.all.get(job.parent)):
@@ -75,7 +81,8 @@ class Builds:
     def on_refusal(self, job: Job, worker: str) -> None:
         """Note that a worker has refused or lost a request to advance a flow, so that others are tried first.
 
-        Otherwise a flow could be stuck with a preferred build whose workers never advance it.
+        Otherwise a flow could be stuck with a preferred build whose workers never advance it. Nothing is noted if no
+        builds are involved, or if the flow is pinned to a deployment.
         """
         if self._uses_builds(job):
             self._refused_by.setdefault(job, set()).add(worker)

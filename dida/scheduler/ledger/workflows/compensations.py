@@ -25,7 +25,7 @@ class Compensations:
         self.pending: dict[str, dict[str, list[PendingCompensation]]] = {}
         """The compensations that are not due yet, oldest first.
 
-        They are keyed by the id of the run that owns them, and then by the id of the call that registered them.
+        They are keyed by the id of the run that owns them, and then by their `origin` (see `register`).
         """
         self.failed: dict[str, dict[Job, None]] = {}
         """Maps a run's id to the failed compensations among its descendants."""
@@ -41,7 +41,11 @@ class Compensations:
         yield from for_each(self._jobs.all.values(), self.note_failure)
 
     def register(self, owner: Job, origin: str, row: PendingCompensation) -> None:
-        """Store a pending compensation for the run `owner`. `origin` is the id of the call that registers it."""
+        """Store a pending compensation for the run `owner`.
+
+        `origin` is the id of the call that registers it, or the compensation's own id if the flow registers it
+        directly.
+        """
         self._number += 1
         row.owner, row.origin, row.number = owner.id, origin, self._number
         self.pending.setdefault(owner.id, {}).setdefault(origin, []).append(row)
@@ -120,7 +124,8 @@ class Compensations:
     def _would_deadlock(self, owner: Job, queue: str, key: str) -> bool:
         """Return True if a compensation of the run `owner` could wait forever for a queue's concurrency key.
 
-        That is the case if `owner` or one of its ancestors holds the key, or if a holder is waiting for one of them.
+        That is assumed if `owner` or one of its ancestors holds the key, or if a holder is waiting for one of them. The
+        result is False if the queue has `per_key_rate` but no `per_key`.
         """
         backlogs = self._jobs.backlogs
         if backlogs[queue].settings.per_key_rate and not backlogs[queue].settings.per_key:

@@ -115,7 +115,8 @@ class Flows:
     def review(self, job: Job) -> None:
         """Update a flow's phase (running or waiting), and mark the flow as runnable if it has new events.
 
-        Neither change is stored in the ledger.
+        Neither change is stored in the ledger. This may also move an awaited signal from the inbox to the history. A
+        flow that has handled its first event gives up its slot.
         """
         if job.flow and job.phase in ACTIVE:
             history = self.histories[job.id]
@@ -149,8 +150,8 @@ class Flows:
     def start(self, job: Job, input: Input | None = None, retry: bool = False) -> None:
         """Start a flow with a new history.
 
-        `input` is given only when the flow restarts itself. With `retry`, the calls of the old history are retained for
-        display.
+        `input` is given when the flow restarts itself, or when a retry starts it over. With `retry`, the calls of the
+        old history are retained for display, and its stream items are superseded.
         """
         history = self.history(job)
         earlier = history.superseded() if retry or (history.start is None and input is None) else []
@@ -240,7 +241,7 @@ class Flows:
     def on_unloaded(self, job: Job) -> None:
         """Stop a flow's deadline, because a worker could not load the flow's code.
 
-        This applies only if the run has not executed anything yet. The run then counts as not begun.
+        This applies only if the run has a deadline and has not executed anything yet. The run then counts as not begun.
         """
         history = self.histories[job.id]
         has_executed = job.steps or history.commands or (history.start and history.start.name)

@@ -142,13 +142,14 @@ class History:
         self.seen = 0
         """How many events the flow has fully processed, with all resulting commands recorded.
 
-        The flow is runnable if and only if the history has more events than this.
+        An active flow is runnable if the history has more events than this. So it may be reset to 0 to force a replay.
         """
         self.reached = (0, 0)
         self.patches: dict[str, int] = {}
         """For each patch (a named change of the flow's code), the number of the event from which it applies.
 
-        With `reached`, it forms the `Progress`. Unlike `seen`, both survive a retry.
+        With `reached`, it forms the `Progress`. Unlike `seen`, both survive a `rewind`, though they are cut back to the
+        remaining events.
         """
         self.carried: tuple[str, ...] = ()
         """The ids of signals that were read before a restart."""
@@ -157,7 +158,7 @@ class History:
         self.overdue: tuple[int, ...] = ()
         """The waits whose time is over, but for which the inbox had a signal that came in time."""
         self.signals: dict[str, Event | str] = {}
-        """The state of each signal, by id.
+        """The state of each signal in the history, by id. Those in the `inbox` are not included.
 
         An unread signal maps to its event, and a rejected signal to the reason. An accepted signal maps to an empty
         string.
@@ -349,7 +350,8 @@ class History:
     def rewind(self, events: int, commands: int, now: float, is_cleanup: Callable[[int], bool]) -> None:
         """Cut the history back to its first `events` events and `commands` commands, for a retry.
 
-        Outputs from the remaining events still count as stored. Patches (named changes of the flow's code) still apply.
+        Later signals and the results of later calls are retained, except for cleanup calls (see `_rewound`). Outputs
+        from the remaining events still count as stored. Patches (named changes of the flow's code) still apply.
         """
         reached = min(self.reached, (events, 0)) if events < len(self.events) else self.reached
         patches = {name: min(number, events) for name, number in self.patches.items()}

@@ -23,7 +23,10 @@ def number_of(row: HeldSignal) -> int:
 
 
 class Inbox:
-    """The unread signals of one run that are held outside its history. All arrived after the signals in the history."""
+    """The unread signals of one run that are held outside its history.
+
+    Each arrived after the signals of the same name that are in the history.
+    """
 
     def __init__(self, table: Table, run: str) -> None:
         self.signals: dict[str, Event] = {}
@@ -50,7 +53,7 @@ class Inbox:
         self._number = number_of(row)
 
     def add(self, signal: Event) -> None:
-        """Store a newly arrived signal."""
+        """Store a signal behind those that are already held."""
         self.load(row := HeldSignal(f"{self._run}/{self._number + 1}", signal))
         self._table.put(row)
 

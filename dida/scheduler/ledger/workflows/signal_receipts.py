@@ -1,6 +1,6 @@
 """Receipts for the signals and requests that a flow has read.
 
-They still identify a duplicate after the flow's history and replies have dropped the original.
+Until they expire, they identify a duplicate even after the flow's history and replies have dropped the original.
 """
 
 from __future__ import annotations
