@@ -192,9 +192,10 @@ class RecordLines:
         return tuple(sorted(self._places[job].group.id[0])) if job in self.woken else ()
 
     def reserved_keys(self) -> tuple[str, ...]:
-        """Return the record keys for which steps are queued. A step may write them only during its turn.
+        """Return the record keys for which steps are queued.
 
-        The list has a size limit. It starts with the keys on which a step has conflicted even during its own turn.
+        An atomic step must wait for its turn to write them, unless its commit checks no record. The list has a size
+        limit. It starts with the keys on which a step has conflicted even during its own turn.
         """
         if not self._owners:
             return ()
