@@ -90,8 +90,8 @@ def _follow(runs: Runs, run: RunRecord, request: Execute, in_hand: bool, now: fl
     The step may have gone to a worker that this scheduler did not choose. If the request is from a newer execution, the
     work of older executions from that step on is discarded.
 
-    `in_hand` means that the worker certainly has the step. Otherwise the worker must confirm that it does, or this
-    scheduler sends the step again.
+    `in_hand` means that the worker certainly has the step. Without it, a newer execution's worker must confirm that it
+    has the step, or this scheduler sends the step again.
     """
     step = request.assignment
     if run.state != GOING_ON or request.epoch < run.epoch or step.position >= len(run.chain):

@@ -28,13 +28,13 @@ MAX_DETAIL_BYTES = 2**17
 MAX_CAUSES = 200
 """The most causes in the reply to `failures`."""
 TIMESTAMP_TTL_SECONDS = 600.0
-"""How long after a run's end replies still include its vector timestamp, in seconds.
+"""How long after a run's end replies from the archive still include its vector timestamp, in seconds.
 
 An older timestamp may name storage nodes that no longer exist.
 """
 _NEVER = 2**63 - 1
 _TOP_LEVEL_TERM = ("top", "")
-"""The index term of every run that is listed by itself, and not only as part of its flow."""
+"""The index term of the runs that a listing shows by default. That leaves out most runs that flows have called."""
 EXPECTED = ("expected", "")
 """The index term of every run that has failed with an expected error."""
 

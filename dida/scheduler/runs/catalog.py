@@ -1,7 +1,7 @@
 """Answers which workers can execute a step, from what they have offered (`dida.scheduler.runs.offers`).
 
-A worker that has not reported may have any operator. No worker gets an operator that it lacks, and a chain with an
-operator that every worker lacks is not started. What the code itself declares is in
+A worker that has not reported may have any operator. The scheduler uses the answers to choose workers, and to refuse or
+hold back runs whose operators every worker lacks. What the code itself declares is in
 `dida.scheduler.runs.declared_code`.
 """
 
@@ -139,8 +139,8 @@ class Catalog:
     def is_awaited(self, operator: str, call: CallInfo | None, code: str, workers: Places) -> bool:
         """Return True if a durable run should wait for an operator that the workers lack.
 
-        Otherwise the run is refused or fails. An operator name that was given as text may be a typo. But while an
-        import is broken, nobody can tell, so the run waits.
+        An operator name that was given as text may be a typo, which is not worth waiting for. But while an import is
+        broken, nobody can tell, so the run waits. Callers have further reasons to let a run wait.
         """
         if call is not None and call.vouches_for(operator):
             return True
@@ -159,9 +159,10 @@ class Catalog:
 
     @remembered
     def able(self, operator: str, workers: Places) -> Places:
-        """Return the workers that are not known to lack the operator.
+        """Return the workers that have the operator's label, and are not known to lack the operator.
 
-        Workers that have failed to import it are returned only if there are no others.
+        Workers that have failed to import it are returned only if there are no others. Once some worker reports a
+        build, the same goes for workers that have not listed their operators.
         """
         workers = self.with_label(self.declared.spec(operator, "").label, workers)
         lists = self.offers.lists
@@ -173,7 +174,7 @@ class Catalog:
 
     @remembered
     def knowing(self, semantics: int, workers: Places) -> Places:
-        """Return the workers that support the given version of the flow semantics."""
+        """Return the workers that are not known to be too old for the given version of the flow semantics."""
         return among(workers, lambda id: self.offers.semantics.get(id, SEMANTICS) >= semantics)
 
     @remembered
@@ -216,12 +217,13 @@ class Catalog:
     def were_broken(self, operators: Collection[str]) -> bool:
         """Return True if one of the operators was last seen in a file that cannot be imported.
 
-        The file may have been repaired since, and the operator may then turn out to be a flow.
+        The file may have been repaired since, and the operator may then turn out to be a flow. While a deployment is
+        current, the result is False.
         """
         return not self.declared.current and not self.offers.broken.isdisjoint(operators)
 
     def missing(self, operators: Iterable[str], workers: Places) -> str | None:
-        """Return the first operator that all the `workers` are known to lack.
+        """Return the first operator that none of the `workers` can execute, because they lack it or its label.
 
         Return None if there is no such operator, or if `workers` is empty.
         """

@@ -42,7 +42,8 @@ _WITHOUT_EXCEPTION = {
 class Cause(Struct, frozen=True):
     """The key by which similar failures are grouped.
 
-    `function` is `FILE:NAME`, or empty if no application code has raised.
+    `function` is `FILE:NAME`, or empty if no application code has raised. If a flow's call has failed without such
+    code, `function` is the operator of that call.
     """
 
     operator: str

@@ -50,7 +50,10 @@ class DeclaredCode:
         """Each worker's report about its own code, least recently changed first."""
         self._listed: Specs = {}
         self._last_known: dict[str, TaskSpec] = {}
-        """The specs that workers list now, and those of departed workers until another worker lists the same name."""
+        """The specs that workers list now, and those of departed workers until another worker lists the same name.
+
+        The old specs are also dropped once there are more than `MAX_NAMES` entries.
+        """
         self._own_patterns: frozenset[str] = frozenset()
         self.sensitive = Patterns()
         """The name patterns of the sensitive operators, in the workers' own code and in the current deployment."""

@@ -8,7 +8,7 @@ from dida.scheduler.runs.run_record import RunRecord
 from dida.scheduler.runs.runs import Runs
 
 SEAL_EPOCH_OFFSET = 1_000_000
-"""How much `seal` adds to a run's highest known epoch, so that no other scheduler's epoch is higher."""
+"""How much `seal` adds to a run's highest known epoch, to get above executions that this scheduler does not know."""
 
 
 def start_new_epoch(runs: Runs, run: RunRecord, above: Epoch = FIRST, position: int | None = None) -> None:
@@ -35,10 +35,10 @@ def learn_epoch(runs: Runs, run: RunRecord, epoch: Epoch, position: int) -> None
 
 
 def seal(runs: Runs, run: RunRecord, reported: Epoch = FIRST) -> Epoch:
-    """Return an epoch that is higher than any which a scheduler or worker has given the run.
+    """Return an epoch far above the run's highest known one. Fencing the storage to it shuts out the lower executions.
 
-    Fencing the storage to this epoch shuts out all existing executions. `reported` is the epoch of the outcome that is
-    being verified. From the returned number, later schedulers can tell which execution counted.
+    The storage may still have a higher epoch, if another scheduler has sealed the run too. `reported` is the epoch of
+    the outcome that is being verified. From the returned number, later schedulers can tell which execution counted.
 
     Two leaders that verify the same outcome compute the same number. The leader's term breaks the tie.
     """

@@ -43,7 +43,7 @@ class KeptRun(Struct, frozen=True, omit_defaults=True):
     steps: tuple[Step, ...] = ()
     values: tuple[KnownValue, ...] = ()
     left: float | None = None
-    """The seconds that remained of the client's deadline, or None if the client gave none."""
+    """The seconds that remained of the client's deadline. It is None if the client gave none, or the run has ended."""
     limit: float = 0.0
     done: tuple[Assignment, ...] = ()
     """The steps before the current one."""

@@ -29,8 +29,9 @@ class ReportedLosses:
     def excuse(self, run: RunRecord, lost: Mapping[str, int]) -> bool:
         """Return True if a run may continue although storage updates that it depends on were lost.
 
-        It may if the same loss has already failed another run of its client. The lost updates are then removed from the
-        run's timestamps. Otherwise the loss is remembered for that client.
+        It may if it has the lost updates from its client's timestamp, and the same loss has already failed another run
+        of that client. The lost updates are then removed from the run's timestamps. Otherwise any loss in the client's
+        timestamp is remembered. A run without a client session is never excused.
         """
         if not run.client:
             return False

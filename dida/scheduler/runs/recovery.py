@@ -24,7 +24,7 @@ MAX_LOSSES = 50
 
 
 def lost_runs(runs: Runs, lost_at: Mapping[str, float], there: Collection[str], now: float) -> list[RunRecord]:
-    """Return the runs whose current step was on a worker that is lost or gone.
+    """Return the runs whose current step was on a worker that is lost or gone, once the recovery delay has passed.
 
     `lost_at` maps lost workers to the time of their loss. `there` has the workers that are still present.
     """
@@ -42,8 +42,8 @@ def doubtful_runs(
     - Its own worker was lost, and the previous step's report came so soon afterwards that it may have been late.
     - No worker has confirmed in time that it has the step (`Runs.doubts`).
 
-    The step must be sent again (`Runs.to_redispatch`), and its worker recognises a duplicate. In the first two cases,
-    `spared` runs are left alone for now.
+    The step must be sent again (`Runs.to_redispatch`), and the new execution supersedes any that has begun. In the
+    first two cases, `spared` runs are left alone for now.
     """
     found = []
     run: RunRecord | None
@@ -64,7 +64,7 @@ def doubtful_runs(
 
 
 def on_lost(runs: Runs, run: RunRecord, workers: Places, now: float, others: int = 0) -> RunRecord | None:
-    """Give a run's current step to another worker, after its worker was lost.
+    """Have a run's current step sent again after its worker was lost, to another worker if possible.
 
     If the step has been lost too often, fail the run and return it. Otherwise return None. `others` is the number of
     other runs' steps that were lost with the same worker.

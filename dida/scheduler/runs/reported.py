@@ -140,9 +140,10 @@ def on_completed(
     carried: Carried = Carried(),  # noqa: B008 - it is immutable
     ago: float = 0.0,
 ) -> Assignment | None:
-    """Note that a worker has executed the step at `position`. A late or repeated report changes nothing.
+    """Note that a worker has executed the step at `position`.
 
-    If `workers` is given, the next step's worker is chosen again. Return that step if its worker has changed.
+    A report does not advance the run if it is repeated, or if its work was superseded. If `workers` is given, the next
+    step's worker may be chosen again. Return that step if its worker has changed.
 
     `ago` is the age of the report in seconds. If the report is old, the next step's worker may have died before this
     scheduler started.

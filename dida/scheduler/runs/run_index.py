@@ -18,7 +18,7 @@ from dida.scheduler.runs.run_record import RunRecord
 from dida.scheduler.runs.run_view import RunView, summary
 
 MAX_BYTES = 2**28
-"""The memory limit for the outcomes of all ended runs, in bytes. It applies even if there are few runs."""
+"""The memory limit for the outcomes of ended plain runs, in bytes. It applies even if there are few runs."""
 MAX_SCANNED_PER_PAGE = 10_000
 """The most runs that are looked at for one page of a list."""
 MAX_CURSORS = 1000
@@ -73,10 +73,10 @@ class DurableRuns(Protocol):
 
 
 class RunIndex:
-    """An index of all open runs and of the most recently ended runs.
+    """An index of the open and recently ended plain runs, and of the open steps of durable runs.
 
-    Ended runs are dropped when there are more than `keep` runs in total, or when ended runs take more than `max_bytes`.
-    Successes are dropped before failures, as `EndedRuns` decides.
+    Ended runs are dropped when there are more than `keep` plain runs in total, or when ended runs take more than
+    `max_bytes`. Successes are usually dropped before failures, as `EndedRuns` decides.
     """
 
     def __init__(self, incarnation: str, keep: int, max_bytes: int, max_looked: int) -> None:
@@ -165,7 +165,7 @@ class RunIndex:
         return run
 
     def newest_first(self) -> Iterator[RunRecord]:
-        """Return all known plain runs, newest first."""
+        """Return all known plain runs, the most recently added first."""
         return (run for run in reversed(self._all.values()) if run.parent is None)
 
     def cursor(self, name: str) -> RunView | None:
@@ -185,7 +185,7 @@ class RunIndex:
     def _page(self, request: ListRuns, first: RunView | None) -> tuple[list[RunView], RunView | PageEnd | None]:
         """Return one page of matching runs, newest first from `first` on, and the first run of the next page.
 
-        It examines at most `max_looked` runs, so a page may be short even though more runs match.
+        It stops after `max_looked` candidates, so a page may be short even though more runs match.
         """
         found: list[RunView] = []
         plain = self.newest_first()

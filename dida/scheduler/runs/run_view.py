@@ -44,7 +44,7 @@ class Lineage(NamedTuple):
 
 
 class Durable(Struct, frozen=True, omit_defaults=True):
-    """The fields that replies have only for durable runs."""
+    """The extra fields that replies have for durable runs."""
 
     phase: str
     queue: str
@@ -78,7 +78,7 @@ class Durable(Struct, frozen=True, omit_defaults=True):
     ignored: bool = False
     """True if it is done because its task has raised Celery's `Ignore`."""
     own_failure: bool = False
-    """True for a failed compensation whose flow has not failed.
+    """True for a failed compensation whose outermost flow has not failed.
 
     Such a compensation is listed and retried separately from the flow.
     """
@@ -205,7 +205,10 @@ class RunView(Struct, frozen=True):
 
     @property
     def is_part_of_flow(self) -> bool:
-        """True for a call or compensation that listings show only as part of its flow."""
+        """True for a call or compensation of a flow, unless it is a failure of its own (`Durable.own_failure`).
+
+        Listings usually leave such a run out, unless they search by queue, operator or tags.
+        """
         return self.durable is not None and bool(self.durable.parent) and not self.durable.own_failure
 
     @property
@@ -292,9 +295,9 @@ def summary_as_arguments(text: str) -> str:
 
 
 def _task_arguments(run: RunView) -> str:
-    """Return the arguments to display for a task from a framework such as Celery, or else an empty string.
+    """Return the arguments that a run's sender has supplied for display, or an empty string.
 
-    The input of such a task is the framework's raw message.
+    Tasks from a framework such as Celery have them, because their input is the framework's raw message.
     """
     return run.call.arguments or summary_as_arguments(run.call.summary)
 

@@ -2,9 +2,8 @@
 
 A policy counts, for each worker, the assignments that are not yet confirmed, and how many of them are being executed
 (one of each run). The route of a whole chain is assigned at once, as a plan, and each assignment counts from then on.
-When a step is due, its worker is chosen by what is being executed, and a planned one may be replaced (`on_due`). The
-caller passes the reachable workers. A lost worker gets no more assignments; those that it has count until their runs
-have ended, and every run ends.
+When a step is due, a policy may replace its planned worker with a less busy one (`on_due`). The caller passes the
+reachable workers. A lost worker's assignments count until they are moved to other workers, or their runs end.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ class Load(Struct, order=True, kw_only=True, gc=False):
     active: int = 0
     """The number of its unconfirmed assignments, including the executing ones."""
     last: int = 0
-    """The sequence number of its latest assignment, among the assignments of all workers."""
+    """The sequence number of the latest assignment that the policy chose it for, among those of all workers."""
     number: int
     """The worker's sequence number, in the order in which workers joined."""
     worker: str
@@ -38,9 +37,10 @@ class Load(Struct, order=True, kw_only=True, gc=False):
 
 
 class LeastActive:
-    """The policy that chooses the worker which is executing the fewest steps.
+    """The policy that gives a due step to the worker which is executing the fewest steps.
 
-    Ties go to the worker with the fewest planned steps, and then to the one that was least recently assigned any.
+    Ties go to the worker with the fewest planned steps, and then to the one that was least recently assigned any. A
+    later step is planned for the worker with the fewest unconfirmed assignments.
     """
 
     name = "least-active"
@@ -75,8 +75,8 @@ class LeastActive:
     def on_due(self, planned: str, reachable: Collection[str], before: str = "") -> str:
         """Choose the worker for a step that is now due.
 
-        The step stays with its `planned` worker, unless that worker is unreachable or another is less busy. `before` is
-        the worker that executed the previous step.
+        With `due_anew`, the step moves if its `planned` worker is unreachable or another is less busy. Otherwise it
+        stays. `before` is the worker that executed the previous step.
         """
         plan = self.loads.get(planned)
         if plan is None or not self.due_anew:
@@ -154,7 +154,7 @@ class RoundRobin(LeastActive):
 class Affinity(LeastActive):
     """The policy that chooses the previous step's worker, unless another is executing fewer steps.
 
-    A whole chain is planned for one worker.
+    A whole chain is planned for one worker, as far as that worker has the operators.
     """
 
     name = "affinity"

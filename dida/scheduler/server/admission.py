@@ -85,9 +85,10 @@ class Admission:
         return Deferred.fromCoroutine(self._start_later(request, self._now() + request.deadline * WAIT_FRACTION))
 
     def is_ready(self, request: Run) -> bool:
-        """Return True if `admit` would pass a durable run to the ledger without waiting.
+        """Return True if a durable run can be passed to the ledger without going through `admit`.
 
-        Raises id-in-use if a different request already has this request's id.
+        It cannot if it would have to wait, may be invalid or too long, or repeats the request of a plain run. Raises
+        id-in-use if a different plain run already has this request's id.
         """
         if self._may_be_too_long(request) or not all(map(is_operator_name, request.operator)):
             return False
@@ -216,9 +217,10 @@ class Admission:
         return any(self._catalog.able(name, self._workers.reachable) for name in unread)
 
     async def _ask_for_operators(self, request: Run, ends: float) -> None:
-        """Ask all workers which operators they have.
+        """Ask all reachable workers which operators they have, and ask again while they are importing.
 
-        Raises no-such-operator if all workers have replied, and none has an operator that the request needs.
+        Raises no-such-operator if the request needs an operator that all of them are known to lack. Raises Unavailable
+        if the import of their application takes too long for the request.
         """
         while True:
             patience = min(self._workers.timing.ask_timeout, max(0.0, ends - self._now()))
