@@ -33,9 +33,10 @@ T = TypeVar("T")
 MAX_SPARE_THREADS = 1000
 """The maximum number of spare threads, beyond the executor's regular size. They start on demand."""
 STALL_SECONDS = 0.5
-"""The seconds after which a task counts as stalled, if none of its executor calls has started or finished.
+"""The seconds after which a task counts as stalled, if its executor calls have made no progress.
 
-One run of a stalled task may get a spare thread.
+One run of a stalled task may get a spare thread. Each active call of the task beyond the executor's size makes the wait
+four times as long.
 """
 WATCH_SECONDS = 0.1
 """The pause between two checks for a stall."""
@@ -159,7 +160,10 @@ class SharedExecutor(ThreadPoolExecutor):
                 _complete(call.future, partial(_raise, problem))
 
     def _next_call(self) -> _Call | None:
-        """Dequeue the oldest call that may start, preferring tasks that have no active call."""
+        """Dequeue the next call that may start, or return None.
+
+        Admitted calls go first. After them comes the oldest call, preferring tasks that have no active call.
+        """
         if self._admitted:
             return self._admitted.popleft()
 

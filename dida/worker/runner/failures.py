@@ -37,7 +37,10 @@ class UnawaitedCalls(RuntimeError):
 
 
 class CodeLacking(StepFailed):
-    """This worker cannot download or import a deployment. Other workers could, so the step is passed on to them."""
+    """This worker cannot get a deployment ready, for example because its download or its import has failed.
+
+    Other workers might succeed, so the step may be passed on to them.
+    """
 
     wait_kind = WaitKind.IMPORT
 

@@ -43,7 +43,10 @@ def operator_in(code: Code, name: str, target: Target, timeout: float | None) ->
 
 
 def check_origin(code: Code, name: str, path: str) -> None:
-    """Raise StepFailed if the caller's operator, defined in `path`, is not the one that was found under `name`."""
+    """Raise StepFailed if `path` shows that the caller means another operator than the one found under `name`.
+
+    `path` is the caller's file that defines `name`. Nothing is raised if it matches no file of `code`.
+    """
     try:
         code.check_origin(name, path)
     except DidaError as problem:

@@ -23,7 +23,7 @@ LOOP_BLOCKED_SECONDS = 5.0
 LONG_HOLD_SECONDS = 30.0
 """The seconds after which a wait for something shared, such as an import lock or an executor thread, is reported."""
 MAX_NAMED_RUNS = 8
-"""The maximum number of runs that one warning names."""
+"""The maximum number of names in each list of runs in a warning."""
 _LONG = f"for over {LONG_HOLD_SECONDS:g} s"
 
 Holds = Iterator[tuple[Hashable, str]]

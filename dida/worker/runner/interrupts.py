@@ -25,7 +25,7 @@ _T = TypeVar("_T")
 
 
 class Blocked(BaseException):
-    """Raised inside an operator that blocks the reactor.
+    """Raised inside an operator that blocks the reactor, or inside a flow whose turn takes too long.
 
     It is a BaseException, so that `except Exception` cannot swallow it.
     """

@@ -10,7 +10,7 @@ from dida.worker.runner.code.roots import is_own_file
 
 
 def pickle_by_value(directory: str = "") -> None:
-    """Tell cloudpickle to pickle the user's modules by value.
+    """Tell cloudpickle, if it is already imported, to pickle the user's modules by value.
 
     This covers the operator files, and the modules that were imported from `directory`.
     """

@@ -18,7 +18,10 @@ MAX_LISTED_LOCATIONS = 10
 
 
 def commit_hook_warnings(directory: str, roots: Iterable[str], methods: Collection[str]) -> list[str]:
-    """Return one warning if any `on_commit` hook under the import `roots` sends a task with one of `methods`."""
+    """Return one warning for the `on_commit` hooks under the import `roots` that seem to send a task.
+
+    `methods` are the names of the methods that send one. A hook's calls are not followed into other files.
+    """
     found: set[tuple[str, int]] = set()
     for root in roots:
         folder = OperatorFolder(os.path.join(directory, root))

@@ -18,7 +18,10 @@ Function = ast.FunctionDef | ast.AsyncFunctionDef
 
 
 def roughly(text: str) -> Iterator[str]:
-    """Yield the names of the functions with a DIDA decorator. This uses a regex, so syntax errors do not matter."""
+    """Yield the names of the functions that seem to have a DIDA decorator.
+
+    This uses a regex, so syntax errors do not matter. It misses decorators that are indented or renamed.
+    """
     return (match[1] for match in _DECORATED_FUNCTION.finditer(text))
 
 
@@ -28,10 +31,9 @@ def constants_in(body: Iterable[ast.stmt]) -> dict[str, ast.expr]:
 
 
 _LOCAL_OPTIONS = {"name", "atomic", "inline", "timeout", "retries", "retry_on", "expected", "backoff", "max_backoff"}
-"""The decorator options that only the worker that executes the task needs to know.
+"""The decorator options for which a file need not be imported before a run starts.
 
-Any other option must be known before a run starts. If it cannot be read from the source, the run waits until a worker
-has imported the file.
+If any other option cannot be read from the source, a durable run waits until a worker has imported the file.
 """
 _NEEDS_IMPORT_KEY = "?"
 

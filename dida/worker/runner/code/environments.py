@@ -46,7 +46,8 @@ class Environment:
     """The virtual environment for a deployment's requirements, which is built on demand and cached.
 
     `files` are the deployment's files, which are unpacked in `directory`. `file` names the requirements file, and
-    `seconds` is the install timeout. The constructor raises BadRequest. Only the constructor and `warnings` may block.
+    `seconds` is the install timeout. The constructor raises BadRequest. The constructor and `warnings` may block, and
+    `close` may wait up to a second for the installer to exit.
     """
 
     def __init__(self, directory: str, files: Mapping[str, bytes], file: str, seconds: float) -> None:

@@ -38,7 +38,7 @@ from dida.worker.runner.code.environment_cache import READY, clear, remove_unuse
 from dida.worker.runner.code.temporary import remove
 
 MAX_ERROR_CHARACTERS = 1200
-"""The maximum length of an installation error, in characters."""
+"""The length in characters to which a program's output is shortened in an installation error."""
 MAX_BLAMED_LINES = 3
 """The maximum number of requirement lines that an installation error is attributed to."""
 MAX_OUTPUT = 500
@@ -223,7 +223,10 @@ def _are_workspace_members(directory: Path, lines: Sequence[Line]) -> bool:
 
 
 def _explained(output: Sequence[str], installer: str, file: str, lines: Sequence[Line]) -> str:
-    """Condense the output of a failed uv or pip into one line, which starts with the requirement lines at fault."""
+    """Condense the output of a failed uv or pip into one line.
+
+    It starts with the requirement lines that seem to be at fault, or with `file` if none is found.
+    """
     first = next((at for at, each in enumerate(output) if re.match(r"(?i)error:|×", each)), max(0, len(output) - 5))
     error = " ".join(re.sub(r"^(?i:error:)|^[×│╰├─▶>\s]+", "", each) for each in output[first:])
     error = re.sub(r"To fix this you could try to:.*|note: This (?:error originates|is an issue).*", "", error)

@@ -68,8 +68,9 @@ class Integration(ABC):
     def with_tasks(self, found: list[object]) -> list[object]:
         """Return the list `found`, with the framework's tasks added as operators.
 
-        `found` holds the operators and hooks that the application's modules have declared. If the adapter has a
-        `lifecycle`, this is called again after `on_start`, which may register further tasks.
+        `found` holds the operators and hooks that the application's modules have declared. A task may replace one of
+        them. If the adapter has a `lifecycle`, this is called again with an empty list after `on_start`, which may
+        register further tasks.
         """
 
     @abstractmethod

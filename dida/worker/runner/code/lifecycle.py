@@ -38,7 +38,8 @@ class Lifecycle:
         """Fire the worker's events, from `on_ready` to `on_stopped`, in the background of this runner.
 
         A parent process that forks the runners normally fires them, so this is for runners without such a parent.
-        `is_spare` is True for an extra runner, which may start and exit while the worker runs.
+        `is_spare` is True for an extra runner, which may start and exit while the worker runs. An adapter may skip the
+        events there.
         """
 
     def preload(self) -> None:

@@ -43,7 +43,7 @@ from dida.worker.runner.code.sources import Outline, Parts, Stamp, Text, stamp_o
 from dida.worker.runner.code.specs import spec_of, with_problem
 
 MAX_FILES = 5000
-"""The maximum number of files, and of sub-folders, that are scanned in a folder. The shallowest come first."""
+"""The maximum number of Python files, and of directories, that are scanned in a folder. The shallowest come first."""
 MAX_HINTS = 500
 RESOURCE_ERRNOS = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
 """The errnos for running out of descriptors or memory, which are not the folder's fault."""
@@ -105,7 +105,7 @@ class OperatorFolder:
 
     path: str
     shipped: tuple[str, ...] = ()
-    """The names of all files if the folder is a deployment, else empty."""
+    """The names of a deployment's files. It is empty for other folders, and in a process for a single attempt."""
     _root: str = field(init=False)
     _folders: dict[str, Stamp] = field(factory=dict, init=False)
     """The stat stamps of the folder and its sub-folders at the last scan, by path."""
@@ -209,8 +209,8 @@ class OperatorFolder:
     def operators(self, only: str = "") -> dict[str, str]:
         """Map each operator's name to its file, without importing anything. `only` restricts the result to one file.
 
-        For some classes, only an import shows whether they are operators. Such a class is included once `find` has
-        loaded it.
+        Names that start with `_` are left out. For some classes, only an import shows whether they are operators. Such
+        a class is included once `find` has loaded it.
         """
         found: dict[str, str] = {}
         for name, file, verdict in self._verdicts(only):
@@ -250,7 +250,7 @@ class OperatorFolder:
                 yield f"{name} is defined in {' and '.join(rivals)}, so runs of that name {effect}: rename one"
 
     def hints(self) -> dict[str, str]:
-        """Return an "add @dida.operator" message for each undecorated public function, by name."""
+        """Return an "add @dida.operator" message for up to `MAX_HINTS` undecorated public functions, by name."""
         plain = ((name, file.name) for file in self._files.values() for name in file.undecorated)
         return {
             name: f"{name} in {file} is not an operator: add @dida.operator" for name, file in islice(plain, MAX_HINTS)
@@ -336,7 +336,7 @@ class OperatorFolder:
         return found
 
     def defined(self) -> list[str]:
-        """Return the names of all classes and operator functions in the folder, even in files that cannot be parsed.
+        """Return the names of the top-level classes and operator functions, even in files that cannot be parsed.
 
         They come from the last scan, so that they agree with `operators`.
         """

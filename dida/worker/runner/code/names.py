@@ -35,7 +35,7 @@ class Unknown(Enum):
     """The reason why a name could not be resolved from source."""
 
     COMPUTED = auto()
-    """The definition is in compiled code, or is created when its module runs."""
+    """The definition is in compiled code, is created when its module runs, or is in a library that was not read."""
     MISSING = auto()
     """The package that should define the name is not installed, or its source does not contain the name."""
 

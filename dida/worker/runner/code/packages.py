@@ -33,8 +33,8 @@ def name_of(folder: str, module: Parts = ()) -> str:
 def forget_stale(folder: str) -> None:
     """Remove the folder's outdated modules from `sys.modules`, so that the next import reloads them.
 
-    A module is outdated if its file has changed, or a file that it imports. Code that already holds the old module
-    keeps using it.
+    A module is outdated if its file has changed, or a file that it imports. It is also outdated if the folder has
+    gained a module that it may import. Code that already holds the old module keeps using it.
 
     A module that another thread is importing stays until the next call, because removing it would make that import
     fail.
@@ -163,7 +163,7 @@ def _has(folder: str, module: Parts) -> bool:
 def _is_installed(top: str, folder: str) -> bool:
     """Return True if an installed package is named `top`.
 
-    Packages in the working directory or in `folder` do not count.
+    Namespace packages do not count, and neither do packages in the working directory or in `folder`.
     """
     if top == "dida":
         return True

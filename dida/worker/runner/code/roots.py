@@ -40,8 +40,11 @@ def is_own_file(path: str, roots: Iterable[str]) -> bool:
 class _Finder(MetaPathFinder):
     """An import finder that prefers the modules under the application's import roots.
 
-    It hides the modules of other copies of the project, such as an editable install. `named` are the modules that the
-    application's settings list. These win over an installed package even if their directory has no `__init__.py`.
+    It hides the submodules of the project's packages that exist only in another copy, such as an editable install. It
+    hides such a top-level module only if the copy is within the working directory.
+
+    `named` are the modules that the application's settings list. These win over an installed package even if their
+    directory has no `__init__.py`.
     """
 
     def __init__(self, roots: Sequence[str], named: Sequence[str]) -> None:

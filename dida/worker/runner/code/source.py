@@ -26,9 +26,12 @@ class CodeSource(Struct, frozen=True, omit_defaults=True):
     deployment: str = ""
     """The deployment's version, or "" for a worker's own code."""
     shipped: tuple[str, ...] = ()
-    """The names of all files if this is a deployment, else empty."""
+    """The names of a deployment's files. It is empty for other code, and in a process for a single attempt."""
     own_folder: str = ""
-    """The path of the worker's local operators folder. It may hold another copy of the deployed code."""
+    """For a deployment on a worker, the path of the worker's own operators folder, or else "".
+
+    That folder may hold another copy of the deployed code.
+    """
     python: str = ""
     """The interpreter of the deployment's virtual environment, or "" to use the worker's."""
     search_path: tuple[str, ...] = ()
@@ -36,7 +39,7 @@ class CodeSource(Struct, frozen=True, omit_defaults=True):
     worker: tuple[str, str] = ("", "")
     """The id and the address of the worker that runs the code, if one does."""
     labels: tuple[str, ...] | None = None
-    """The labels of the worker that runs the code."""
+    """The labels of the worker that runs the code, or None if the code may be imported whatever label it needs."""
 
     def open(self) -> Code:
         """Make the code importable, and import an application. Raises LoadingError."""

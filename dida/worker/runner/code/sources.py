@@ -68,7 +68,10 @@ class Class:
     If the definition sets no `engine`, this is None for a class and "" for a function.
     """
     lines: tuple[int, ...] = ()
-    """For a function, the line numbers of all definitions with the same operator name."""
+    """For a function, its line number, after those of earlier operators with the same name.
+
+    Earlier definitions inside `if` or `try` are left out, since they may be alternatives.
+    """
     spec: TaskSpec = NO_OPTIONS
     """The task's spec, as far as it can be read from the source."""
 
@@ -80,7 +83,7 @@ class Text:
     path: str
     module: Parts
     package: bool
-    """True if the file is a package's `__init__.py`."""
+    """True if the file is a package's `__init__.py`. The one at the top of an operators folder does not count."""
     stamp: Stamp
     content: bytes
 
@@ -270,7 +273,7 @@ def neighbourly(
 
     - the new tree;
     - the folder's modules that the file may import, and the names that it imports from them;
-    - the top-level names that it imports from elsewhere.
+    - the top-level names that it imports from elsewhere, apart from the standard library.
     """
     rewriting = _Neighbours(text, owns, wrapped_by(text, tree))
     tree = rewriting.visit(tree)

@@ -97,7 +97,7 @@ def versions() -> str:
 class EngineChannel:
     """The connection from a step on Dask or Ray to its worker.
 
-    Closing the connection ends the attempt. The constructor can raise DidaError.
+    Once `begin` has succeeded, closing the connection ends the attempt. The constructor can raise DidaError.
     """
 
     def __init__(self, task: Task) -> None:

@@ -38,9 +38,9 @@ from dida.worker.runner.process.crashes import MAX_DUMP_BYTES, failed_import, im
 from dida.worker.runner.process.interpreter import python_command
 
 MAX_RUNNERS = 8
-"""The maximum number of child processes per engine process.
+"""The maximum number of child processes per engine process, not counting retired ones that are still open.
 
-At the limit, a step that needs another code version waits for a child to become idle.
+At the limit, a step that needs a new child waits for one to become idle.
 """
 FREE_CHILD_TIMEOUT_SECONDS = 60.0
 """The seconds for which a step waits for one of the `MAX_RUNNERS` children to become idle, before it fails."""
@@ -206,7 +206,10 @@ class _Runner:
 
 
 class EngineRunners:
-    """The child processes of an engine's process, one per code version. Any thread may call `execute`."""
+    """The child processes of an engine's process. Any thread may call `execute`.
+
+    There is one for each code version and value of `CUDA_VISIBLE_DEVICES`.
+    """
 
     def __init__(self) -> None:
         self._lock = Lock()

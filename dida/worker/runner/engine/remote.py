@@ -69,9 +69,10 @@ def look(text: str) -> str:
 
 
 def execute(text: str) -> None:
-    """Execute a serialized step, unless another process has already started it.
+    """Execute a serialized step, and send the outcome to the step's worker.
 
-    The outcome is sent to the step's worker. Raises DidaError if that worker is gone.
+    The step is skipped if it has started elsewhere, if it has ended, or if the worker's versions differ from this
+    process's. May raise DidaError if the worker cannot be reached before the step starts.
     """
     envelope = decoding.decode(text, type=Envelope)
     if envelope.versions != versions():
@@ -162,7 +163,10 @@ class _OwnVersion:
         return self._version == version
 
     def execute(self, task: Task, code: CodeVersion) -> None:
-        """Execute a step in this process, first downloading and importing the code if needed. Raises DidaError."""
+        """Execute a step in this process, first downloading and importing the code if needed. Raises DidaError.
+
+        The process exits if the import fails, or if the code's files have been deleted.
+        """
         prepare()
         if self._code is not None and os.path.isdir(self._code.path):
             execute_here(task, partial(self._find, task, self._code))
