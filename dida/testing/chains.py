@@ -59,7 +59,7 @@ class Execution:
     steps: tuple[Step, ...]
     """The details of each step, such as its worker, attempt, output, and the records that it read and wrote.
 
-    They are the same as in the reply to the request `result RUN`.
+    They have the same form as in the reply to the request `result RUN`. For a chain, `printed` and `why` are empty.
     """
     meta: Meta
     storage: MemoryStorage
@@ -86,7 +86,8 @@ def run_chain(
     `crash` says when the worker dies. `meanwhile(storage)` is called between that crash and the recovery, to simulate
     other clients.
 
-    With `zombie`, the worker pauses instead of dying, and resumes during the recovery. Its later calls have no effect.
+    With `zombie`, the worker pauses instead of dying, and resumes during the recovery. Its later storage calls have no
+    effect. This applies only to a crash with `call` or `update`.
     """
     return driven(execute_chain(operators, input, storage, crash, folder, meanwhile, zombie))
 
@@ -102,7 +103,7 @@ async def execute_chain(
 ) -> Execution:
     """Run a chain like `run_chain`, but as a coroutine on a running reactor.
 
-    Use it for `async` operators that await something other than storage calls.
+    Use it for Twisted operators that await something other than storage calls. An asyncio operator does not need it.
     """
     listed = [operators] if callable(operators) or isinstance(operators, str) else operators
     targets = [target_of(each, folder) for each in listed]
@@ -148,8 +149,8 @@ def every_crash(
 ) -> Iterator[Execution]:
     """Run the chain repeatedly, with the worker crashing at a different point each time.
 
-    The points are after each storage call, at the end of each step, and after each SQL commit. See `run_chain` for
-    `meanwhile` and `zombie`.
+    The points are after each read or update of a record, at the end of each step, and after each SQL commit. See
+    `run_chain` for `meanwhile` and `zombie`.
     """
     calm = run_chain(operators, input, records, folder=folder)
     for position, calls in enumerate(calm.calls):

@@ -62,8 +62,8 @@ entered: list[LocalClient] = []
 def local_client(folder: str = "operators") -> LocalClient:
     """Return a client whose runs execute in this process, on an empty storage.
 
-    Operator names are looked up in `folder`. By default they are looked up in the project's `[app]`, whose middleware
-    then applies too.
+    Operator names are looked up in `folder`. If that is the default folder and the project has an `[app]`, they are
+    looked up in the application instead, whose middleware then applies too.
 
     The client has the queues of the nearest `dida.toml` and of its Celery application. Their schedules are not created,
     since they would fire whenever a test skips time. `run_schedule` can still start them.
@@ -156,7 +156,7 @@ def _as_received(request: Request) -> Request:
 class LocalSystem(Driver):
     """An in-process system for tests, which acts as scheduler, worker and storage node.
 
-    A run is executed as soon as it is submitted.
+    A run is executed as soon as it is submitted, unless something holds it back, such as a delay or a queue's limit.
     """
 
     def __init__(self, folder: str) -> None:
@@ -172,7 +172,7 @@ class LocalSystem(Driver):
         self._unseen = UnseenFailures(self.durable.runs)
 
     def unseen_failures(self) -> list[str]:
-        """Describe the failed runs whose failure the test has not seen in any reply."""
+        """Describe the failed runs that the test has never looked at. Expected errors and flows' calls are left out."""
         return self._unseen.descriptions()
 
     def awaited_drive(self, talk: Conversation) -> Drive:
@@ -195,7 +195,7 @@ class LocalSystem(Driver):
             self.durable.wait(self.durable.machine.run_id(run))
 
     def is_held_by_caller(self) -> bool:
-        """Return True if the caller is inside a step, since a step's thread holds the system's lock."""
+        """Return True if the caller is inside a step or a flow, whose thread holds the system's lock."""
         return collector.get() is not None
 
     async def result(self, call: Call[T]) -> T:
@@ -309,7 +309,11 @@ class LocalSystem(Driver):
         return self.durable.machine.known(request) is None
 
     def _await_runs(self, request: AwaitRuns) -> Reply:
-        """Advance virtual time until one of the runs has ended, or until `LocalScheduler.wait` has given up on each."""
+        """Reply with those of the runs that have ended.
+
+        If the request has a timeout, first advance virtual time until one has ended, or until `LocalScheduler.wait` has
+        given up on each. The length of the timeout is ignored.
+        """
         has_news = partial(ended_among, self.durable.machine, request.runs)
         for run in request.runs if request.timeout else ():
             if has_news():
@@ -329,7 +333,7 @@ class LocalSystem(Driver):
             self.durable.machine.election.environment.id_suffix = ids.suffix
 
     def _await(self, request: ReadStream | AskFlow) -> Reply:
-        """Advance virtual time until a stream has an item or a flow replies. Raise TimedOut if neither happens."""
+        """Advance virtual time until a stream has an item or ends, or a flow replies. Otherwise raise TimedOut."""
         scheduler, once = self.durable, replace(request, wait=0.0)
         if isinstance(once, AskFlow) and not once.id:
             once = replace(once, id=f"test {scheduler.now()}")
@@ -350,7 +354,7 @@ class LocalSystem(Driver):
         raise TimedOut(f"run {run.id} is waiting for {waiting_for or 'a step'}", object={"hopeless": True})
 
     def _await_results(self, request: GetResults) -> Reply:
-        """Advance virtual time until one of the requested results exists.
+        """Reply with the requested results. If the request waits, first advance virtual time until one exists.
 
         Any unfinished run may store the result, so this waits for each run in sequence, and then gives up.
         """

@@ -30,10 +30,12 @@ def every_crash(
 ) -> Iterator[Execution]:
     """Run a chain or a flow repeatedly, with a crash at a different point each time.
 
-    In a chain, the worker dies after each storage call, and at the end of each step. In a flow, scheduler and worker
-    both lose their memory at each of the flow's events. In both, a worker also dies after the commit of each SQL step.
+    In a chain, the worker dies after each read or update of a record, and at the end of each step. In a flow, scheduler
+    and worker both lose their memory at each of the flow's events. In both, a worker also dies after the commit of each
+    SQL step.
 
-    A flow gets the ``signals`` one by one whenever it is waiting. See `run_chain` for `meanwhile` and `zombie`.
+    A flow gets the ``signals`` in order, before any time is skipped. See `run_chain` for `meanwhile` and `zombie`. A
+    flow ignores `zombie`.
 
     :raises NotDeterministic: if a replay differs.
     :raises RunFailed: if a flow fails. With ``may_fail`` the execution has a ``reason`` instead.

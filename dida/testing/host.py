@@ -1,4 +1,4 @@
-"""Executes a step in a test's own thread, with the worker's real `Attempt` and `Connection` but no reactor.
+"""Executes a step in a test's own process, with the worker's real `Attempt` and `Connection`.
 
 Time is virtual here, so a step never times out.
 """
@@ -98,7 +98,7 @@ class InTest:
     # --- the channel ------------------------------------------------------------------------------
 
     def send(self, message: m.Message) -> None:
-        """Handle a message from the attempt synchronously. The step's other threads wait meanwhile."""
+        """Handle a message from the attempt synchronously. Other threads that send a message wait meanwhile."""
         with holding(lambda: lock_of_loop() or self._lock):
             if self._death is None:
                 copy_context().run(self._receive, message)

@@ -1,6 +1,7 @@
 """Runs the real scheduler inside a test's process, in virtual time.
 
-The ledger, which holds the scheduler's durable state, is stored in a dictionary. Time passes only on request.
+The ledger, which holds the scheduler's durable state, is stored in a dictionary. Storage calls may take a little
+virtual time. Otherwise time passes only on request.
 """
 
 from __future__ import annotations
@@ -108,7 +109,7 @@ class _LocalCode(DeclaredCode):
 
 
 class LocalCatalog(Catalog):
-    """The operators available to a test: the functions that it has passed in (`given`), and those in a folder."""
+    """The operators available to a test: those that it has passed in (`given`), and those of a folder or an `[app]`."""
 
     def __init__(self, folder: str) -> None:
         self._app = app_for(folder)
@@ -259,7 +260,7 @@ class LocalScheduler:
         self._commit()
 
     def crash(self) -> None:
-        """Simulate a crash and restart of scheduler and worker, which only the stored records survive."""
+        """Simulate a crash and restart of scheduler and worker. The ledger is rebuilt from the stored records."""
         self.machine.election.resign(pause=0.0)
         self.close()
         turns, self._turns = self._turns, deque()
@@ -397,7 +398,10 @@ class LocalScheduler:
         return None if reply is None else unstructure(reply)
 
     def warn(self, texts: Iterable[str]) -> None:
-        """Pass a run's warnings on to the test, except for warnings that the test's author cannot act on."""
+        """Queue a run's warnings for the test.
+
+        Warnings with the phrase `NO_RECEIPT` are dropped. So is the advice to set `defaults`, if there is no `[app]`.
+        """
         for text in texts:
             needs_app = SET_LATEST in text and not self._catalog.is_app
             if not (needs_app or NO_RECEIPT in text):

@@ -3,8 +3,8 @@
 A step runs while the thread that started it holds the lock. The step's event loop is in another thread, and may call
 the client too. So the threads that share the step's context use a separate lock, which belongs to the step.
 
-A thread that the step has merely started may use that lock only once the step waits. Otherwise it would run other
-tasks, and advance time, in the middle of a step that does not need it.
+A thread that the step has merely started may use that lock only once the step waits, or after `ADMIT_AFTER_SECONDS`.
+Otherwise it would run other tasks, and advance time, in the middle of a step that does not need it.
 """
 
 from __future__ import annotations
@@ -86,7 +86,9 @@ class SystemLock:
     def lent(self) -> Iterator[None]:
         """Give a step its own lock during the block.
 
-        Threads with a copy of the current context use that lock. All others keep waiting for the system's.
+        Threads with a copy of the current context use that lock, and so does other code on the step's event loop.
+        Threads that the step starts use it once `_Step.admits_threads` allows. Unrelated threads keep waiting for the
+        system's.
         """
         lock = RLock()
         self._lent[lock] = _Step()

@@ -34,7 +34,7 @@ class StepErrors:
         self._errors.append(error)
 
     def behind(self, reported: BaseException) -> BaseException | None:
-        """Return the step's original exception that caused `reported`, or None if it is not known.
+        """Return the most recent exception of a step whose text matches `reported`, or None if there is none.
 
         `reported` is either a `RunFailed`, or a copy of the exception that a result backend has raised.
         """

@@ -22,7 +22,7 @@ _CUT = re.compile(r"… \[cut from [\d,]+ characters\]\Z")
 
 @frozen
 class FailedStep:
-    """The step that made a run fail. `status` is the system's status report for that run."""
+    """The step at which a run has failed, or has had an error. `status` is the system's status report for that run."""
 
     status: Members
     operator: str

@@ -32,9 +32,10 @@ MAX_SHOWN_CHARACTERS = 1000
 
 
 class DebugSystem(LocalSystem):
-    """A local system that reads from the real one (`source`) but keeps all changes in memory.
+    """A local system that reads records, blobs, runs and results from the real one (`source`), but never changes it.
 
-    New runs, signals, cancellations and deletions of runs are printed through `say` instead of being sent.
+    Requests to start, signal or cancel a single run, or to delete runs, are printed through `say`. Other changes are
+    made locally.
     """
 
     def __init__(self, source: Client, say: Callable[[str], None]) -> None:

@@ -34,7 +34,7 @@ MAX_SEED_CPU_SECONDS = 120
 SEEDS_PER_CHUNK = 5
 """How many seeds a process runs before it reports."""
 MAX_SHOWN_FINDINGS = 5
-"""How many findings are printed for a failing seed. The rest are only counted."""
+"""How many findings are printed for a failing seed without `--trace`. The rest are only counted."""
 
 
 @frozen
@@ -310,7 +310,10 @@ def _options() -> argparse.ArgumentParser:
 
 
 def main(words: Sequence[str] | None = None) -> int:
-    """Run the command. The exit status is 0 if all guarantees held, 1 if not, and 2 for invalid options."""
+    """Run the command, and return 0 if all guarantees held, 1 if not, and 130 if it was interrupted.
+
+    `--fingerprint` without `--seed` ignores violations. Invalid options or a killed process exit with status 2.
+    """
     parser = _options()
     options = parser.parse_args(words)
     given = {name: getattr(options, name) for name in FIELDS if getattr(options, name) is not None}

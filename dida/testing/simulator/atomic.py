@@ -130,7 +130,10 @@ class AtomicSteps:
             self._bank.history.append(Observation(f"the batch of {proposed}", proposed, cluster.now, reads, writes))
 
     def judge(self, jobs: Mapping[str, Job], failed: Mapping[str, int]) -> Iterator[str]:
-        """Yield violations of the rule that each recorded `deposit` call has incremented a counter exactly once."""
+        """Yield a violation for each recorded `deposit` call without a run, and one if the tills' total is wrong.
+
+        The total must equal the number of deposits that the ledger accounts for.
+        """
         world = self._world
         alone = sum(failed.get(child, 1) for child, names in world.started.items() if names == ("deposit",))
         expected = alone + len(self._deposits & self.ran_ahead)

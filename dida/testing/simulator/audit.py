@@ -64,7 +64,10 @@ SCHEDULE = ChangeSchedule("set", "ticks", operators=("looks",), every=1.0, overl
 
 
 class Audit:
-    """Tracks the committed ledger in a simulation, and checks its invariants. Violations raise AssertionError."""
+    """Tracks the committed ledger in a simulation, and checks its invariants.
+
+    A violation during the simulation raises AssertionError. `judge` returns those that it finds at the end.
+    """
 
     def __init__(self, world: SimulatedRuns, releases: Releases) -> None:
         self.world = world
@@ -115,9 +118,9 @@ class Audit:
                 self._proposed[row] = request, began  # that was a refused attempt at the previous batch
 
     def _still_stranded(self, leader: Leader) -> set[str]:
-        """Return the steps in `stranded` that still have no worker.
+        """Return `stranded` without the steps that now have a worker.
 
-        Only these steps are exempt from their queue's concurrency limit.
+        The remaining steps do not count toward the concurrency limit of the queue `NARROW`.
         """
         children = self.world.schedulers[leader.url].machine.runs.children
         return self.stranded - {run.id for run in children.values() if not run.unassigned}

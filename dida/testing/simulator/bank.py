@@ -64,7 +64,10 @@ class Bank:
         self.written: dict[str, set[str]] = {}
         """For each commit's tag, the accounts that it sets to a value."""
         self.refused: set[str] = set()
-        """The tags of refused commits, whose values must never be stored."""
+        """The tags of commits that were refused because a checked version was stale. Their values must never be stored.
+
+        A commit is left out if it only failed checks for absence, since a late copy of it may still succeed.
+        """
         self.stopping = False
         self.working = 0
         self._awaited: dict[Any, Script[None]] = {}
@@ -116,7 +119,10 @@ class Bank:
             self.working -= 1
 
     def check(self, node: Node) -> None:
-        """Assert that a node's accounts add up to the total, so that no transfer is partly visible."""
+        """Assert that a node's accounts add up to `TOTAL`, so that no transfer is partly visible.
+
+        A sum of 0 passes too, since the bank may not be open yet.
+        """
         if self.plan.tellers and node.replica is not None and node.replica.context.view is not None:
             for ledger in (False, True):
                 entries = [node.replica.state.store.current(stored_key(key, ledger)) for key in self.accounts]
@@ -147,14 +153,17 @@ class Bank:
 
 
 class Teller:
-    """A simulated bank client. It sends each request to a random node, and retries with the same id until answered."""
+    """A simulated bank client. It sends each request to a random node, and retries an update with the same id."""
 
     def __init__(self, bank: Bank, name: str) -> None:
         self.bank, self.name, self.rng = bank, name, bank.rng
         self.after: Timestamp = {}
         self.number = self.session = 0
         self.floors: dict[str, Version] = {}
-        """For each key, the version last seen in a commit's reply. No later read may return an older one."""
+        """For each key, the version last seen in a commit's reply.
+
+        No later read of this teller may return an older one, unless both sides of a partition keep serving.
+        """
 
     @property
     def tag(self) -> str:
@@ -237,9 +246,9 @@ class Teller:
         return checks, amounts
 
     def commit(self, checks: Checks, amounts: dict[str, int], ledger: bool = False) -> Script[bool]:
-        """Send a transaction, and return True if it was applied.
+        """Send a transaction, and return True if it was applied. Raises `_Abandoned` if the teller gives up.
 
-        A refusal is recorded as an atomic read of all checked keys.
+        A refusal is recorded as an atomic read of the checked keys, except for absent accounts.
         """
         writes = {key: f"{amount} {self.tag}" if amount else None for key, amount in amounts.items()}
         self.bank.written[self.tag] = {key for key in writes if writes[key] and key in self.bank.accounts}

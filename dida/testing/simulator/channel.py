@@ -53,7 +53,7 @@ class Channel:
         self._ask(message, stored) if (message := self._outbox.message()) else then()
 
     def once(self, name: str, value: str | None, then: Callable[[Ok | No], None]) -> None:
-        """Flush, then look up the value of `once` under `name`, or store `value` if one is given."""
+        """Flush, then look up the value of `once` under `name`. If there is none yet, store `value` if one is given."""
         self.flush(partial(self._ask, self._outbox.once(RecordOnce(name, value)), then))
 
     def report(self, key: str, value: str, then: Callable[[Ok | No], None]) -> None:

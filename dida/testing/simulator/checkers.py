@@ -42,6 +42,8 @@ Stored = Mapping[str, list[tuple[Version, str]]]
 def linearizable(history: History, initial: str | None) -> str | None:
     """Check that the operations on one key are linearizable. Return None if so, or else the reason.
 
+    A reason is also returned if the history exceeds `MAX_OPERATIONS`, or the search exceeds `MAX_STEPS`.
+
     Updates and reads with the `latest` option are checked, and other reads are ignored. An operation with an unknown
     outcome may take effect at any later time, or never.
 
@@ -167,9 +169,9 @@ def chain(history: History, initial: str | None) -> list[str]:
 
 
 def _stale_replies(history: History, place: dict[str | None, int]) -> list[str]:
-    """Report each reply that shows an outdated value.
+    """Report each compare-and-swap update or `latest` read whose reply shows an outdated value.
 
-    A value is outdated if some reply had already shown a newer value before the request was sent.
+    A value is outdated if another such reply had already shown a newer value before the request was sent.
     """
     wrong = []
     answers = []
@@ -192,7 +194,7 @@ def _stale_replies(history: History, place: dict[str | None, int]) -> list[str]:
 def real_time(history: Iterable[Event], lost: Collection[Shown] = ()) -> list[str]:
     """Report compare-and-swap updates and `latest` reads that saw an outdated version.
 
-    A version is outdated if a newer one was acknowledged before the request was sent.
+    A version is outdated if a newer one, which is not in `lost`, was acknowledged before the request was sent.
     """
     wrong: list[str] = []
     floors: dict[str, tuple[list[float], list[Version]]] = {}
@@ -320,8 +322,9 @@ def _merge_newer_versions(context: Context, other: Mapping[str, Version]) -> Non
 def runs(touched: Mapping[str, Iterable[Access]]) -> list[str]:
     """Return violations of consistency across the steps of each run.
 
-    `touched` has each run's reported reads and writes, in order. A run must see its own writes, and read each record in
-    only one version. When it reads a value, it must also see everything that the value's writer had seen.
+    `touched` has each run's reported reads and writes, in order. A run must keep reading the same version of a record
+    until it tries to update that record, and must see its own writes. When it reads a value, it must also see what the
+    value's writer had seen, except for records that the run has already touched.
     """
     wrong: list[str] = []
     causes: dict[Access, Context] = {}
@@ -415,7 +418,7 @@ def one_update(history: Iterable[Event]) -> list[str]:
 def forward(history: Iterable[Event]) -> list[str]:
     """Report each reply that shows a session an older version of a key than the session has already seen.
 
-    A deletion counts as a version too.
+    A deletion counts as a version too. Reads that ask for a particular version are ignored.
     """
     wrong = []
     seen: dict[tuple[str, str], Version] = {}

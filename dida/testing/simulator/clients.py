@@ -37,13 +37,17 @@ from dida.testing.simulator.witness import Witness
 
 INITIAL = "initial"
 DEADLINE = 1.0
-"""The base deadline of a request, in seconds. Twice the gossip delay is added to it."""
+"""The base deadline of a request, in seconds.
+
+The sessions triple it in the fault-free phase, and the bank's tellers start with half of it. Both add twice the gossip
+delay.
+"""
 SLACK = 0.1
 """Seconds by which a reply may miss its deadline, to allow for ticks and network delay."""
 MAX_RETRY_SECONDS = 4.0
-"""Seconds after which a client stops retrying an update, and never learns its outcome."""
+"""Seconds after which a client stops retrying an update. The limit does not apply after `Clients.stop`."""
 CALM_OPERATIONS = 3
-"""How many operations each session performs in the final, fault-free phase, in which none may be refused."""
+"""How many operations each session performs in the final, fault-free phase."""
 
 
 def is_deleted_now_and_then(key: str) -> bool:
@@ -55,7 +59,8 @@ def is_deleted_now_and_then(key: str) -> bool:
 class Session:
     """The state of one simulated client.
 
-    It sends one operation at a time, with its causal timestamp, and retries with the same id.
+    It sends one operation at a time, normally with its causal timestamp. Most updates have an id, which their retries
+    repeat.
     """
 
     number: int
@@ -172,7 +177,10 @@ class Clients:
         self.stopping = True
 
     def settle(self) -> None:
-        """Start the final, fault-free phase. Each session does a few more operations, and none may be refused."""
+        """Start the final, fault-free phase, in which each session does a few more operations.
+
+        A refusal then counts as a violation, unless the plan's limits can explain it.
+        """
         self.stopping = False
         self.calm = True
         for session in self.sessions:

@@ -46,7 +46,11 @@ class DecidingClients:
             self._submit(Cancel(reply.words[0]), lambda reply: None, self._world.rng.expovariate(8))
 
     def judge(self, jobs: Mapping[str, Job]) -> Iterator[str]:
-        """Yield a violation for each run that acted on no outcome, on several, or on one that contradicts its phase."""
+        """Yield a violation for each run that acted on no outcome, on several, or on one that contradicts its phase.
+
+        If a run's epilogue is told that the outcome is `unsettled`, the epilogue does not count as an outcome. Such a
+        run must merely not have acted on several.
+        """
         for job in jobs.values():
             if job.call is None or not job.call.epilogue:
                 continue

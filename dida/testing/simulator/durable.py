@@ -53,7 +53,7 @@ Some are shorter than a failover takes, and some are longer.
 
 
 class DurableRuns(SimulatedRuns):
-    """A simulator workload that submits durable runs. It is used instead of the workload of non-durable runs."""
+    """A simulator workload that submits durable runs, and a few non-durable ones. It replaces `SimulatedRuns`."""
 
     initial = INITIAL | dict.fromkeys((*TILLS, GATE), "0")
     _thinking_until = _faults_end = _stall = 0.0
@@ -240,7 +240,9 @@ class DurableRuns(SimulatedRuns):
     def _depose(self) -> None:
         """Inject a random leader fault: kill, stop or pause it, make it seem dead, or cut it off from the storage.
 
-        In the last case, each worker may also lose its link to one of the two schedulers.
+        In the last case, each worker may also lose its link to one of the two schedulers. Some runs are cancelled too,
+        and the next fault is scheduled. Nothing happens in the fault-free phase, or during a partition from
+        `on_update`.
         """
         if self.calm or self.staged:
             return
