@@ -51,7 +51,7 @@ class Dask:
     def connect(self, look: str) -> None:
         """Connect to the scheduler, and test whether its workers can execute steps.
 
-        Workers that are busy or do not reply are ignored.
+        Busy workers are ignored. An idle worker that does not reply counts as failed only if the versions differ.
         """
         from distributed import Client, as_completed
         from distributed.utils import LoopRunner

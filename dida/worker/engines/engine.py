@@ -39,13 +39,19 @@ class Survey(NamedTuple):
 
 
 class Engine(Protocol):
-    """A client of a Dask or Ray cluster. Its methods may block, and are called in one thread."""
+    """A client of a Dask or Ray cluster. Its methods may block.
+
+    They are normally called one at a time, but `close` may come from another thread during a call.
+    """
 
     def connect(self, look: str) -> None:
         """Connect to the cluster, and run a probe to test whether its processes can execute tasks.
 
-        `look` is the probe's argument. An old connection may be replaced, but tasks on a healthy connection keep
-        running. Raises EngineAway, or EngineRefused if every process that replies fails the probe.
+        `look` is the probe's argument. An old connection may be replaced. If it is healthy, the tasks that have started
+        keep running, but waiting tasks may be dropped.
+
+        Raises EngineAway. Raises EngineRefused if the versions are incompatible, or if every process that replies fails
+        the probe.
         """
 
     def survey(self) -> Survey:

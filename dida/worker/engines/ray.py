@@ -152,5 +152,5 @@ def _report_task_end(key: str, on_over: OnOver, future: Future[Any]) -> None:
 
 
 def _last_line(problem: BaseException) -> str:
-    """Return the last line of a Ray error. Its message is a traceback, so that line names the exception."""
+    """Return the last line of a Ray error. Its message is a traceback, so that line usually names the exception."""
     return in_one_line(str(problem).strip().rpartition("\n")[2])

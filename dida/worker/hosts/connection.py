@@ -38,7 +38,10 @@ from dida.worker.runner.threads import TimedOut, within
 from dida.worker.server.run_storage import RunStorage
 
 MAX_UNTRUSTED_LINE_BYTES = 4 * 1024 * 1024
-"""The maximum size in bytes of one line from an isolated process or an engine."""
+"""The maximum size in bytes of one line from an isolated process or an engine.
+
+An engine may send longer lines if the worker's own line limit is higher.
+"""
 MAX_UNTRUSTED_CALLS = 100
 """The maximum number of concurrent storage calls from an isolated process or an engine's process.
 
@@ -68,7 +71,7 @@ _log = Logger()
 
 
 class AttachedTurn:
-    """A request to resume a workflow, which is sent along with an attempt and handled as soon as that finishes.
+    """A request to resume a workflow, which is sent along with an attempt and handled as soon as that succeeds.
 
     A host that forwards the request to its runner sets `answer`. The runner resumes the workflow only if it has the
     workflow in memory.
@@ -89,7 +92,8 @@ class AttachedTurn:
 class Connection:
     """The worker's end of the message exchange with one attempt, wherever that runs.
 
-    `limit` is the attempt's timeout, in seconds. All methods run on the reactor's thread.
+    `limit` is the attempt's timeout, in seconds. Its methods run on the reactor's thread, except that `receive` may get
+    `Emitted` and `Progress` from any thread.
     """
 
     def __init__(
@@ -114,7 +118,11 @@ class Connection:
         """
         self.attached: AttachedTurn | None = None
         self.done: Deferred[Any] = Deferred()
-        """Fires when the attempt has really finished, which may be long after its timeout."""
+        """Fires with the attempt's `Done` or `Declined`, or fails if its process is lost.
+
+        That may be long after its timeout. It never fires if the host obtains `Done` directly, as from a thread of the
+        worker.
+        """
         self.is_open = False
         """True from `Start` until `Done`, or until the attempt's process is lost."""
         self.interruption: tuple[m.Interruption, str] | None = None
@@ -122,10 +130,7 @@ class Connection:
         self.is_overdue = False
         """True if the attempt has timed out, and its process is kept alive only to report its stack."""
         self.is_heard = False
-        """True if the attempt needs no abort hooks.
-
-        Either a runner has declined the attempt, or the middleware has already seen it fail.
-        """
+        """True if the attempt has ended with `Failed` or `Declined`. Its abort hooks are then not called."""
         self.on_run_wait: Callable[[Budget], None] | None = None
         """Called when the attempt starts or stops waiting for other runs."""
         self.on_close: Callable[[], None] | None = None
@@ -160,7 +165,10 @@ class Connection:
 
     @property
     def waited(self) -> float:
-        """The seconds for which the attempt has waited for DIDA itself. Its timeout is extended by as much."""
+        """The seconds for which the attempt has waited for DIDA itself.
+
+        Its timeout is extended by as much, but not past a deadline that the client set.
+        """
         return self.budget.waited(self._now()) - self._waited_before
 
     @property
@@ -526,7 +534,7 @@ class Connection:
         return problem
 
     async def _offload_journal(self) -> None:
-        """Move entries of the run's journal to the storage, if they would make the run's next request too long."""
+        """Move entries of the run's journal to the storage, to keep the run's next request short."""
         try:
             await self.storage.relieve()
         except DidaError as problem:

@@ -130,7 +130,7 @@ class EngineSteps:
         self._me = me
         self._links = {name: EngineLink(reactor, name, engine) for name, engine in engines.items()}
         self._steps: dict[str, _Step] = {}
-        """The steps by ticket. A started step stays until its process closes the connection."""
+        """The steps by ticket. A step that is given up while it runs stays until its process closes the connection."""
         self._look = token_urlsafe(32)
         """The ticket with which an engine's processes test that they can reach this worker and have its versions."""
 

@@ -80,7 +80,10 @@ class EngineLink:
         self._reconnect()
 
     def submit(self, key: str, task: Task, step: EngineTask) -> None:
-        """Submit a task as soon as the engine is connected. Fail it if the engine's processes cannot execute steps."""
+        """Submit a task once the engine is connected, and has a worker that fits the task's needs.
+
+        The task fails if the engine's processes cannot execute steps, or if the engine has workers but none fits.
+        """
         self._tasks[key] = task, step
         if self._refused:
             self._refuse()

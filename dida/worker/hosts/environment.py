@@ -40,7 +40,7 @@ def _variables(secret: bool, among: Mapping[str, str] = os.environ) -> dict[str,
 
 
 def environment(python: str = "") -> dict[str, str]:
-    """Return the environment for isolated steps: this process's, without secrets.
+    """Return this process's environment for isolated steps, without `DIDA_*` and whatever looks like a secret.
 
     `sys.path` is passed on as PYTHONPATH, unless `python` names another interpreter, which has its own packages.
     """
@@ -52,6 +52,7 @@ def further_variables(from_file: Mapping[str, str], pass_env: Iterable[str]) -> 
     """Return the extra environment variables for an isolated step.
 
     These are the non-secret variables of the `env-file`, plus the secrets whose names match a `pass_env` pattern.
+    `DIDA_*` variables are left out, even if they match.
     """
     secrets = {
         name: value

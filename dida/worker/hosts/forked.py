@@ -153,9 +153,10 @@ class ForkedRunners(Runners):
         self._parent.fork(runner, role)
 
     def maintain_pool(self) -> None:
-        """Fork any missing pool processes, and record any startup failure.
+        """Try to fork the missing pool processes, and record any startup failure.
 
         Notify the parent process once the pool has been filled for the first time, or a process has failed to start.
+        Without a usable parent, do nothing.
         """
         parent = self._parent
         if parent is None or not parent.usable:

@@ -62,7 +62,10 @@ class ImportPostponed(StepFailed):
 
 @frozen
 class RunnerLimits:
-    """The step count and memory size at which a runner is replaced. 0 means no limit."""
+    """The step count and memory size at which a runner is replaced.
+
+    0 means that no limit is set. A process pool then uses its task framework's limit, if there is one.
+    """
 
     steps: int = 0
     memory: int = 0
@@ -90,7 +93,7 @@ class RunnerSettings:
     pool_size: Callable[[int], int]
     """A function that computes this worker's pool size from the framework's setting, `PoolDefaults.processes`."""
     time_to_end: float
-    """The seconds that a runner gets for its exit handlers after it has been asked to exit."""
+    """The seconds that a runner normally gets for its exit handlers. A stuck or busy runner may get less."""
     executor_threads: int = 0
     """The size of asyncio's default executor in a shared runner, or 0 for asyncio's own."""
 
@@ -152,7 +155,7 @@ class RunnerGroup:
         return 0 < self.slow_imports < MAX_SLOW_IMPORTS and not import_timeout(self.source.app, 0)
 
     def holdups(self) -> list[str]:
-        """Return a warning for each case of a step blocking others in the same runner."""
+        """Return warnings about stuck runners, and about steps that block others. The base class has none."""
         return []
 
     def close(self) -> None:
@@ -181,7 +184,7 @@ class RunnerGroup:
         asked.cancel()
 
     def wait_for_end(self, ends: float) -> None:
-        """Block until the closed runners have exited, or until the time `ends`."""
+        """Block until all runners have exited, or until the time `ends`. Close them first."""
         for runner in self._all:
             runner.wait_for_end(ends)
 
@@ -189,7 +192,10 @@ class RunnerGroup:
         """Kill the pool processes that are executing a step of this run. The base class does nothing."""
 
     def stop(self, ends: float) -> None:
-        """At worker shutdown, wait for the closed runners to exit, and kill those that overrun the deadline `ends`."""
+        """At worker shutdown, wait for the closed runners to exit, and kill those that take too long.
+
+        A runner's deadline is the time `ends` or its own exit deadline, whichever is earlier.
+        """
         if self._ticks.running:
             self._ticks.stop()
         for runner in sorted(self._all, key=lambda each: each.time_to_end):  # a parent waits for its stuck children

@@ -57,7 +57,8 @@ class Bounds:
     sandbox: str = ""
     """The name of the sandbox: `landlock`, `bwrap`, or "" for none.
 
-    A sandboxed process cannot open connections, and can access only its own files.
+    A sandboxed process cannot open connections. It can read its code, Python and some system files, and write to its
+    temporary folder.
     """
 
 

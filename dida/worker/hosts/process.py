@@ -81,9 +81,9 @@ class RunnerProcess(ChildProcess):
         self.has_flows = False
         """True once the runner has executed a workflow turn."""
         self.open_turns = 0
-        """The number of workflow turns that the runner has not answered.
+        """The number of workflow turns that the runner has not answered, not counting those attached to a step.
 
-        This includes turns that the worker has stopped waiting for.
+        A turn that the worker has stopped waiting for stays counted, even if its answer comes later.
         """
         self.spares_programs = False
         """True if the runner's subprocesses may keep running after it exits gracefully."""
@@ -107,7 +107,7 @@ class RunnerProcess(ChildProcess):
         self._ids = count(1)
         self._questions: dict[int, Deferred[Any]] = {}
         self._due: dict[int, float] = {}
-        """The time at which each step's timeout expires.
+        """The time at which each step's timeout expires, before any extension for its waits for DIDA.
 
         Steps without a timeout get an entry too, since they can hang after a cancellation.
         """
@@ -124,7 +124,7 @@ class RunnerProcess(ChildProcess):
         self.begin_import()
 
     def start(self, variables: Mapping[str, str]) -> None:
-        """Start the process, with `variables` added to the worker's environment. Raises OSError."""
+        """Start the process with the worker's environment, plus the `variables` that it lacks. Raises OSError."""
         self._start_interpreter(variables, {})
 
     def _start_interpreter(self, variables: Mapping[str, str], descriptors: Mapping[int, int]) -> None:
@@ -180,7 +180,11 @@ class RunnerProcess(ChildProcess):
         return self.is_silent(MAX_EXTENSION_FACTOR * seconds if is_starved else seconds)
 
     def is_stuck(self) -> bool:
-        """Return True if the runner has a thread that may never finish, or if a step has blocked its loop."""
+        """Return True if the runner should be replaced because it is stuck.
+
+        Either an abandoned step is still running well past its timeout, or the runner has reported that it is stuck
+        (`Beat.stuck`).
+        """
         now = self._reactor.seconds()
         return self._stuck or any(
             self._is_given_up(id) and now >= self._due[id] + step.waited + STUCK_AFTER
@@ -362,7 +366,7 @@ class RunnerProcess(ChildProcess):
         self.kill()
 
     def kill(self) -> None:
-        """Kill the runner and its subprocesses, unless it has already exited."""
+        """Kill the runner and its process group, unless it has already exited."""
         self.retired = self._was_killed = True
         if not self.has_exited:
             self.kill_group()

@@ -1,7 +1,10 @@
 """Manages the runner processes of one version of users' code.
 
-All steps and flows share one runner. If it is lost, nobody knows which of them is to blame, so each runs again in a
-runner of its own. A runner with a stuck thread gets no more work, and is closed when its other steps have ended.
+Flows, and steps that need no separate process, normally share one runner. If it is lost, nobody knows which of them is
+to blame. So each step runs again in a runner of its own, and the flows that were in a turn take their turns one at a
+time in another runner.
+
+A runner with a stuck thread normally gets no more work, and is closed when its other steps have ended.
 """
 
 from __future__ import annotations
@@ -45,9 +48,10 @@ from dida.worker.runner.policy import ExecutionPolicy
 from dida.worker.runner.threads import TimedOut, within
 
 MAX_SINGLE_STEP_RUNNERS = 8
-"""The maximum number of runners per code version that execute only one step at a time.
+"""Limits how many runners per code version are in service for executing one step at a time.
 
-When the shared runner is lost, each of its steps is rerun alone in such a runner. At the limit, steps wait.
+When the shared runner is lost, each of its steps is rerun alone in such a runner. At the limit, steps wait. A runner
+whose step was abandoned stops counting before it has exited.
 """
 MAX_STARTING_RUNNERS = 2
 """The maximum number of single-step runners that import the code at the same time."""
@@ -63,7 +67,7 @@ MAX_USED_UP_RUNNERS = 8
 Such a runner stays in use while this many replaced runners are still finishing their steps.
 """
 IDLE_TIMEOUT = 30.0
-"""The idle seconds after which a runner other than the shared one is closed."""
+"""The idle seconds after which a single-step runner, or the separate runner for flows, is closed."""
 BLOCKED_RUNNER_SILENCE_SECONDS = 1.5
 """The seconds without a message after which a shared runner is suspected of being blocked.
 
@@ -320,7 +324,10 @@ class Runners(RunnerGroup):
         return answer.members if isinstance(answer, m.Answered) and answer.members else {}
 
     def invalid_operators(self) -> list[str]:
-        """Return the names of the operators that were invalid at import and have not been repaired since."""
+        """Return the names of the operators that were invalid at import and have not been repaired since.
+
+        The list is empty for a deployment, whose runners do not report such problems.
+        """
         details = self.manifest.details if self.manifest else {}
         return [name for name, each in details.items() if "problem" in each and name not in self.repaired]
 
@@ -371,7 +378,8 @@ class Runners(RunnerGroup):
     async def source_for(self, sandboxed: bool) -> CodeSource:
         """Return the location from which an isolated step loads its code.
 
-        A sandboxed step gets a copy of the project without its keys and data. A deployment is not copied.
+        A sandboxed step gets a copy of only those project files that a deployment would have. A deployment is not
+        copied.
         """
         if not sandboxed or self.source.deployment:
             return self.source
@@ -410,7 +418,7 @@ class Runners(RunnerGroup):
             self._retry.cancel()
 
     async def try_import(self, seconds: float) -> str:
-        """Start the shared runner, and return its import error.
+        """Start the process that imports the code, if needed, and return its import error.
 
         Return "" on success, if no error is known within `seconds`, or if the worker lacks the resources to start it.
         """

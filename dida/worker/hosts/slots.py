@@ -29,7 +29,7 @@ class Slots:
     async def take(self, budget: Budget) -> bool:
         """Wait for a slot and return True, or return False if a deadline that the client set passes first.
 
-        Without such a deadline, the wait is bounded by the timeouts of the steps ahead.
+        Without such a deadline, the wait has no limit of its own.
         """
         if self.taken < self.size and not self._waiting:
             self.taken += 1

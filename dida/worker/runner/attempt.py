@@ -61,7 +61,10 @@ _ERRORS: dict[m.Interruption, type[Exception]] = {
     "cancelled": CancelledError,
     "lost": ChildProcessError,
 }
-"""The exception type that middleware and abort hooks see for each kind of interruption."""
+"""The exception type with which each kind of interruption is reported to middleware and abort hooks.
+
+If a cancelled step raises an exception of its own, the middleware sees that one instead.
+"""
 
 Calls = TypeVar("Calls", bound=StorageCalls)
 
@@ -135,7 +138,10 @@ class Attempt:
         return self._done(output)
 
     def run_abort_hooks(self, operator: Operator, wait: Callable[[Coroutine[Any, Any, Any]], object]) -> m.Done:
-        """Call the abort hooks for an interrupted earlier attempt, in this thread. `wait` runs a hook's coroutine."""
+        """Call the abort hooks for an interrupted earlier attempt, in this thread. `wait` runs a hook's coroutine.
+
+        The hooks are skipped if that attempt's SQL transaction turns out to have committed.
+        """
         return self.variables.run(self._run_abort_hooks, operator, wait)
 
     def new_storage(self, kind: type[Calls]) -> Calls:
@@ -267,7 +273,7 @@ class Attempt:
         return loaded(blobs, input, operator.target.signature.references), previous_output
 
     def _stored(self, operator: Operator, output: object) -> str:
-        """Return the encoded output, moving a large one to the blob store. Blocks.
+        """Return the encoded output, moving a large one to the blob store if that is possible. Blocks.
 
         An atomic step has already stored its large output, before its commit.
         """
@@ -336,7 +342,11 @@ class Attempt:
             raise UnawaitedCalls(storage.unanswered)
 
     def _check_timeout(self, problem: BaseException | None) -> None:
-        """Raise TimeoutError if the step has finished after its timeout, whatever it returned or raised."""
+        """Raise TimeoutError if the step is known to have timed out, whatever it returned or raised.
+
+        Only a step with middleware checks the clock itself. Other steps rely on the worker's `End` message. In a child
+        that the step has forked, this exits the process instead.
+        """
         if os.getpid() != self._pid:
             end_forked_child(None if isinstance(problem, Stop) else problem)
         if self._due < inf and not self._interruption and monotonic() >= self._due + self._waited + self._sends.waited:

@@ -156,7 +156,10 @@ def _tasks_of(main: Future) -> tuple[list[asyncio.Task[Any]], bool]:
 
 
 def _cancel_alone(task: Any) -> None:
-    """Cancel a task without letting asyncio pass the cancellation on to the task or `gather` that it awaits."""
+    """Cancel a task without letting asyncio pass the cancellation on to the `StepTask` or `gather` that it awaits.
+
+    Any other task or future that it awaits is cancelled as usual.
+    """
     awaited = task._fut_waiter
     callbacks = awaited._callbacks if isinstance(awaited, (StepTask, _Gathering)) else None
     for wake_up, context in callbacks or ():

@@ -81,7 +81,7 @@ class AppCode:
         self.files: dict[str, str] = {}
         """The operators and flows, each with its file."""
         self.hints: dict[str, str] = {}
-        """Maps the name of each function or class that is not an operator to the error shown for trying to run it."""
+        """Maps some names that are not operators, such as those of plain functions, to the error for running them."""
         self._middleware: list[Middleware] = []
         self._abort_hooks: list[AbortHook] = []
         self._deployed = deployed
@@ -220,7 +220,10 @@ class AppCode:
                 yield module
 
     def _import(self, setting: str, name: str) -> Iterator[ModuleType]:
-        """Import and yield a module and its submodules. Skip modules that need a label which this worker lacks."""
+        """Import and yield a module and its submodules. Raises BrokenFile.
+
+        Skip modules that need a label which this worker lacks, and broken modules that the framework can do without.
+        """
         if label_of_module(self.app, name) in self._skipped:
             return
         try:
@@ -549,7 +552,10 @@ def _module_of(target: Target) -> str:
 
 
 def as_bound(definition: Definition) -> Definition:
-    """Return the task's definition, including any decorators that are applied on top of `@dida.operator`."""
+    """Return the task's definition, including the decorators that are applied on top of `@dida.operator`.
+
+    They are found only for a module-level function, and only if they keep its attributes, as `functools.wraps` does.
+    """
     function = definition.function
     outer: Any = vars(sys.modules.get(function.__module__) or sys).get(function.__name__)
     return definition.around(outer) if inspect.getattr_static(outer, "__dida__", None) is definition else definition
