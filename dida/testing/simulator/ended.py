@@ -20,7 +20,7 @@ from dida.testing.simulator.results import COLLIDING
 from dida.testing.simulator.runs import SimulatedRuns
 
 VISIT_INTERVAL = 0.25
-"""The seconds between two visits by a client to a finished run."""
+"""The seconds between two visits. Each visit picks a finished run at random."""
 PAGE = 7
 DELETED_SHARE = 0.3
 """The share of the visits that delete their run, if they may."""
@@ -39,7 +39,10 @@ class EndedClients:
         self._finished: dict[str, Job] = {}
         """The successful runs whose calls have all ended."""
         self._trees: dict[str, dict[str, Any]] = {}
-        """The first reply to a `Tree` request for each finished run. Later replies must equal it."""
+        """The first reply to a `Tree` request for each finished run.
+
+        Later replies must equal it, unless the run or one of its calls may have been removed.
+        """
 
     def begin(self) -> None:
         """In a plan with packs, submit runs whose idempotency keys have the same hash, and start visiting runs."""
@@ -63,7 +66,7 @@ class EndedClients:
         return self._requests.setdefault(request.id, replace(request, retry=is_keyed))
 
     def on_commit(self) -> None:
-        """Record the runs that have succeeded, and read the final call tree of each flow among them.
+        """In a plan with packs, record the top-level runs that have succeeded, and read each flow's final call tree.
 
         The tree is read at once, so nearly always before the ledger compresses the flow.
         """

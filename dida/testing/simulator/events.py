@@ -33,7 +33,8 @@ class Events:
     def run(self, until: float, done: Callable[[], bool] = lambda: False) -> bool:
         """Process events up to the time `until`, or until `done()` holds, and return whether it holds.
 
-        Raises Storm after `MAX_EVENTS` events.
+        `done` is checked at intervals, not after each event. Raises Storm once the events of all calls together exceed
+        `MAX_EVENTS`.
         """
         next_check, heap, pop = self.now, self._heap, heapq.heappop
         while heap and heap[0][0] <= until:

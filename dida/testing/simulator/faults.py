@@ -14,11 +14,11 @@ from dida.testing.simulator.node import Node, name_of
 from dida.testing.simulator.plan import NEVER, PROMPT_RESTART_SECONDS, Armed, Plan
 
 CRASH_RESTART_DELAYS = (0.0, 0.03, 0.2, 1.0, 3.0)
-"""The possible delays in seconds before a crashed node restarts. With 0, it is back before any node notices."""
+"""The possible delays in seconds before a node restarts after it has crashed alone. With 0, it is back at once."""
 STOP_RESTART_DELAYS = (0.01, 0.03, 0.2)
-"""The possible delays in seconds before a node restarts after a graceful shutdown."""
+"""The possible delays in seconds before a node restarts after a graceful shutdown, unless all nodes shut down."""
 DRAIN_TIMEOUT = 100.0
-"""The most seconds that a stopping node waits for others to take over. It is longer than a simulation."""
+"""The usual limit in seconds on a stopping node's wait for a takeover. It far outlasts a normal fault phase."""
 SHORT_DRAIN_TIMEOUT = 15.0
 """The most seconds that a stopping node waits for a takeover that may never come.
 
@@ -39,9 +39,12 @@ The first is just before the new view is sent, and the second is before that vie
 view stops.
 """
 MIN_HEARTBEAT_DROP_INTERVAL = 0.5
-"""The least seconds between two dropped heartbeats in a plan without partitions, so that the group stays whole."""
+"""The least seconds between two heartbeats that failpoints drop, in a plan without partitions.
+
+The limit keeps the group whole.
+"""
 SHORT_CLOG = 0.2
-"""The most seconds for which links stall in a plan without partitions. It is too short to make a node suspect."""
+"""The longest clog of links in a plan without partitions, in seconds. It is shorter than the ping timeout."""
 
 
 class Faults:
@@ -255,8 +258,8 @@ class Faults:
     def _stop_one(self, node: Node, then: Callable[[], None] = lambda: None) -> bool:
         """Begin a node's graceful shutdown, and return True if it has begun.
 
-        Nothing happens if the node is down or already stopping, or if no other node would preserve the state. The node
-        restarts after it has exited, and `then` is called.
+        Nothing happens if the node is down or already stopping, or if no other node would preserve the state. If the
+        shutdown completes, the node restarts and `then` is called.
         """
         if node.replica is None or node.replica.context.leaves or not self._stays_without(node):
             return False
@@ -412,7 +415,10 @@ class Faults:
                     self.cluster.cut[(b, a)] = True
 
     def _partition_with_side_changes(self) -> None:
-        """Partition the nodes into two sides, between which members may move during view changes."""
+        """Partition the nodes into two sides, between which members may move during view changes.
+
+        Nothing happens if the network is already partitioned, or if there is only one node.
+        """
         cluster, rng = self.cluster, self.rng
         if cluster.cut or len(cluster.nodes) == 1:
             return
@@ -432,7 +438,7 @@ class Faults:
         self._cut_off(one, other)
 
     def _turn(self, node: Node) -> None:
-        """Move a random peer from this node's side of the partition to the other side.
+        """Move a random peer from this node's side of the partition to the other side, unless the node is alone.
 
         Messages between the node and that peer are then delayed.
         """

@@ -107,7 +107,7 @@ FLOWS = {each.__name__: FlowDefinition(each, {}) for each in (race, saga, listen
 
 
 def root_of(job: Job, jobs: Mapping[str, Job]) -> Job:
-    """Return the top-level run, started by a client, from which a job descends."""
+    """Return the top-level run from which a job descends, or the job itself if it has no parent."""
     return root_of(jobs[job.parent], jobs) if job.parent else job
 
 

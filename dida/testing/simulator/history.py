@@ -67,7 +67,10 @@ class Event:
 
     @property
     def ordered(self) -> bool:
-        """True for a compare-and-swap or a read of the latest value, which are totally ordered for each key."""
+        """True for the operations that are totally ordered for each key.
+
+        These are reads of the latest value, and the `CONDITIONAL_VERBS`, such as `updateif`, `create` and `delete`.
+        """
         return self.verb in CONDITIONAL_VERBS or self.latest
 
     @property

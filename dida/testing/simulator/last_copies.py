@@ -75,7 +75,8 @@ class LastCopies:
     def accounts_for(self, update: Update, version: Version | None = None) -> bool:
         """Return True if there is a legitimate reason why an update is missing.
 
-        It may have been saved to a file, lost with the last node that had it, or evicted by newer versions.
+        It may have been saved to a file, or evicted by newer versions. It may have ended with the last process that had
+        it. It also counts if any node has lost it from its disk.
         """
         if update in self.in_backups or update in self.in_orphans or update in self._ended:
             return True

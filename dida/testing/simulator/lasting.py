@@ -114,7 +114,8 @@ class LastingLinks:
         Writes continue meanwhile. The members restart after the excluded node has had time to start a view of its own.
         `keys` are recent writes that must survive.
 
-        Nothing happens in majority mode, or if no node is excluded, or if the excluded node reaches every member.
+        Nothing happens in majority mode, or if there are several views. Nor does it if no node is excluded, or if the
+        excluded node reaches every member.
         """
         cluster = self._cluster
         members = [node for node in cluster.nodes.values() if answers(cluster, node)]

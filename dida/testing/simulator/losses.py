@@ -13,7 +13,8 @@ KEPT_WITH_A_SUCCESS = ("Segment", "Chunk", "Published", "RequestReply")
 class Losses:
     """Raises AssertionError if a row disappears from the ledger without a reason.
 
-    `limit` is the number of packed runs that the ledger retains, or 0 if it never drops any.
+    `limit` is the number of successful runs above which the ledger may drop some, or 0 if it must drop none. Top-level
+    runs and the calls of flows are counted separately.
     """
 
     def __init__(self, stored: StoredRows, limit: int) -> None:

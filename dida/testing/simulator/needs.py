@@ -10,15 +10,18 @@ PROCESSES = 1
 THREADS = 3
 """The number of threads of each simulated worker."""
 POOLED = (*list(PROGRAMS)[:1], *list(LIVE)[:1], POOL_TASK, RATED_TASK)
-"""The operators that run in a worker's process pool. Their steps wait at the scheduler for a free process."""
+"""The operators that run in a worker's process pool. Their durable steps wait at the scheduler for a free process."""
 WORKER_LABELS = {"w1": ("gpu",), "w2": ("gpu", "eu"), "w3": ("eu",)}
 OPERATOR_LABELS = {GPU_TASK: "gpu"}
 QUEUE_LABELS = {"local": "eu"}
 OPERATOR_RATES = {RATED_TASK: 3.0}
 RESERVED_WORKER, RESERVED_QUEUE = "w3", "checkout"
-"""The worker that is reserved for one queue, and that queue. They apply only if `Plan.reserved` is set."""
+"""The worker that `Plan.reserved` reserves for one queue, and that queue.
+
+If `Plan.periodic` is "reserved", all workers are reserved for that queue for a while.
+"""
 NESTED_QUEUE = "nested"
-"""The queue whose tasks wait for other tasks in the same queue."""
+"""The queue of tasks that wait for other tasks, either in the same queue or in a mail queue."""
 LIMITED_MAIL, KEYED_MAIL = "limited-mail", "keyed-mail"
 """Two queues with concurrency limits: the first limits all its runs, and the second limits each key.
 
@@ -28,7 +31,7 @@ TASKS = (POOL_TASK, GPU_TASK, ANY_TASK, RATED_TASK)
 
 
 class Place(NamedTuple):
-    """A kind of worker slot. Steps that need the same kind compete for it."""
+    """The kind of worker slot that a step needs."""
 
     labels: tuple[str, ...] = ()
     is_process: bool = False

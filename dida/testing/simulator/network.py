@@ -72,7 +72,7 @@ class Network:
     least_delay: float = 0.0005
     mean_delay: float = 0.002
     reset: float = 0.0
-    """The share of messages that cause a connection reset instead of being delivered."""
+    """The share of requests between nodes that cause a connection reset instead of being delivered."""
     late: float = 0.0
     """The share of messages that get an extra delay of up to 0.3 s.
 
@@ -137,7 +137,10 @@ class Cluster(Events):
         self.on_removed: Callable[[Node], None] = lambda node: None
         """Called when a node has found out that it was removed while it was alive."""
         self.check: Callable[[Node], None] = lambda node: None
-        """A hook that checks a test's invariants after each tick of a node."""
+        """A hook that checks a test's invariants after each tick of a node.
+
+        It is also called after a request from a peer, if the node then holds updates back.
+        """
         self.on_fenced: Callable[[Fence, Node], None] = lambda fence, node: None
         """Called when a node confirms a fence."""
         self._fences: dict[Any, Fence] = {}
@@ -154,7 +157,9 @@ class Cluster(Events):
         self.views: dict[str, str] = {}
         """Maps the name of each installed view to the name of its predecessor."""
         self.served: View | None = None
-        """The latest view in which a node was able to answer clients."""
+        """The latest view in which `goes_on` has seen a node able to answer clients. It stays None
+        without that check.
+        """
         self.ended: dict[str, float] = {}
         """The time at which each finished incarnation ended, by its name."""
         self.has_crashed = False
@@ -431,7 +436,11 @@ class Cluster(Events):
         return delay + 0.3 * self.rng.random() if self.rng.random() < self.network.late else delay
 
     def _carry(self, kind: str, source: str, target: str, event: Callable[[], None]) -> None:
-        """Schedule a message's delivery, in FIFO order for its direction of the connection. A partition delays it."""
+        """Schedule a message's delivery, no earlier than the previous one in the same direction of the connection.
+
+        A partition or a broken link delays the message. When a partition ends, later messages may overtake it. If the
+        connection is reset meanwhile, the message is lost, though a request may still arrive late.
+        """
         place = (kind, source, target)
         arrival = max(self.now + self._delay() + self.nodes[source].lag, self._arrives.get(place, 0.0))
         self._arrives[place] = arrival

@@ -43,7 +43,7 @@ class Node:
     shown: Timestamp = Factory(dict)
     """The timestamp of the updates that the node had applied at the last check."""
     promised: tuple[int, str] = (0, "")
-    """The ballot that the node had promised to follow at the last check."""
+    """The ballot that the node had promised to follow at the last check, or according to its disk when it started."""
     since: float = 0.0
     """When its process was started."""
     disk: list[Entry] = Factory(list)
@@ -55,7 +55,7 @@ class Node:
     slowness: float = 0.0
     """The seconds by which each of its syncs is delayed."""
     lag: float = 0.0
-    """The extra delay in seconds of every message that the node sends."""
+    """The extra delay in seconds of the node's messages to its peers, and of its replies to workers and schedulers."""
     synced: int = 0
     """The number of disk entries that are synced, and so would survive a power loss."""
     disks: int = 0

@@ -31,7 +31,10 @@ class Done:
     key: str
     version: Version | None
     value: str | None
-    """The value that the call read or found, or None for a successful update."""
+    """The value that a read got or its error code, or None for a successful update.
+
+    For a refused update, it is "no " plus the value found, or "none" if there was no record.
+    """
     free: bool = False
     """True for a read of a specific version that the run had seen before.
 
@@ -147,7 +150,7 @@ def flaky(run: str, previous: str) -> Generator[tuple[str, ...], Any, str]:
 
 
 def chance(run: str, previous: str) -> Generator[tuple[str, ...], Any, str]:
-    """Make writes that depend on a random number. If a re-execution makes different calls, the run must fail."""
+    """Make writes that depend on a random number. A re-execution makes different calls, so the run may fail."""
     n = yield (CHANCE,)
     yield "w", "c", f"{run}.n{n}"
     a = yield "r", "a"
@@ -230,7 +233,7 @@ def early_task(run: str, previous: str) -> Generator[tuple[str, ...], Any, str]:
 
 
 LIVE: dict[str, Program] = {each.__name__: each for each in (speaks, gated, late_task, early_task)}
-"""The operators that use `emit`, `once` or waits, by name. Only durable runs execute them."""
+"""This module's operators that use `emit`, `once` or waits, by name. Only durable runs execute them."""
 EMIT, FLUSH, ONCE, WAIT = "emit", "flush", "once", "wait"
 ACT, CALLBACK, ERRBACK = "act", "callback", "errback"
 SLEEP = "sleep"

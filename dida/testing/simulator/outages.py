@@ -1,8 +1,8 @@
 """Outages that take down any server, even one that the quorum needs, and the check that the rest serve if they can.
 
-The other faults spare a majority, and all nodes are back before the verdict. Here some stay away after the faults have
-ended. The rest must then serve within a bounded time whenever the rules of membership say that they can. `can_serve`
-states those rules from the disks alone, without asking the code that it checks.
+Other crashes of single nodes spare a majority, and all nodes are back before the verdict. Here some stay away after the
+faults have ended. The rest must then serve within a bounded time whenever the rules of membership say that they can.
+`can_serve` states those rules itself, without calling the code that it checks.
 """
 
 from __future__ import annotations
@@ -123,7 +123,7 @@ class Outages:
     # --- the rules ------------------------------------------------------------------------------
 
     def can_serve(self, running: Sequence[Node]) -> bool:
-        """Return True if the `running` nodes can form a new view, judging only by the disks.
+        """Return True if the `running` nodes can form a new view, judging by the disks and by what `watch` has seen.
 
         They must be a quorum of a view that one of them installed last.
         """

@@ -1,7 +1,8 @@
 """Checks that a periodic task is sent while the default queue is blocked.
 
 The default queue is freed only after the task has been sent a few times. So if the queue holds up the sending, the runs
-never end, and the simulation reports them. The workload also has a queue whose rate is so slow that leaders store it.
+never end, and the simulation reports them. The workload also has a queue whose rate is so low that leaders store when
+its runs start.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ _CHANGES = {
     "full": (ChangeQueue("set", DEFAULT_QUEUE, concurrency=1), ChangeQueue("set", DEFAULT_QUEUE, concurrency=0)),
     "paused": (ChangeQueue("pause", DEFAULT_QUEUE), ChangeQueue("resume", DEFAULT_QUEUE)),
 }
-"""For each kind of obstacle, the request that blocks the default queue and the one that unblocks it."""
+"""For each obstacle but "reserved", the request that blocks the default queue and the one that unblocks it."""
 
 
 class PeriodicClients:
@@ -86,7 +87,7 @@ class PeriodicClients:
         return "done"
 
     def judge(self, jobs: Mapping[str, Job]) -> Iterator[str]:
-        """Yield a message for each scheduled run that did not succeed.
+        """Yield a message for each run of the periodic task's schedule that did not succeed.
 
         `Audit` checks separately that each due time has one run.
         """

@@ -27,8 +27,8 @@ def check_reservation(worker: str, run: str, queue: str) -> None:
 def check_pool(worker: str, request: Execute, runs: Runs) -> None:
     """Raise AssertionError if a scheduler sends a step to a process pool that is already full.
 
-    Only the durable steps that this scheduler has assigned count. The worker may also be finishing steps that the
-    scheduler has abandoned or never knew.
+    A repeated request is not checked. Only the durable steps that this scheduler has assigned count. The worker may
+    also be finishing steps that the scheduler has abandoned or never knew.
     """
     if request.assignment.operator not in POOLED or request.repeated:
         return

@@ -36,7 +36,10 @@ RELEASES = ("same", "upgrade", "rollback")
 
 @frozen
 class Armed:
-    """A failpoint that performs `action` the `at`-th time it is reached in the fault phase."""
+    """A failpoint that performs `action` the `at`-th time it is reached in the fault phase.
+
+    The action may be skipped or changed. For example, a node that the group needs is not killed or paused.
+    """
 
     name: str
     at: int
@@ -120,7 +123,8 @@ class Plan:
     away: float = _option("longest time until a node is started after all have ended, in seconds", 0, 3600)
     """The longest delay in seconds before a node restarts after all nodes went down.
 
-    If it exceeds `PROMPT_RESTART_SECONDS`, about half of the nodes wait at least `away / 2`.
+    A value below `PROMPT_RESTART_SECONDS` acts like that constant. With a higher value, about half of the nodes wait at
+    least `away / 2`.
     """
     full: float = _fault("until the disk of a node is full for a while")
     slow: float = _fault("until the disk of a node becomes slow, or quick again")
@@ -200,7 +204,9 @@ class Plan:
     def only_blackouts(self) -> bool:
         """True if the nodes have disks, and only ever crash or shut down all together.
 
-        Such a plan must lose no acknowledged update. Each node either joins the next view, or has handed over the
+        It is False with lazy syncing, or if nodes may return late after they all crashed.
+
+        If it is True, no acknowledged update may be lost. Each node either joins the next view, or has handed over the
         updates that the others lack.
         """
         means = (self.crash, self.pause, self.clog, self.cut, self.stop, self.turn, self.full, self.slow)
@@ -308,9 +314,9 @@ class Plan:
         return evolve(self, checkpoints=4, rewrites=30 if has_rewrites else 0)
 
     def with_stranding(self) -> Plan:
-        """Return a copy with a single fault: one node stays paused until all other nodes have shut down.
+        """Return a copy in which one node stays paused until all other nodes have shut down.
 
-        Crashes are turned off. After a crash, the checks could not require a loss to be reported.
+        Most other faults are turned off. After a crash, the checks could not require a loss to be reported.
         """
         plan = evolve(self, crash=NEVER, pause=NEVER, stop=NEVER, halt=NEVER, armed=(), odd=0.0)
         plan = evolve(plan, partitions=False, clog=NEVER, cut=NEVER, turn=NEVER, late=0.0, reset=0.0)
@@ -318,7 +324,10 @@ class Plan:
         return evolve(plan, strand=True, replicas=3, shards=1, runs=0, faults=15.0, max_versions=100_000)
 
     def with_lasting_links(self, rng: Random) -> Plan:
-        """Return a copy in which links between storage nodes stay broken, and no resource limit refuses requests."""
+        """Return a copy in which links between storage nodes stay broken.
+
+        It has no memory limit, and a high limit on waiting requests.
+        """
         plan = evolve(self, partitions=True, cut=NEVER, turn=NEVER, clog=NEVER, replicas=min(max(self.replicas, 3), 7))
         plan = evolve(plan, max_memory=0, max_waiting=10_000, write_concern=1, session_ttl=3600.0, shards=1, runs=0)
         return evolve(
@@ -340,7 +349,7 @@ class Plan:
         return evolve(plan, slow=1.5) if plan.disks and not plan.runs and rng.random() < 0.2 else plan
 
     def with_rare_options(self, rng: Random) -> Plan:
-        """Return a copy with independently drawn values for the options that `draw` does not vary."""
+        """Return a copy with random values that `draw` does not choose, such as two replicas or lazy syncing."""
         plan = evolve(self, rare=True, plain=rng.choice([0.0, 0.3, 1.0]))
         if rng.random() < 0.2:
             plan = evolve(plan, replicas=2, write_concern=min(2, plan.write_concern))

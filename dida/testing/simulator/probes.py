@@ -21,8 +21,8 @@ ROUND = 2.0
 class Probes:
     """A client that tests whether the storage serves reads, writes and compare-and-swaps.
 
-    For each storage member, it uses one key that this member coordinates. The caller must pass all replies to
-    `on_reply`.
+    For each storage member, it uses one key that this member coordinates. The caller must pass the replies to this
+    client's requests, and no others, to `on_reply`.
     """
 
     def __init__(self, cluster: Cluster) -> None:
@@ -64,7 +64,8 @@ class Probes:
     def round(self) -> bool:
         """Send probe requests to all running nodes, and let `ROUND` seconds pass.
 
-        Return True if the storage served at least one write, one read, and one compare-and-swap for each probe key.
+        Return True if the storage served at least one write and one read. It must also have served a compare-and-swap
+        on each probe key.
         """
         served: set[str] = set()
         for node in self._cluster.nodes.values():

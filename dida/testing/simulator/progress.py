@@ -1,5 +1,7 @@
 """The check that no queue starves: a queue with a due run is passed over only a few times for each other queue.
 
+It covers the slots that queues share: those with a label, and those in a process pool.
+
 It reads the committed rows, never the leader's memory. `dida.testing.simulator.audit` checks the order within a queue,
 so together they bound the wait of a due run in a queue without limits, counted in the slots that others get.
 """
@@ -13,7 +15,7 @@ from dida.scheduler.ledger.store.rows import QUEUED, RUNNING, Job, Queue
 from dida.testing.simulator.needs import THREADS, Place, place_for
 
 MAX_PASSES = 3
-"""The most worker slots that one queue may get while another queue waits for the same kind of slot.
+"""The most labelled or pooled slots that one queue may get while another queue waits for the same kind of slot.
 
 The fair share is one slot, and the margin covers two cases. The waiting run may be queued behind a run that needs
 another kind of slot. Or a chain may reuse its slot for its next step before the leader notices the waiting run.

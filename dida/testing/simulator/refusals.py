@@ -51,9 +51,10 @@ class _Requests:
 
 
 class StorageRefusals:
-    """Checks that a group of storage nodes never stores a write that it has refused.
+    """Checks that a group of storage nodes does not store a write after replying that nothing was changed.
 
-    A write is identified by its key and its new value.
+    A write is identified by its key and its new value. It may be stored if any request for it got another reply, or
+    none.
     """
 
     def __init__(self, cluster: Cluster) -> None:

@@ -17,7 +17,7 @@ from dida.testing.simulator.scheduler import Scheduler, World, needs_packs_forma
 OLD_FORMAT = PACKS_FORMAT - 1
 MARKER = "Format/ledger"
 ROLLED_BACK_FOR = (1.0, 6.0)
-"""The range of seconds for which a rolled-back scheduler runs the old release."""
+"""The range of seconds for which a rolled-back scheduler runs the old release, unless the faults end first."""
 
 
 class Releases:

@@ -58,7 +58,7 @@ class ResultClients:
         self._submit(GetResults({key: 0}), partial(self._on_read, key, self._world.cluster.now + delay), delay)
 
     def _on_read(self, key: str, asked: float, reply: Ok) -> None:
-        """Check a read against the last write, and send the next request.
+        """Check a read against the last write, and send the next request unless the faults have ended.
 
         Close to a result's expiry, it may be present or absent, since the leaders' clocks differ.
         """

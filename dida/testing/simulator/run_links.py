@@ -24,7 +24,7 @@ SILENT_AFTER = 0.6
 CANNOT_REPORT_AFTER = ROUNDS * (ROUND_PAUSE + PING_TIMEOUT)
 """The seconds after which a worker tells a scheduler that its connections to that scheduler fail."""
 ISOLATED_SHARE = 0.25
-"""The share of the plans with two schedulers in which one scheduler is cut off from all workers."""
+"""Among plans with `run_links` and two schedulers, the share in which one scheduler is cut off from all workers."""
 SETTLED_FOR = 15.0
 """The seconds for which one leader's term must last at the end of a simulation."""
 MAX_LATE_TERMS = 3

@@ -64,7 +64,7 @@ STORAGE_ATTEMPT_TIMEOUT = 1.0
 STORAGE_CALL_TIMEOUT = 6.0
 """The seconds after which a storage call that is still being retried may fail."""
 LOST_MESSAGE_TIMEOUT = 0.5
-"""The seconds after which the sender of a lost message stops waiting for the reply."""
+"""The seconds after which the sender of a lost request stops waiting for the reply."""
 RESEND_PAUSE_SECONDS = 0.1
 """Pause before a message is sent again, in seconds."""
 STUCK = "was not confirmed within"
@@ -81,15 +81,18 @@ def result_of(done: Done) -> str:
 
 @define(eq=False)
 class Told:
-    """A run's outcome as a scheduler accepted it, with the storage calls of the execution that produced it."""
+    """A run's outcome as a scheduler accepted it, with the storage calls of its execution if it succeeded."""
 
     state: str
     output: str
     log: list[Done]
     there: list[tuple[str, str]]
-    """The run's updates that the storage had when the outcome was accepted, as (key, version)."""
+    """The run's updates that the storage had when the outcome was accepted, as (key, version).
+
+    It is empty for a durable step that failed.
+    """
     by: str = ""
-    """The name of the scheduler that accepted the outcome."""
+    """The name of the scheduler that accepted the outcome, or "" for a step of a durable run."""
     was_leading: bool = True
 
 
@@ -151,7 +154,10 @@ class SimulatedRuns:
         self._cancelled: dict[str, float] = {}
         """The time at which each run's cancellation was confirmed and fenced. A scheduler's restart clears it."""
         self.secured: dict[str, set[tuple[str, str]]] = {}
-        """For each run, the updates that existed once its writes were on two nodes. Both may still crash later."""
+        """For each run, the updates that existed once its writes were on two nodes. Both may still crash later.
+
+        A successful compare-and-swap is added at once, since all members have it.
+        """
         self._securing: dict[Any, str] = {}
         """The run for each pending request whose reply confirms that the run's writes are on two nodes, by token."""
         self.endings: dict[str, list[str]] = {}
@@ -251,7 +257,11 @@ class SimulatedRuns:
         self._submit(request, started)
 
     def _submit(self, request: Request, then: Callable[[Ok], None] = lambda reply: None, delay: float = 0.0) -> None:
-        """Send a client's request to every scheduler that is not a standby, and repeat it until one answers."""
+        """Send a client's request to every scheduler that is not a standby, and repeat it until one answers.
+
+        An error in `NO_ANSWER` does not count as an answer, nor does any error in reply to a `Run`. After other errors,
+        `then` gets an empty `Ok`.
+        """
         waiting = True
         self.unanswered += 1
 
@@ -436,7 +446,7 @@ class SimulatedRuns:
     def report(
         self, worker: Process, report: Report, log: Sequence[Done] = (), then: Callable[[], None] = lambda: None
     ) -> None:
-        """Send a worker's report to its scheduler, and repeat it until it is acknowledged.
+        """Send a worker's report to its scheduler, and repeat it until it is answered or the worker dies.
 
         A scheduler that does not know the run first takes it over from the report.
         """
@@ -505,7 +515,11 @@ class SimulatedRuns:
             self._cancelled[run.id] = self.cluster.now
 
     def on_update(self, worker: Process, run: str, call: int, asked: float) -> None:
-        """Record an update that a run requested at the time `asked`, and report it if the run was already cancelled."""
+        """Report a violation if a run's update was requested, at the time `asked`, after its confirmed cancellation.
+
+        If a cut-off worker still holds an outcome of that run, also reconnect the worker, and kill the schedulers that
+        know the run. This happens only while faults are active.
+        """
         if asked > self._cancelled.get(run, float("inf")):
             self.wrong.append(f"{run} has made an update after its cancellation was acknowledged")
         if run in self._withheld and not self.calm:  # the outcome is now wrong: let a new scheduler hear of it
@@ -584,7 +598,10 @@ class SimulatedRuns:
         """Note that a worker begins to execute a step."""
 
     def answer_turn(self, worker: Process, turn: Turn, then: Callable[[dict[str, Any] | None], None]) -> None:
-        """Run a flow's turn as a worker does, and call `then` with the fields of its reply."""
+        """Run a flow's turn as a worker does, and call `then` with the fields of its reply.
+
+        `then` gets None if the turn continues a flow that the worker no longer has in memory.
+        """
         then(self.followers.take(worker, turn))
 
     # --- the storage ----------------------------------------------------------------------------
@@ -604,9 +621,9 @@ class SimulatedRuns:
     ) -> None:
         """Send a request to a storage shard with retries, and pass the final reply to `then`.
 
-        The retries end on success, or on an error whose code is in `codes`. If `codes` is given and faults are active,
-        they also end with an error after `STORAGE_CALL_TIMEOUT` seconds. The request is dropped once `alive()` is
-        false.
+        The retries end on a reply that is not an error, or on an error whose code is in `codes`. If `codes` is given
+        and faults are active, they also end with an error `STORAGE_CALL_TIMEOUT` seconds after `began`, which defaults
+        to now. No further attempt is made once `alive()` is false.
 
         `source` names the process that asks. If `secures` names a run, the reply confirms that two nodes have this
         run's writes.
@@ -668,8 +685,8 @@ class SimulatedRuns:
     def judge(self) -> list[str]:
         """Check the outcomes of all runs, and return a message for each violation.
 
-        No run may fail without cause. The stored updates of a successful run must be those of the execution whose
-        outcome was accepted.
+        Some reasons for a failure are violations, such as a stuck step. The stored updates of a successful run must be
+        those of the execution whose outcome was accepted.
         """
         wrong = []
         for run, told in self.told.items():
@@ -736,7 +753,10 @@ class SimulatedRuns:
         return ""
 
     def stored(self, run: str, made: list[tuple[str, str]]) -> list[tuple[str, str]]:
-        """Return the (key, version) of each update by the run that is in the store but not in `made`."""
+        """Return the (key, version) of each update by the run that is in the store but not in `made`.
+
+        Only the keys in `INITIAL` are searched.
+        """
         entries = [(key, e) for key in INITIAL for e in self.store_of(key).versions(key)]
         mine = [(key, e) for key, e in entries if e.id is not None and e.id.startswith(f"{run}:")]
         return [(key, str(e.version)) for key, e in mine if (key, str(e.version)) not in made]
