@@ -33,7 +33,10 @@ class UnseenFailures:
                 self._seen_result_keys.update(reply.object["results"])
 
     def descriptions(self) -> list[str]:
-        """Return a line for each unseen failed run, oldest first. Expected errors and workflows' calls are left out."""
+        """Return a line for each unseen failed run, oldest first. Expected errors and workflows' calls are left out.
+
+        It reads only the first page of the listing, which has at most the newest 1,000 failed runs.
+        """
         listing: dict[str, Any] = self._runs.listing(ListRuns(phase="failed", expected=False), None)
         unseen = [run for run in reversed(listing["runs"]) if not self._is_seen(run)]
         return [f"run {run['run']} failed: {run['reason']}" for run in unseen]

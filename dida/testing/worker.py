@@ -51,7 +51,7 @@ class Crash:
     """The worker of the step at `position` dies once.
 
     With `call`, it dies right after the storage call with that number, counting from 1. `update` is the same, but does
-    not count reads. With neither, the worker dies at the end of the step.
+    not count reads. If only `position` is given, the worker dies at the end of the step.
 
     What the step has done by then stays, but its outcome is lost. Another worker executes the step again.
     """

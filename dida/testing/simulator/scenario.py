@@ -1,9 +1,11 @@
 """One simulation: a cluster, clients with sessions, a phase with faults, a phase without, and the verdict.
 
 Everything derives from the seed. In the first phase, nodes crash, restart and pause, connections are reset, messages
-are delayed, dropped or duplicated, links stall, and the network is partitioned. In the second there are no faults:
-every operation must be answered, new ones must not be refused, and all replicas must be equal, with no pending work.
-Between the two, some seeds demand service while nodes stay down or links stay broken.
+are delayed, dropped or duplicated, links stall, and the network is partitioned. In the second these faults stop: every
+operation must be answered, new ones must not be refused, and all replicas must be equal, with no pending work. Between
+the two, some seeds demand service while nodes stay down or links stay broken.
+
+Broken links of schedulers and workers (`Plan.run_links`) stay broken in the second phase too.
 """
 
 from __future__ import annotations
@@ -49,7 +51,10 @@ ANSWER_WITHIN = 30.0
 QUIET_WITHIN = 20.0
 """The virtual seconds within which the storage must become idle at the end."""
 END_WITHIN = 90.0
-"""The virtual seconds within which all runs must finish once the faults have stopped."""
+"""The virtual seconds within which all runs must finish, once the faults have stopped and the clients are answered.
+
+Plans that have both slow nodes and waiting tasks get more time.
+"""
 RARE_SHARE = 0.25
 """The share of the seeds that draw the rare options."""
 STRANDED_SHARE = 0.15
@@ -181,7 +186,7 @@ class Simulation:
             cluster.on_left = partial(self._left, cluster)
 
     def _look(self, cluster: Cluster, node: Node) -> None:
-        """Check a node after its tick. The costly invariants are checked only about every other time."""
+        """Check a node after a tick or a message. The costly invariants are checked only about every other time."""
         if self.cluster.events % 2:
             invariants(cluster, node, cluster.links.ever_refused)
             self.bank.check(node)

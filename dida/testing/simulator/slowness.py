@@ -22,12 +22,15 @@ from dida.testing.simulator.scheduler import World
 from dida.worker.core.effects import Report
 
 LAGS = (0.0, 0.0, 0.3, 0.8, 1.6)
-"""The possible delays in seconds of a slow worker's or scheduler's requests. A request times out after one second."""
+"""The possible delays in seconds of a slow worker's or scheduler's requests. Most requests time out after a second."""
 STORAGE_LAGS = (0.0, 0.0, 0.03, 0.08)
 STALLS = (0.3, 0.8, 1.5)
 """The seconds for which a scheduler gets no CPU."""
 SCHEDULER_ABSENCE_SECONDS, ABSENT_SHARE = 95.0, 0.25
-"""The seconds for which all schedulers are paused after the faults, and the share of simulations in which they are."""
+"""The seconds for which all schedulers may be paused after the faults, and the probability that they are.
+
+The pause needs a plan with slow nodes, and a scheduler that has durable steps at that time.
+"""
 STORAGE_OUTAGE_SECONDS, OUTAGE_SHARE = 7.5, 0.15
 """The length of a storage outage in seconds, and the probability that it starts at a given step.
 

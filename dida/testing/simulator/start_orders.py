@@ -1,11 +1,13 @@
 """Storage nodes that start, stop, crash and are partitioned in a random order, under `available`.
 
-Each node lists only some of the others, and may have a disk. A scheduler's heartbeats may reach every side. In the end
-all nodes run, and they must be one group, unless both sides report that they refuse each other.
+Each node may list only some of the others, and may have a disk. A scheduler's heartbeats may reach every side. In the
+end all nodes run, and they must be one group, unless both sides report that they refuse each other.
 
-Clients usually write only to a node that has every earlier update, so the other sides have nothing of their own. No
-update may then be lost, and no loss reported. Otherwise there are several histories, and a loss must be reported. In
-every case, a node must save an update before it drops the last copy.
+Clients usually write only to a node that has every earlier update, so the other sides have nothing of their own.
+Normally no update may then be lost, and no loss reported. Otherwise there are several histories, and a loss must be
+reported. In every case, a node must save an update before it drops the last copy.
+
+Updates that only diskless nodes had may be lost when those nodes end.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Simulated tasks that wait for other tasks, one that deadlocks, and one that stalls while it has claimed a record.
 
-The two stuck tasks return only when the leader's status names both, and every run that they do not hold up has ended.
-So if the leader fails to lend a slot, to expire a claim on a record or to report them, the simulation finds runs that
-never end.
+The two stuck tasks normally return only when the leader's status names both, and every run that they do not hold up has
+ended. So if the leader fails to lend a slot, to expire a claim on a record or to report them, the simulation finds runs
+that never end.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ REPORT_INTERVAL = 0.25
 
 
 class WaitingClients:
-    """Submits and simulates tasks that wait for child tasks. A task's input is the depth of its descendants."""
+    """Submits and simulates tasks that wait for child tasks. Most tasks' input is the depth of their descendants."""
 
     def __init__(self, world: SimulatedRuns, submit: Submit, audit: Audit) -> None:
         self._world = world

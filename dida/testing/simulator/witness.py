@@ -1,4 +1,4 @@
-"""Checks each storage reply as it leaves its node, against the state of all replicas at that moment."""
+"""Checks storage replies as they leave their node, against the state of all replicas at that moment."""
 
 from __future__ import annotations
 
@@ -33,7 +33,8 @@ class Witness:
     def check_fenced(self, fence: Fence, node: Node) -> None:
         """Check that a fence which `node` has confirmed is in force.
 
-        Every serving member of the node's view must now reject the run's updates from lower epochs.
+        Every serving member of the node's view must now reject the run's updates from lower epochs. The check is
+        skipped if the storage may discard updates (`Plan.forks`).
         """
         view = node.replica.context.view_name if node.replica is not None else ""
         for other in self.cluster.nodes.values() if not self.plan.forks else ():
@@ -49,7 +50,8 @@ class Witness:
     def check_in_force(self, event: Event, node: Node) -> None:
         """Check that the node which answered a plain request was still allowed to answer.
 
-        No other node may be serving in a newer view that excludes this node.
+        No other node may be serving in a newer view that excludes this node. The node is exempt if a broken link has
+        ever refused connections to it.
         """
         if node.url in self.cluster.links.ever_refused:
             return  # it may have been taken for dead, so the others need not have waited for its lease to end
@@ -62,7 +64,10 @@ class Witness:
                 )
 
     def check_held(self, event: Event, value: str, version: Version, node: Node) -> None:
-        """Check that a value which a reply gives as the latest is on every serving member."""
+        """Check that a value which a reply gives as the latest is on every serving member.
+
+        The check is skipped if the answering node is not in the newest view.
+        """
         newest = self.cluster.newest_view()
         view = node.replica.context.view_name if node.replica is not None else ""
         if newest is None or view != newest.name:
@@ -168,7 +173,10 @@ class Witness:
         return [replay(other.disk, config, me, self.cluster.time(other)).state for other in stopped]
 
     def check_loss(self, event: Event, lost: Timestamp) -> None:
-        """Check that the updates which a reply reports as lost really are lost."""
+        """Check that the updates which a reply reports as lost really are lost.
+
+        The check is skipped if the storage may discard updates (`Plan.forks`).
+        """
         newest = self.cluster.newest_view()
         if self.plan.forks or newest is None:
             return

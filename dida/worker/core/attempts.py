@@ -39,25 +39,32 @@ from dida.worker.core.outages import outlast_outage
 from dida.worker.core.state import WorkerState
 
 SETTLE_SECONDS = 15.0
-"""The least time allowed for finding out whether an atomic step has committed."""
+"""The least time in seconds allowed for finding out whether an atomic step has committed.
+
+It is also the shortest timeout of a step that is told about an earlier failure or cancellation (`CallInfo.ending`).
+"""
 FENCE_SECONDS = 10.0
-"""The timeout of one try at fencing the older executions of a durable step."""
+"""The usual timeout of one try at fencing the older executions of a durable step.
+
+A deadline that the client gave may shorten it. After an unconfirmed commit, `SETTLE_SECONDS` applies instead.
+"""
 FREE_RUNNER_LOSSES = 2
 """How many times a step may lose the process that runs it without using up a retry.
 
 The first loss may be in a shared process. After that, the step gets a process of its own.
 """
 LONG_PAUSE = 1.0
-"""The longest backoff in seconds that a durable step spends on its worker.
+"""The backoff in seconds above which a durable step returns to the scheduler, and waits there.
 
-For a longer backoff, the step returns to the scheduler and waits there.
+If some node is too old to support that (see `Execute.upgraded`), the step waits on its worker instead.
 """
 MAX_ERROR_CHARACTERS = 200
 """The most characters of an error message that the scheduler shows while a step awaits its retry."""
 MAX_PERMIT_REFUSALS = 600
-"""The most times that a step's request for a rate-limit permit may be refused before the step fails.
+"""The number of refused requests for a rate-limit permit after which a step fails.
 
-It asks once a second. A scheduler's absence does not count as a refusal.
+The step asks once a second. A scheduler's absence does not count as a refusal. A reply that tells the step to ask again
+later resets the count.
 """
 PERMIT_HORIZON = 2.0
 """How many seconds in advance a step may reserve a rate-limit permit.

@@ -25,7 +25,7 @@ from dida.protocols.wire.runs import CallInfo
 from dida.worker.core.awaited import AwaitedRuns
 
 SHORT = 1024
-"""The size in bytes up to which an output is always sent inline, and never through the blob store."""
+"""The least room in bytes that a step gets for an inline output, however full its chain's request already is."""
 BRIEF_WAIT = 0.02
 """The seconds at the start of each wait that still count toward the step's timeout.
 
@@ -49,7 +49,9 @@ class Budget:
         self.allowance = 0.0
         """The operator's timeout, if that is longer than the time that the run has left. It is at most a day."""
         self.granted = request.left
-        """The seconds that the run had left when the operator last started."""
+        """The seconds that the run had left at the latest call of `set_queued` or `set_exempt`, or else
+        at the start.
+        """
         self.changed = False
         """True once the scheduler needs an update, such as after the step was queued or its deadline was suspended."""
         self.stopping = False
@@ -59,7 +61,7 @@ class Budget:
         self.retry: tuple[int, str] | None = None
         """After a failed attempt: the number of the next one, and the error."""
         self.paused = False
-        """True while the step waits on its worker for its next attempt."""
+        """True while the step sleeps on its worker before a retry. A wait for a rate-limit permit does not count."""
         self.failures = request.failures
         self.runners_lost = request.parent.runners_lost if request.parent else 0
         """How many times the step has lost its runner process. After the first, it gets a runner to itself."""
@@ -86,7 +88,7 @@ class Budget:
         self.is_hopeless = False
         """True if the leader has said that the runs which this step awaits cannot proceed while its worker stops."""
         self.is_repeatable = True
-        """False once the step has declared that it must not be restarted."""
+        """False if the step has declared that it must not be restarted. Its latest declaration counts."""
         self.defaults = ""
         """The argument defaults that were generated for the step's input, or "" until they are recorded."""
         self._is_durable = request.parent is not None
@@ -123,8 +125,8 @@ class Budget:
     def set_exempt(self, exempt: bool, now: float) -> None:
         """Suspend the run's default deadline if `exempt` is true, or else resume it.
 
-        It is suspended while the operator's own limits apply instead. A deadline that the client gave is never
-        suspended.
+        It is suspended, for example, while the operator's own limits apply instead. A deadline that the client gave is
+        never suspended.
         """
         self._left, self._since = self.left(now), self._time(now)
         self.exempt, self.granted = exempt and self.flexible, self._left

@@ -27,7 +27,10 @@ class Deltas:
         self._bytes = 0
 
     def shorten(self, request: Execute, me: str) -> Execute:
-        """Cache a request that is being handed on, and return it without the steps that its recipient already knows."""
+        """Cache a request that is being handed on, and return it without the steps that its recipient already knows.
+
+        A short chain is neither cached nor shortened. Nor is a request that must consult the run's journal (`ask`).
+        """
         if request.size <= self._long or request.ask:  # a journal may still rewrite the earlier steps
             return request
         self._take(request.meta.run)

@@ -58,7 +58,7 @@ class Speculate(Struct, frozen=True):
 
 
 class Secure(Struct, frozen=True):
-    """Effect: copy the run's writes to a second storage node. Raises DidaError or StepLost."""
+    """Effect: copy the run's writes to a second storage node, if there is one. Raises DidaError or StepLost."""
 
     request: Execute
     written: dict[int, str]
@@ -99,8 +99,8 @@ class Report(Struct, frozen=True):
 class TakeTurn(Struct, frozen=True):
     """Effect: resume a flow that this worker has in memory, until the flow waits again.
 
-    The result is the fields of the flow's reply, or None if the reply takes too long. The process that ran the previous
-    step may have resumed the flow already. The fields then include the `time` which that process chose.
+    The result is the fields of the flow's reply, or None if the turn fails or takes too long. The process that ran the
+    previous step may have resumed the flow already. The fields then include the `time` which that process chose.
     """
 
     turn: Turn
@@ -125,7 +125,7 @@ class Outcome(Struct, frozen=True):
     mark: Mark
     """A fingerprint of what the run has done by the end of the step."""
     known: tuple[KnownValue, ...] = ()
-    """The values that the run has read or written, cached for its next step."""
+    """Some of the values that the run has read or written, cached for its next step."""
     stop: bool = False
     """True if the step ends its chain early."""
     warnings: tuple[str, ...] = ()
@@ -145,7 +145,7 @@ class StepFailed(Exception):
     trace: str = ""
     """The traceback of the operator's exception, for the log."""
     error: tuple[str, str] | None = None
-    """The type name and the message of the operator's exception."""
+    """The type name and the message of the operator's exception. A timeout may appear here as a `TimeoutError`."""
     error_start: int = 0
     """The offset in this exception's message at which the underlying error begins."""
     unsure: bool = False
@@ -165,7 +165,10 @@ class StepFailed(Exception):
     expected: bool = False
     """True if the operator has declared this error as expected."""
     skipped_body: bool = False
-    """True if the attempt only reported an earlier failure without running the task, so it does not count as a try."""
+    """True if the attempt did not run the task's body, for example because it only reported an earlier failure.
+
+    The error message then leaves this attempt out of its count of tries.
+    """
     unresumable: bool = False
     """True if the step cannot be resumed from its journal."""
     awaited: Mapping[str, Version | None] = {}

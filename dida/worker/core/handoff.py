@@ -1,8 +1,10 @@
 """The handoff of a request to the worker of its next operator, which must acknowledge it.
 
-A worker that refuses, can't be reached or does not reply in time is replaced: the scheduler names another one
+A worker that refuses for now, can't be reached or does not reply in time is replaced: the scheduler names another one
 (`reassign`). Without a scheduler, the request goes to another worker of its chain, and finally to this one. The
 scheduler is then told who has it (`adopt`), since it may have named a worker after the sender stopped waiting.
+
+Only a scheduler can replace a worker that may have begun the step.
 """
 
 from __future__ import annotations

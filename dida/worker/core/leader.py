@@ -15,9 +15,9 @@ class KnownLeader:
     def __init__(self) -> None:
         self._leader = ReportTo("")
         self._incarnations: dict[str, str] = {}
-        """The incarnation of each scheduler that is not the leader, by URL.
+        """The incarnation of each scheduler that does not claim to lead, by URL.
 
-        Such a scheduler remains in charge of the runs that it starts.
+        Such a scheduler remains in charge of the plain runs that it starts.
         """
 
     @property
@@ -46,7 +46,7 @@ class KnownLeader:
             self._leader = report
 
     def check(self, request: Execute) -> None:
-        """Raise Unavailable if the request comes from a leader that has been replaced.
+        """Raise Unavailable if a durable step's request comes from a leader that has been replaced.
 
         A step that such a leader started earlier is still accepted if another worker passes it on.
         """

@@ -1,4 +1,4 @@
-"""Builds a worker's `completed`, `ended` and `failed` reports, within the protocol's limit on line length."""
+"""Builds a worker's `completed`, `ended` and `failed` reports, and tries to fit each on one protocol line."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class LineTooLong(Exception):
 
 
 class Outcomes:
-    """Builds the reports of a worker's steps, and keeps each within `max_line` bytes."""
+    """Builds the reports of a worker's steps, and tries to keep each within `max_line` bytes."""
 
     def __init__(self, max_line: int = grammar.MAX_LINE) -> None:
         self.max_line = max_line
@@ -97,7 +97,7 @@ class Outcomes:
         postponement: Postponement | None = None,
         error_start: int | None = None,
     ) -> Failed:
-        """Return the report of the run's failure, shortened to fit into one protocol line.
+        """Return the report of the run's failure, and try to shorten it if it does not fit on one protocol line.
 
         With `bare`, the report omits the earlier steps, because the scheduler knows them. `error_start` is the offset
         in `why` at which the underlying error begins. It is given only if the step failed on its worker.
@@ -170,7 +170,7 @@ class Outcomes:
             raise LineTooLong(f"{too_long}: return less, or raise --max-line")
 
     def _text_if_it_fits(self, printed: str, chain: tuple[Assignment, ...], more: int = 0) -> str:
-        """Return `printed` if it surely fits on a line with the chain and `more` bytes, or else `NO_ROOM`."""
+        """Return `printed` if it is estimated to fit on a line with the chain and `more` bytes, or else `NO_ROOM`."""
         return printed if not printed or _max_chain_bytes(chain) + more + 6 * len(printed) < self.max_line else NO_ROOM
 
 
@@ -183,7 +183,10 @@ def _max_carried_bytes(request: Execute) -> int:
 
 
 def _max_chain_bytes(chain: tuple[Assignment, ...]) -> int:
-    """Return an upper bound on the encoded size of a chain."""
+    """Return a generous estimate of the encoded size of a chain.
+
+    It does not measure keys or warnings, so very long ones can make the real size larger.
+    """
     size = 0
     for each in chain:
         size += len(each.output) + 400 + 200 * len(each.records)

@@ -10,7 +10,7 @@ from attrs import Factory, define
 from dida.protocols.wire.logs import LogLine, LogPage
 
 MAX_RUN_LOG_BYTES, MAX_TOTAL_BYTES = 2**20, 2**25
-"""The size limits of one top-level run's log, and of all logs together. Beyond them, the oldest lines are dropped."""
+"""The size limits of one top-level run's log, and of all logs together. Beyond them, old lines are dropped."""
 MAX_RUNS = 100_000
 LINE_OVERHEAD_BYTES = 200
 PAGE_BYTES = 100_000

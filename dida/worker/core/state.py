@@ -117,7 +117,8 @@ class WorkerState:
     def took(self, operator: str, outcome: str, seconds: float) -> None:
         """Record a step's duration in the metrics.
 
-        If its operator is excluded from speculative execution and is still slow, extend the exclusion.
+        If the step was slow and its operator is in `slow`, exclude that operator from speculative execution again. This
+        also happens if the earlier exclusion has expired.
         """
         if seconds > TURN_WAIT and operator in self.slow:
             self.set_aside(operator)

@@ -57,6 +57,8 @@ def await_repair(problem: StepFailed, request: Execute) -> None:
 
     The leader then delays the step for as long as the import is broken. If the operator's name is simply wrong, the
     leader fails the step.
+
+    Nothing changes if the step will be passed to another worker, which may have the code.
     """
     if problem.wait_kind != WaitKind.IMPORT or request.parent is None:
         return
@@ -105,7 +107,10 @@ class StepMachine:
             del worker.handing_on[self]
 
     def failure(self, request: Execute, why: str, **details: Any) -> Report:
-        """Return the report that the run has failed at the request's step. `details` go to `Outcomes.failed`."""
+        """Return the report that the run has failed at the request's step. `details` go to `Outcomes.failed`.
+
+        With `awaited` or `postponement` in `details`, the report asks the scheduler to run the step again later.
+        """
         self._worker.counts["failed"] += not (details.get("awaited") or details.get("postponement"))
         return Report(self._worker.outcomes.failed(request, why, **details), self._now(request))
 
@@ -266,8 +271,8 @@ class StepMachine:
     def _with_turn(self, ended: Ended, attached: Turn) -> Work[Ended]:
         """Resume the calling flow with the step's result, and add the flow's next commands to `ended`.
 
-        The report is returned unchanged in three cases: the result is in the blob store, the flow does not reply in
-        time, or the commands do not fit.
+        The report is returned unchanged if the result is in the blob store, if the flow's turn fails or takes too long,
+        or if the commands do not fit.
         """
         step = ended.chain[-1]
         if step.output.startswith(PREFIX):  # fetching a large value would hold up the report
