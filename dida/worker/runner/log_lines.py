@@ -32,7 +32,7 @@ def level_of_write(default: str) -> str:
 
 
 def with_level(data: bytes, level: str) -> bytes:
-    """Wrap output in markers that give its log level, so that `LevelReader` can tell it from plain bytes."""
+    """Wrap output in markers that give its log level, for `LevelReader`. Standard output is returned unchanged."""
     return data if level == STDOUT else b"\0\x1e%b\x1e%b\0\x1e\x1e" % (level.encode(errors="replace")[:40], data)
 
 

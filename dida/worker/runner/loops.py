@@ -1,7 +1,8 @@
 """Runs the attempts of `async def` operators on one shared asyncio loop.
 
-A step that fails cancels the tasks that it was awaiting. Other tasks are cancelled only once no step is running,
-because a library may have started one for its first caller, and other steps may depend on it by then.
+A step that fails cancels the tasks that it was awaiting, unless they are shielded or shared. The other tasks that steps
+have started are cancelled only once no step is running. A library may have started one for its first caller, and other
+steps may depend on it by then.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ SETTLE_ITERATIONS = 8
 """How many loop iterations a step's tasks get to react to one storage result."""
 
 _in_step: ContextVar[bool] = ContextVar("in_step", default=False)
-"""True while a step's code runs. It is False for a `dida.resource`, whose asyncio tasks are never cancelled."""
+"""True in the context of a step on the loop. It is False for a `dida.resource`, whose asyncio tasks outlive steps."""
 
 
 def _call_soon(loop: asyncio.AbstractEventLoop, call: Callable[..., object], *arguments: object) -> None:
@@ -119,7 +120,7 @@ class Loop:
         self.waiting: dict[Attempt, Operator] = {}
         """The attempts that the loop has not begun yet. Whoever removes one must run or decline it."""
         self.longest_delay = 0.0
-        """The longest time that the loop has taken to answer a `probe`, in seconds."""
+        """The longest time that the loop has taken to answer a `probe`, in seconds. `excuse` reduces it."""
         self._probed_at: float | None = None
         self._excused = 0.0
         self._leftovers: WeakSet[asyncio.Task[Any]] = WeakSet()
@@ -193,7 +194,7 @@ class Loop:
 
     @property
     def delay(self) -> float:
-        """How many seconds the loop has left the current `probe` unanswered, or 0."""
+        """How many seconds the loop has left the current `probe` unanswered, or 0. `excuse` reduces it."""
         since = self._probed_at
         return 0.0 if since is None else monotonic() - since - self._excused
 

@@ -1,8 +1,10 @@
 """The messages between a worker and an attempt, wherever the attempt runs.
 
-The worker sends `Start`. The attempt answers with any number of `Call`, `Print`, `Emitted` and `Progress` messages, and
-always ends with `Done`. Between processes each message is a line of JSON, and both sides have the same release of DIDA.
-Within one process the objects themselves are passed. The remaining messages manage a runner as a whole.
+The worker sends `Start`. The two sides then exchange messages such as `Call` and `Result`, until the attempt ends with
+`Done`. A runner may also decline the attempt (`Declined`). The last group of messages manages a runner as a whole.
+
+Between processes each message is JSON, and both sides have the same release of DIDA. Within one process the objects
+themselves are passed.
 """
 
 from __future__ import annotations
@@ -49,9 +51,9 @@ class Confinement(Struct, frozen=True):
     """The limits of an isolated process."""
 
     memory: int
-    """The limit on the process's address space, in bytes."""
+    """The limit on the process's address space, and on the size of each file that it writes, in bytes."""
     seconds: float
-    """How long the process may run. Its limit on CPU time is derived from this."""
+    """The run time from which the process's limit on CPU time is derived. The worker enforces the timeout itself."""
     sandbox: str
     """The kind of sandbox: `landlock`, `bwrap`, or empty for none."""
     temporary: str
@@ -67,7 +69,10 @@ class Launch(Struct, frozen=True):
     timeout: float | None
     """The worker's --operator-timeout, in seconds, if that is set."""
     import_timeout: float
-    """The seconds that the import may take, or 0 if the worker enforces the limit itself."""
+    """The usual seconds that the import may take, or 0 if the worker enforces the limit itself.
+
+    An import that makes progress may get longer (see `import_limit`).
+    """
     parent: int
     """The pid of the process that this one must not outlive, or 0 to rely on the closing of its pipe."""
     confinement: Confinement | None = None
@@ -101,7 +106,7 @@ class Channel(Protocol):
         """Pass a message to the worker, after all earlier ones."""
 
     def soon(self, flush: Callable[[], None]) -> None:
-        """Call `flush` after a short delay, so that small messages can be batched."""
+        """Call `flush` soon. A channel may wait a moment, so that small messages can be batched, or call it at once."""
 
 
 # --- from the worker to an attempt ----------------------------------------------------------------
@@ -115,7 +120,7 @@ class Start(Message):
     input: str
     previous_output: str
     deadline: float
-    """The timeout for one storage call, in seconds. A durable step retries a call that times out."""
+    """The timeout for one storage call, in seconds. A durable step may keep retrying a call beyond it."""
     timeout: float
     """The seconds that the attempt may take."""
     link: LinkArguments
@@ -193,7 +198,10 @@ class Abandon(Message):
 
 
 class Begun(Message):
-    """Says that the task's own code starts now. Only framework adapters send it (`dida.functions.decisions`)."""
+    """Says that the task's own code starts now. Only framework adapters send it (`dida.functions.decisions`).
+
+    An adapter may send it again later, to change the timeout.
+    """
 
     timeout: float | None
     """The seconds until the step's process is killed. This applies only to a step in a pool process.
@@ -323,8 +331,8 @@ class TakeTurn(Message):
 class StartCall(Message):
     """Asks a runner to execute an attempt, and then to continue the calling flow with the result.
 
-    The runner first sends the attempt's `Done`, and then runs `turn`. It reports that turn in `Answered`, which has
-    None if the turn did not run.
+    The runner first sends the attempt's `Done`. If the attempt has succeeded, it then tries to run `turn`. It reports
+    that turn in `Answered`, which has None if the turn did not run or did not finish.
     """
 
     start: Start
@@ -343,12 +351,13 @@ class Command(Message):
 class Loaded(Message):
     """Says that a runner has loaded its code.
 
-    The manifest is empty for a folder of operators, because its files are imported on demand.
+    Only an application's parent process and a shared runner that has imported the application itself send a full
+    manifest. It is empty for a folder of operators, because its files are imported on demand.
     """
 
     manifest: Manifest
     policies: dict[str, ExecutionPolicy] = {}
-    """Each operator's execution policy, by name.
+    """The execution policy of each valid operator, by name.
 
     A process that forks runners sends these, so that the worker need not ask each runner.
     """
@@ -425,9 +434,10 @@ class Beat(Message):
     """A runner's heartbeat. It shows that no step holds the GIL or blocks the reactor."""
 
     stuck: bool
-    """True if the runner should be replaced.
+    """True if the process is stuck, or should be replaced for another reason.
 
-    The possible causes are a hanging import, a hanging flow, a blocked asyncio loop, and a SIGTERM during a step.
+    A runner reports a hanging import, a hanging flow, a blocked asyncio loop, or a SIGTERM during a step. The SQL
+    outbox relay reports that it has made no progress on some database.
     """
     holdups: list[str] = []
     """Descriptions of tasks that have long held something that others need (`dida.worker.runner.holdups`)."""

@@ -1,4 +1,4 @@
-"""Passes an attempt's context on to the threads that it creates, and to the calls that it submits to thread pools.
+"""Passes an attempt's step variables on to the threads that it creates, and to the calls that it gives to thread pools.
 
 Python has no hook for either, so their methods are wrapped. `dida.base.step_variables` says what they inherit.
 """
@@ -21,12 +21,12 @@ from dida.functions.origin import DescribeWait, awaiting_run
 from dida.protocols.wire.chains import MAX_AWAITED
 
 _INHERITANCE = "_dida_inheritance"
-"""The name of the attribute in which a new `Thread` stores its inherited context until it starts."""
+"""The name of the attribute in which a new `Thread` stores its inherited step variables until it starts."""
 
 
 @cache
 def watch_threads() -> None:
-    """Patch `Thread` and `ThreadPoolExecutor.submit`, so that their work inherits the calling attempt's context.
+    """Patch `Thread` and `ThreadPoolExecutor.submit`, so that their work inherits the attempt's step variables.
 
     Some threads still belong to no step. When such a thread waits for a run, all running steps now count as waiting.
     """

@@ -26,7 +26,7 @@ class Flusher:
         self._has_thread = False
 
     def soon(self, flush: Callable[[], None]) -> None:
-        """Call `flush` within BATCH_DELAY_SECONDS, or at once if no thread can be started."""
+        """Call `flush` after up to about BATCH_DELAY_SECONDS, or at once if no thread can be started."""
         try:
             if not self._has_thread:
                 Thread(target=self._work, name="flush", daemon=True).start()

@@ -29,7 +29,10 @@ MAX_TIMEOUT = 86_400
 NO_TIMEOUT = 100 * 365 * 86_400.0
 """What a timeout of `inf` becomes: a hundred years, which timers can count and JSON can carry."""
 DEFAULT_TIMEOUT = 30.0
-"""The default timeout of an attempt, in seconds. An operator's own timeout or --operator-timeout overrides it."""
+"""The default timeout of an attempt, in seconds. An operator's own timeout or --operator-timeout overrides it.
+
+Some operators, such as a `@dida.task`, have no timeout by default. It also limits other waits (see `finite`).
+"""
 FUNCTION_BACKOFF = 0.1
 """A function's default pause before its first retry, in seconds."""
 TASK_BACKOFF = 1.0
@@ -75,7 +78,7 @@ class ExecutionPolicy:
     module: tuple[str, ...] = ()
     """The operator's module within an operators folder. It is empty for an application."""
     label: str = ""
-    """The label that a worker must have to execute the operator, if any."""
+    """The label that a worker must have to execute the operator. If it is empty, the manifest may still name one."""
     may_run_ahead: bool = False
     """True for an atomic step that can run speculatively, in the process of the flow that calls it."""
     has_abort_hooks: bool = False
@@ -85,10 +88,10 @@ class ExecutionPolicy:
 
     @property
     def declared(self) -> bool:
-        """True if a run's default deadline must be extended to allow for this policy's limits.
+        """True if a run's default deadline is suspended during an attempt, so that this policy's limits apply instead.
 
-        That applies if the operator has its own timeout or retries. It also applies if --operator-timeout is above the
-        default.
+        That is so if the operator has its own timeout or retries. It is also so if its timeout is above
+        DEFAULT_TIMEOUT, as for a task without a time limit.
         """
         return self.has_own_timeout or self.retries > 0 or self.timeout > DEFAULT_TIMEOUT
 

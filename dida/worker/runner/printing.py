@@ -23,7 +23,7 @@ from dida.worker.runner.redirection import Switch, forget_redirections, install_
 from dida.worker.runner.replayed_logs import drop_records_while
 
 MAX_PRINTED_BYTES = 64 * 1024
-"""The most bytes of a step's output that are stored."""
+"""The most bytes of output that are stored with a step. Further lines still go to its run's log (`Printed.on_line`)."""
 MAX_LOG_LINE_LENGTH = 1000
 """The most characters of a line in the log."""
 
@@ -95,7 +95,10 @@ class Printed:
         """Hook for subclasses, called with each line within MAX_PRINTED_BYTES, truncated for a log."""
 
     def on_attempt_start(self, attempt: int) -> None:
-        """Hook for subclasses, called when the attempt with that number has got its thread or process."""
+        """Hook for subclasses, called when a host opens the connection for the attempt with that number.
+
+        The attempt may still have to wait for a thread or a process. If a runner declines it, this is called again.
+        """
 
     def on_attempt_end(self) -> None:
         """Clean up after an attempt: undo its redirections of `sys.stdout` and `sys.stderr`."""
@@ -206,7 +209,7 @@ class Streams:
         own_logs.is_active = True
 
     def stop(self) -> None:
-        """Restore the original streams and logging."""
+        """Restore the original streams, and disable the application's INFO logs unless they were enabled before."""
         if self._before is not None:
             install_streams(*self._before)
             own_logs.is_active = self._was_active

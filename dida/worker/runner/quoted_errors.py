@@ -16,7 +16,10 @@ from dida.protocols.wire.sensitive import has_hidden_errors
 
 
 def without_quoted_errors(described: Raised, problem: BaseException) -> Raised:
-    """Return an exception's description without the error messages of the sensitive runs that caused it."""
+    """Return an exception's description without the error messages of the sensitive runs that caused it.
+
+    In the text, a message is recognized by the start of its run's failure reason. One that is quoted without it stays.
+    """
     for each in hidden_failures(problem):
         # The message may have been escaped or cut, so the text ends where it would begin.
         visible, has_message, _ = hide_reason(each.reason).partition(HIDDEN)

@@ -1,4 +1,4 @@
-"""Makes a step's assignment to `sys.stdout` or `sys.stderr`, as by `redirect_stdout`, affect only that step.
+"""Keeps a step's assignment to `sys.stdout` or `sys.stderr`, as by `redirect_stdout`, from affecting other steps.
 
 Those two names belong to the whole process. If two steps redirected them at once, each would get the other's output,
 and the one that ended last would put back a stream that nobody reads any more. So a `Switch` stands in the dictionary

@@ -43,7 +43,8 @@ class Sends:
     def waiting(self) -> Iterator[float]:
         """Tell the worker that the step is waiting for the leader during the `with` block.
 
-        Yield the minimum number of seconds for which the caller should retry sending its run.
+        Yield the minimum number of seconds for which the caller should retry sending its run, unless it was given a
+        deadline.
         """
         number, began = next(self._numbers), monotonic()
         self._tell(m.Sending(self._id, number, is_over=False))

@@ -133,7 +133,7 @@ class SharedRunner:
         self._channel.send(m.Beat(0, is_stuck, holdups, self._holdups.is_loop_blocked))
 
     def stop(self) -> None:
-        """Let the runner's idle threads exit."""
+        """Let the runner's idle threads exit, and stop its asyncio loop."""
         self._threads.stop()
         self._loader.threads.stop()
         self._turns.stop()

@@ -269,9 +269,9 @@ def _serve(runner: SingleRunner, code: Code) -> None:
 
 
 def _exit_when_terminated(runner: SingleRunner) -> None:
-    """Install a SIGTERM handler that raises SystemExit in the running step.
+    """Wrap the SIGTERM handler, so that it raises SystemExit in the running step if the worker has sent `Terminate`.
 
-    The handler always calls the previous handler first. It raises only if the worker has sent `Terminate`.
+    The previous handler is called first. Nothing is installed if the signal is ignored or has its default action.
     """
     previous = signal.getsignal(signal.SIGTERM)
     if not callable(previous):

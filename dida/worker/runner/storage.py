@@ -60,7 +60,10 @@ class StorageCalls:
             take(result)
 
     def after_effects(self, then: Callable[[], None]) -> None:
-        """Call `then` once the operator has finished reacting to the results delivered so far."""
+        """Call `then` once the operator has had a chance to react to the results delivered so far.
+
+        This class calls it at once. The subclass for asyncio first waits a fixed number of loop iterations.
+        """
         then()
 
     def interrupt(self) -> None:

@@ -45,7 +45,7 @@ class Task:
     limit: float
     """Time-out for the call, in seconds."""
     ends: float
-    """The time by which the call must have finished, including its wait for a thread."""
+    """The time by which the call must have finished, including its wait for a thread. A `budget` may extend it."""
     budget: Budget | None = None
     """The time budget of the step's run.
 
@@ -54,7 +54,7 @@ class Task:
     remote: bool = False
     """True if the call returns a Deferred for work in a thread of another process."""
     extension: Callable[[], float] | None = None
-    """Called when the call's time is up. It returns how many more seconds the call gets."""
+    """Called when a running call's time is up. It returns how many more seconds the call gets, but not past `ends`."""
     timeout: Timeout | None = None
     """The timeout of the step's attempt. It is set when a call with a `budget` starts."""
     deadline: Deadline | None = None
@@ -77,7 +77,9 @@ class Task:
 
 
 class Threads:
-    """A thread pool that runs `size` calls at a time and queues the others. Use it only on the reactor's thread.
+    """A thread pool that normally runs `size` calls at a time, and queues the others.
+
+    Use it only on the reactor's thread. Calls with priority may get extra threads.
 
     A thread switch costs more than a short call, so the pool avoids switches. A thread that finishes a call takes the
     next call itself. The reactor is woken only once for a whole batch of results.

@@ -51,12 +51,13 @@ MAX_TIMEOUT_DRIFT_SECONDS = 1.0
 A larger error is blamed on the worker's load.
 """
 MAX_CONVERSION_SECONDS = 25.0
-"""The most seconds that a turn may spend encoding and decoding values without using up its time limit.
+"""The most seconds that a turn in the turn pool may spend encoding and decoding values without using up its limit.
 
-That time still counts towards the deadline of the turn's request.
+That time still counts towards the deadline of the turn's request. An interrupted turn in a step's thread also gets this
+long to end, before it counts as stuck.
 """
 MIN_STARVATION_SECONDS = 0.25
-"""A turn that waits over this many seconds for a CPU gets that time back, so that load cannot fail a flow."""
+"""A turn in the turn pool that waits over this many seconds for a CPU gets that time back."""
 MAX_EVICTIONS_PER_TRIM = 200
 """The most cached flows that one call of `trim` evicts."""
 CLOSE_DEADLINE = 40.0
@@ -102,11 +103,11 @@ class Turns:
         self._running: dict[Replay, tuple[int, float]] = {}
         """The thread id and the start time of each turn that is running in the turn pool."""
         self._attached: dict[Replay, tuple[int, float]] = {}
-        """The thread id and the start time of each turn that is running in a step's thread."""
+        """The thread id and the start time of each turn in a step's thread, until it ends or is interrupted."""
         self._late: dict[Replay, float] = {}
         """The time of interruption for each overdue turn that is still running in a step's thread."""
         self._lock = Lock()
-        """Guards `_running`, `_attached`, `_late` and `_sessions`."""
+        """Guards the flow cache, and keeps a thread from leaving its turn while it is being interrupted."""
         self._printed: WeakKeyDictionary[Replay, FlowPrinted] = WeakKeyDictionary()
 
     @property

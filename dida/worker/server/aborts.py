@@ -46,7 +46,8 @@ class Aborts:
     def watch(self, connection: Connection) -> None:
         """Schedule the abort hooks for an attempt that was given up or lost.
 
-        If it is still running, it first gets a moment to fail by itself, which makes the hooks unnecessary.
+        If it is still running, it first gets a moment to fail by itself, which makes the hooks unnecessary. Nothing is
+        scheduled after `stop`, or while MAX_PENDING other attempts are pending.
         """
         if self._is_stopped:
             return

@@ -19,7 +19,8 @@ from dida.worker.server.run_storage import RunStorage
 class BufferedStorage(RunStorage):
     """A step's storage that commits to `buffer`.
 
-    Reads see the buffered writes. No update reaches a storage node.
+    Reads of single records see the buffered writes. Most other calls are refused, and the step must then run on its
+    own. No update reaches a storage node.
     """
 
     buffer: WriteBuffer

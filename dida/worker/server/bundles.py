@@ -46,9 +46,10 @@ from dida.worker.runner.threads import Threads, TimedOut, within
 MAX_IDLE_VERSIONS = 5
 """The most versions that are kept beside the current one while no step uses them."""
 MAX_LIVE_VERSIONS = 8
-"""The most code versions that may have runners at once, not counting the current version.
+"""The number of live code versions, besides the current one, at which a step cannot add another.
 
-A step that needs yet another version waits for up to VERSION_ADMISSION_TIMEOUT.
+The step then evicts an idle version, or waits for up to VERSION_ADMISSION_TIMEOUT. A version that is being deployed is
+admitted regardless.
 """
 MAX_INSTALLING = 4
 """The most versions whose requirements are installed at a time."""
@@ -71,12 +72,15 @@ class Version:
     environment: Environment | None = None
     """The virtual environment with the version's requirements, if it has any."""
     admitted: bool = False
-    """True once the version has been admitted as live, and so counts towards MAX_LIVE_VERSIONS."""
+    """True once the version has been admitted as live. Unless it is current, it counts towards MAX_LIVE_VERSIONS."""
     lock: DeferredLock = Factory(DeferredLock)
     users: int = 0
     used: float = 0.0
     check: Deferred[None] | None = None
-    """Fires when the running inspection of the code finishes, or is None. An inspection may outlast its request."""
+    """Fires when the running inspection of the code finishes, or is None. An inspection may outlast its request.
+
+    It stays None for an application that sets `import-timeout`.
+    """
     checked: Manifest | Failure | None = None
     """The cached result of inspecting the code. It answers requests that are waiting, or that are sent again."""
     is_slow: bool = False
@@ -130,7 +134,10 @@ class Bundles:
         """The runners of removed versions, until their processes have exited."""
         self._current = ""
         self._edit = (time_of_day(), "")
-        """The time of the last local edit that a deployment overrides, and the warning about it."""
+        """The time of the last local edit that a deployment overrides, and the warning about it.
+
+        Until there is one, it has the worker's start time and an empty text.
+        """
 
     def stop(self) -> None:
         """Let idle threads end, and stop installing."""
@@ -340,10 +347,11 @@ class Bundles:
         return outcome
 
     def on_deployed(self, code: str, since: float, edit: tuple[float, str]) -> tuple[float, str] | None:
-        """Record that the deployment `code` has been current since the time `since`.
+        """Record that the deployment `code` has been current since the time `since`, unless that is 0, for unknown.
 
         `edit` is the time and path of the latest change to the worker's own files. If that change is newer than the
-        deployment, warn that it has no effect. Return the edit time and the text of the latest such warning, or None.
+        deployment and the worker's start, warn that it has no effect. Return the edit time and the text of the latest
+        such warning, or None.
         """
         if since:  # a standby does not know
             self._current = code

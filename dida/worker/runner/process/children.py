@@ -21,7 +21,8 @@ def flush_streams() -> None:
 def end_children_with_this_process() -> Callable[[], None]:
     """Make Linux kill this process's whole group when this process dies, even by SIGKILL.
 
-    Return a function that undoes this. The process must be the leader of its group.
+    Return a function that undoes this. The process must be the leader of its group. This has no effect on other
+    systems, or in a sandbox that lacks the mechanism.
 
     The mechanism is a pipe whose two ends are set to send SIGKILL instead of SIGIO (fcntl(2)). Closing either end makes
     the other end send the signal.
@@ -57,7 +58,10 @@ def kill_pools() -> None:
 
 
 def end_forked_child(problem: BaseException | None) -> NoReturn:
-    """Exit a forked child as Python exits a program. `problem` is the exception that its code has raised, if any."""
+    """Exit a forked child with the status that Python would give it, but without running exit handlers.
+
+    `problem` is the exception that its code has raised, if any.
+    """
     code = problem.code if isinstance(problem, SystemExit) else problem
     try:
         if isinstance(code, BaseException):

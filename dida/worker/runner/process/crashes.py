@@ -30,8 +30,10 @@ _FRAME = re.compile(r'^  File "(.*)", line (\d+) in', re.MULTILINE)
 def import_deadline(look: Callable[[], Activity], app: App | None, seconds: float, now: float) -> ProgressDeadline:
     """Return the deadline by which a process that starts now must have imported its code.
 
-    `seconds` is the usual import timeout. If the application sets `import-timeout`, the process enforces that limit
-    itself, from the start of the import. This deadline then only catches a process that never starts the import.
+    `seconds` is the usual import timeout. The deadline is extended, up to a limit, while the process makes progress.
+
+    If the application sets `import-timeout`, the process enforces that limit itself, from the start of the import. This
+    deadline then mainly catches a process that never starts the import.
     """
     limit = None if import_timeout(app, 0) else import_limit(app, seconds)
     return ProgressDeadline(look, seconds + START_MARGIN, now, limit)

@@ -55,7 +55,7 @@ MAX_DETAILS_BYTES = 4 * 2**20
 
 
 class Check(msgspec.Struct, frozen=True):
-    """The options of one `dida check` of a folder."""
+    """The options for checking a folder or an application, as `dida check` does."""
 
     file: str = ""
     """Check only this file of the folder."""
@@ -71,11 +71,11 @@ class _Question(msgspec.Struct, frozen=True):
     """The file descriptor to which the process dumps its stack if it crashes or hangs."""
     seconds: float
     engines: list[str] | None = None
-    """The worker's engines, or None for all engines. An operator that needs a missing engine is not imported."""
+    """The worker's engines, or None for all. In a plain folder, an operator that needs a missing one is skipped."""
     check: Check | None = None
     is_late: bool = False
     only: str = ""
-    """If set, the only operator to import. It applies only to code that is already deployed (`is_late`)."""
+    """If set, the only operator to import. It applies only to a plain folder, and only with `is_late`."""
 
 
 class _Refused(Exception):

@@ -1,4 +1,4 @@
-"""Startup and exit code for all processes that run users' code: shared runners, pool, isolated and engine processes."""
+"""Startup and exit code for child processes that run users' code, such as runners and engine processes."""
 
 from __future__ import annotations
 
@@ -85,10 +85,11 @@ def load_code(
     role: Role = "single step",
     inherited: AppCode | None = None,
 ) -> Code:
-    """Import users' code and return it. On failure, call `refuse` with the reason and exit.
+    """Load users' code and return it. On failure, call `refuse` with the reason and exit.
 
-    If the import crashes, its stack is written to the file descriptor `dump`. A forked process passes its parent's code
-    as `inherited`. That code is not imported again, but only set up for the `role`.
+    If the import crashes, its stack is written to the file descriptor `dump`, unless `launch.import_timeout` is 0. A
+    forked process passes its parent's code as `inherited`. That code is not imported again, but only set up for the
+    `role`.
     """
     watch_programs()
     seconds = import_limit(launch.source.app, launch.import_timeout)

@@ -1,9 +1,11 @@
 """Resource limits and sandboxes for operators that run in a separate process (`isolation = "process"`).
 
-Limits on memory, CPU time, open files and processes always hold. Where the kernel allows it (Landlock, Linux 6.12), the
-process can signal only those that it has started. In a sandbox it also reads only the files of Python and of the
-operators, writes only in its temporary folder, and makes no connections: its worker talks to the storage. The sandbox
-is either Landlock, which the process enters itself, or bubblewrap, which starts it in new namespaces.
+The process gets limits on memory, CPU time, open files and processes. Outside Linux, some of them may be missing. Where
+the kernel allows it (Landlock, Linux 6.12), the process can signal only those that it has started.
+
+In a sandbox it also reads only the operators, Python and some system files (see `readable`). It writes only in its
+temporary folder, and makes no connections: its worker talks to the storage. The sandbox is either Landlock, which the
+process enters itself, or bubblewrap, which starts it in new namespaces.
 
 Sources: https://docs.kernel.org/userspace-api/landlock.html, https://github.com/containers/bubblewrap
 """
@@ -30,7 +32,7 @@ MAX_EXTRA_PROCESSES = 500
 MAX_CPU_SECONDS = 2**31 - 1
 """The highest limit on CPU time, in seconds. A much higher one would overflow in the kernel."""
 SPARE_CPU_SECONDS = 2.0
-"""The seconds of CPU time per core that a process gets on top of the operator's timeout."""
+"""The seconds of CPU time per core that a process gets on top of its `Confinement.seconds`."""
 
 _CREATE, _ADD_RULE, _RESTRICT = 444, 445, 446
 _VERSION = 1
@@ -132,6 +134,7 @@ def limit(memory: int, seconds: float) -> None:
     """Set the resource limits of this process, which its children inherit.
 
     `memory` limits each process's address space and each file's size, in bytes. The CPU limit follows from `seconds`.
+    Outside Linux, a limit that the system rejects is skipped.
     """
     cpu = min(int((seconds + SPARE_CPU_SECONDS) * (os.cpu_count() or 1)) + 1, MAX_CPU_SECONDS)
     limits = [
@@ -156,8 +159,8 @@ def limit(memory: int, seconds: float) -> None:
 def enclose(sandbox: str, operators: str, write: str) -> None:
     """Restrict this process's system calls and signals, as far as the kernel allows.
 
-    With a `sandbox`, network and file access are restricted too. The process can still read the directory `operators`,
-    and write to the directory `write`.
+    With a `sandbox`, network access is restricted too. With `landlock`, the process can then read only what `readable`
+    lists, and write only to the directory `write` and /dev/null. With `bwrap`, `entrance` restricts the files instead.
     """
     forbid(sandbox != "")
     version = landlock_version()

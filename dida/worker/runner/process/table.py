@@ -12,7 +12,7 @@ T = TypeVar("T")
 
 
 def start_time(pid: int) -> str:
-    """Return a token that distinguishes a process from a later one with the same pid; empty if it does not exist."""
+    """Return a token that distinguishes a process from a later one with the same pid, or "" if it is unknown."""
     # The hash covers the id and the start. Unlike `create_time`, it stays the same when the clock is set.
     return _ask(lambda psutil: str(hash(psutil.Process(pid))), "")
 
