@@ -1,7 +1,9 @@
 """Decides which of the runs that match the filter of `dida cancel` are really cancelled.
 
 A workflow must see its own cancellation first, or it would mistake a cancelled call for an ordinary error. So a
-workflow cancels its own calls, unless it has no worker to do so. Runs that clean up after other runs are spared.
+workflow cancels its own calls, unless it does not react in time.
+
+Compensations are spared. Other cleanup runs, such as failure hooks, are spared unless the filter names a task or a key.
 """
 
 from __future__ import annotations

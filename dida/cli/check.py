@@ -126,7 +126,8 @@ def _suggest_settings(project: Project, app: App, found: Manifest, file: Path) -
 def _check_bundle(app: App, config: Path) -> None:
     """Check that `dida deploy` could select the project's files. Nothing is installed.
 
-    A mistake in `requirements` is an error. Any other obstacle is a warning, because the project may never be deployed.
+    A mistake in `requirements` or another invalid `[app]` setting is an error. Other obstacles are warnings, because
+    the project may never be deployed.
     """
     from dida.client.deploying.shipping import app_files
 
@@ -195,8 +196,8 @@ def _imported(
 ) -> Manifest:
     """Import a folder's code in a separate process, and return a description of the tasks found.
 
-    If `file` is given, only that file is imported. `config` is the `dida.toml` whose `[app]` describes the code. Prints
-    any warnings from the import. Raises UserError.
+    If `file` is given, the check focuses on that file, although an application is still imported as a whole. `config`
+    is the `dida.toml` whose `[app]` describes the code. Prints any warnings from the import. Raises UserError.
     """
     from dida.worker.runner.code.source import CodeSource, search_path
     from dida.worker.runner.process.inspection import Check, check_code

@@ -25,10 +25,11 @@ from dida.supervisor.node_options import ROLES, node_options, reserved_projects
 
 
 def check_nodes(project: Project, file: Path) -> None:
-    """Raise UserError if a node's options are invalid or contradict each other.
+    """Raise UserError if a node's option is invalid by itself, or if its options contradict each other.
 
     Other problems that would keep a node from starting only cause a warning. A flag such as `--tls`, or another
-    machine, may still supply what is missing.
+    machine, may still supply what is missing. On a member of a cluster, which inherits further options, a contradiction
+    may also be just a warning.
     """
     _check_tables(project, file, ROLES)
     for name, alone in reserved_projects(project, str(file)).items():

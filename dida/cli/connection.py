@@ -32,7 +32,10 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 DEFAULT = "localhost:2000"
 IDENTIFY_TIMEOUT = 2.0
-"""How many seconds to wait for a node to report which project it belongs to."""
+"""The base timeout for a node to report which project it belongs to, in seconds.
+
+A quarter of it is used while the project's `dida up` is running.
+"""
 
 with_url = click.option("--url", envvar="DIDA_URL", help="URL of any node of the system (default: that of dida up)")
 with_form = click.option("-o", "form", type=click.Choice(FORMS), default="table", help="output format")
@@ -90,7 +93,8 @@ def _announce_local(root: Path) -> None:
 def _own_nodes_first(found: Location, root: Path) -> list[str]:
     """Return the node URLs that `dida up` has recorded, in the order in which to try them.
 
-    Nodes that confirm that they belong to this project come first. Raises Unavailable if the system is gone.
+    Nodes that confirm that they belong to this project come first. Raises Unavailable if the system is gone, or if a
+    node belongs to another project.
     """
     if running_pid(root / FOLDER) is not None:
         own = _identify(found.urls, found.owner, IDENTIFY_TIMEOUT / 4)  # a dead node's port may have been taken

@@ -40,7 +40,10 @@ def backup(folder: Path, file: Path) -> None:
 
 
 def _not_serving(folder: Path) -> str:
-    """Return a warning if the folder's storage node has stopped serving, or else an empty string."""
+    """Return a warning if the folder's storage node has stopped serving, or else an empty string.
+
+    There is no warning if the folder has no `served` file.
+    """
     from dida.protocols.clock import monotonic, sleep
     from dida.storage.disk.folder import SERVED
 
@@ -143,7 +146,7 @@ def _project_data(folder: Path) -> str | None:
 def _next_step(folder: Path, expected: Path | None) -> str:
     """Return advice on how to start a restored node.
 
-    `expected` is where `dida up` looks for the node's folder, or None outside a project.
+    `expected` is where `dida up` looks for the node's folder, or None if no project with a data directory was found.
     """
     from dida.storage.disk.folder import storage_folders
 

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from dida.client.sync import Client
 
 QUERY_TIMEOUT = 3.0
-"""How many seconds the scheduler gets to list its runs. `--wait` may allow more."""
+"""How many seconds the scheduler gets for each request about its runs. `--wait` or a slow machine may allow more."""
 MAX_LISTED = 20
 """The maximum number of interrupted runs that are listed. The rest are only counted."""
 MAX_COUNTED = 10_000
@@ -94,7 +94,8 @@ def _refuse_other_account(pid: int) -> None:
 def _wait_for_runs(seconds: float) -> list[RunInfo]:
     """Wait up to `seconds` for the system to become idle, and return the runs that are still unfinished.
 
-    Active runs that cannot be repeated are left out, because workers finish them before stopping.
+    Active runs that cannot be repeated are left out, because workers finish them before stopping. Each listing of runs
+    is cut off at MAX_COUNTED.
     """
     give_up = monotonic() + seconds
     with system(None, deadline=max(stretched(QUERY_TIMEOUT), min(seconds, stretched(30.0)))) as client:
@@ -112,7 +113,7 @@ def _wait_for_runs(seconds: float) -> list[RunInfo]:
 
 
 def _unrepeatable(client: Client) -> set[str]:
-    """Return the ids of the active runs that cannot be repeated.
+    """Return the ids of the active runs that cannot be repeated, or an empty set if the request fails.
 
     They are not interrupted, because their workers wait for them before they stop.
     """
@@ -135,8 +136,8 @@ def _unfinished(client: Client, phase: Phase | None = None) -> Iterator[RunInfo]
 def _is_busy(client: Client) -> bool:
     """Return True if some run is executing, or is ready to execute.
 
-    A run does not count if it is waiting for a set time, a signal, `dida retry` or a paused queue. A run in a retry
-    backoff does count, unless its queue is paused.
+    A durable run does not count if it is waiting for a set time, a signal, `dida retry` or a paused queue. A run in a
+    retry backoff does count, unless its queue is paused.
     """
     for _ in range(3):  # between two steps, a flow looks idle for a moment
         runs = client.runs(state="running", limit=200).runs

@@ -63,9 +63,11 @@ def app_of(folder: Path, celery: str = "") -> App:
 
 
 def app_by_manage_script(folder: Path, celery: str = "") -> App:
-    """Return the `[app]` settings of an existing project, taking the Django settings module from `manage.py`.
+    """Return the `[app]` settings of an existing project, with the Django settings module that `manage.py` would use.
 
-    Releases up to 0.9 always chose that module, even if the Celery application named a different one.
+    That may be the one in DJANGO_SETTINGS_MODULE. Without Django's `manage.py`, the settings come from `packaged_app`.
+
+    Releases up to 0.9 always chose this module, even if the Celery application named a different one.
     """
     env_file = ".env" if (folder / ".env").is_file() else ""
     default = _default_root(folder)
@@ -223,9 +225,10 @@ def _env_file_names_settings(folder: Path) -> bool:
 
 
 def _task_modules(folder: Path, root: Path, must_find: bool) -> tuple[str, ...]:
-    """Return the modules that define operators, or are named `tasks` or `operators`.
+    """Return the modules that seem to define operators, those named `tasks`, and a top-level `operators`.
 
-    If there are none and `must_find` is set, fall back to the project's top-level packages, or else to `tasks`.
+    If there are none and `must_find` is set, fall back to the module named like the project. Failing that, return the
+    top-level packages, or else `tasks`.
     """
     modules = dict(_modules_in(root))
     found = set()

@@ -14,8 +14,9 @@ def cleaned(text: str) -> str:
 
 
 def hidden(message: str) -> str:
-    """Return an error message with each token replaced by `TOKEN`.
+    """Return an error message with each recognizable token replaced by `TOKEN`.
 
-    A message may quote a token that was passed as the wrong argument.
+    A message may quote a token that was passed as the wrong argument. A token is recognized by its prefix, such as
+    `dida2.`, so an access token without one is not hidden.
     """
     return _TOKEN.sub("TOKEN", message)

@@ -50,9 +50,9 @@ COMMANDS = {
     "protect": ("secrets", "ca", "shell"),
     "tokens": ("token",),
 }
-"""Maps each module of `dida.cli` to the commands that it defines.
+"""Maps modules of `dida.cli` to the commands that they define.
 
-A command imports only its own module, since importing them all would take longer than a short command runs.
+A module is imported on demand, since importing them all would take longer than a short command runs.
 """
 FORMER_NAMES = ("operators",)
 """The commands that still work, but that help and completion list under a newer name."""
@@ -80,7 +80,7 @@ def _summary(command: click.Command) -> str:
 
 
 class _Main(click.Group):
-    """The top-level click group, which imports commands lazily and prints errors without tracebacks."""
+    """The top-level click group, which imports commands lazily and prints expected errors without tracebacks."""
 
     def list_commands(self, context: click.Context) -> list[str]:
         """Return the names of all commands, in the order of the help text."""
@@ -128,7 +128,7 @@ class _Main(click.Group):
                 formatter.write_dl(rows)
 
     def main(self, *arguments: Any, **named: Any) -> NoReturn:
-        """Run the command, print any error as a short message, and exit with the matching status."""
+        """Run the command, print an expected error as a short message, and exit with the matching status."""
         status = 0
         for stream in (sys.stdout, sys.stderr):
             if WINDOWS and isinstance(stream, TextIOWrapper):  # a pipe's default code page lacks most characters

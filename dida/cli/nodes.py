@@ -24,13 +24,14 @@ if TYPE_CHECKING:
 TOP_REFRESH_SECONDS = 1.0
 """Seconds between two refreshes of `dida top`."""
 PID_TIMEOUT = 1.0
-"""How many seconds to wait for a worker's status, which has its pid."""
+"""The deadline of the request for a worker's status, which has its pid, in seconds."""
 MAX_SILENT_WORKERS = 3
 """How many workers may fail to report their status before `dida workers` stops asking the others."""
 DRAIN_REPLY_TIMEOUT = 130.0
-"""How many seconds to wait for the reply to `drain`.
+"""The deadline of each `drain` request, in seconds.
 
-This exceeds the 120 seconds for which a draining worker waits for its steps (`dida.protocols.wire.runs`).
+This exceeds the default of 120 seconds in `Drain.seconds`. A worker may wait longer for its steps, and `dida drain`
+then repeats the request.
 """
 
 
@@ -65,7 +66,7 @@ def _releases(nodes: Sequence[dict[str, Any]]) -> list[str]:
 def _ledger_format(nodes: Sequence[dict[str, Any]]) -> list[str]:
     """Return a line about the format version of the ledger, which stores the durable runs.
 
-    It uses the leading scheduler's report, or a standby's if the leader is too old to make one.
+    It prefers the leading scheduler's report to a standby's. There is no line if no scheduler reports a format.
     """
     reports = [node for node in nodes if node.get("format_in_use")]
     if not reports:
@@ -149,7 +150,7 @@ def top(url: str | None) -> None:
 
 
 def _statuses(d: Client, workers: Sequence[Mapping[str, Any]]) -> dict[str, Mapping[str, Any]]:
-    """Ask the workers for their status, and return the replies by worker id.
+    """Ask the reachable workers for their status, and return the replies by worker id.
 
     The workers are asked directly because the scheduler does not know their pids. After MAX_SILENT_WORKERS have failed
     to answer, the rest are skipped.

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 Members = Mapping[str, Any]
 
 TIMEOUT = 2.0
-"""How many seconds to wait for each reply.
+"""The deadline of each request, in seconds.
 
 A scheduler may itself wait 1.5 seconds for its workers to report their slots.
 """

@@ -23,7 +23,7 @@ from dida.protocols.security.variables import SECRETS_FILE
 FOLDER = Path("tls")
 KINDS = ("storage", "worker", "scheduler", "http", "pcs", "puppetmaster", "admin", "runner", "viewer")
 EXPIRY_WARNING_PERIOD = timedelta(days=30)
-"""How long before its expiry a certificate is flagged by `dida ca show`, and renewed by default."""
+"""How long before its expiry a certificate is flagged by `dida ca show`, and renewed by a plain `dida ca renew`."""
 
 
 folder = click.option(

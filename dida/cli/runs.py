@@ -42,7 +42,10 @@ if TYPE_CHECKING:
 FAILED = 1
 """Exit status when a run has failed."""
 ACCEPT_TIMEOUT = 10.0
-"""How many seconds `dida run` waits at most for its run to be accepted."""
+"""How many seconds `dida run` allows for each request that starts its run.
+
+A slow machine gets more, and `--timeout` may allow less.
+"""
 WAIT_INTERVAL = 30.0
 """Seconds between checks that a scheduler still replies, while `run` waits without a time-out."""
 MAX_SHOWN_FAILURES = 20
@@ -85,7 +88,7 @@ def _flag(name: str, option: Option, hidden: bool) -> Callable[[Any], Any]:
 
 
 def with_run_options(scope: type, hidden: tuple[str, ...] = ()) -> Callable[[F], F]:
-    """Return a decorator that adds a flag to a command for each run option in `scope`.
+    """Return a decorator that adds the flags for the run options in `scope` to a command. Not every option has a flag.
 
     `scope` is a class of `dida.protocols.wire.options`. The options in `hidden` are left out of the help.
     """
@@ -270,7 +273,8 @@ def wait_for(run: Run, timeout: float | None) -> Outcome:
 def follow(run: Run, detach: bool, timeout: float | None, form: str) -> None:
     """Wait for a run and print its output. With `detach`, print only its id, without waiting.
 
-    Exit with status 1 if the run fails or is parked. A parked run is a workflow that cannot be replayed.
+    Exit with status 1 if the run fails or is parked. A parked run is a workflow that cannot continue, for example
+    because its replay has diverged.
     """
     if detach:
         emit(form, {"run": run.id}, lambda page: [run.id], [run.id])
@@ -576,8 +580,9 @@ def show(run: str | None, key: str | None, wait: float, stack: bool, url: str | 
 def run_named(d: Client, name: str) -> str:
     """Resolve the user's name for a run, which may be a run id, a number such as `r1`, or a task id.
 
-    Return the id of the newest matching run. If `name` is unambiguous or unknown, return it unchanged. Task ids are
-    looked up here because schedulers of release 0.6 do not accept them as run ids.
+    A task id, or a number that several runs have, gives the id of the newest matching run. Other names, including
+    unknown ones, are returned unchanged. Task ids are looked up here because schedulers of release 0.6 do not accept
+    them as run ids.
     """
     from dida.protocols.wire.run_ids import is_run_id
     from dida.protocols.wire.runs import TASK_ID
@@ -615,7 +620,10 @@ def _newest_numbered(d: Client, number: str) -> str:
 
 
 def whole_id(d: Client, run: str) -> str:
-    """Expand a short id such as `r1` to the full id of the newest matching run, so that output can show it."""
+    """Expand a short id such as `r1` to the full id of the newest matching run, so that output can show it.
+
+    An unknown id is returned unchanged.
+    """
     run = run_named(d, run)
     try:
         return d.find(run).outcome(0, fetch=False).id

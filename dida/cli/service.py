@@ -19,7 +19,10 @@ from dida.supervisor.settings import settings
 
 ENVIRONMENT = str(StateFolder.of_project(Path()).environment)
 NODE_VARIABLE_PREFIXES = ("AWS_", "DIDA_BACKUP_PASSPHRASE", "DIDA_ENGINES", "DIDA_OPERATOR_SANDBOX", "OTEL_")
-"""The name prefixes of the environment variables that DIDA's own nodes read."""
+"""The name prefixes of the shell's environment variables that the service may need, but does not inherit.
+
+`dida service` warns about such a variable, unless the service's environment file sets it.
+"""
 UNIT = """\
 [Unit]
 Description=DIDA in {directory}

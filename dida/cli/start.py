@@ -102,7 +102,7 @@ CELERY_SETTINGS = {
 }
 DJANGO_SETTING = 'TASKS = {"default": {"BACKEND": "dida.django.Backend", "OPTIONS": {"enqueue_on_commit": True}}}'
 IGNORED = ("/logs", ".env", ".venv", "__pycache__")
-"""The patterns for a new project's `.gitignore`, besides those for DIDA's state and data."""
+"""The patterns for a new project's `.gitignore`, besides those for DIDA's state, data and secrets."""
 NEXT_WITH_SAMPLES = (
     ("pytest", "test the workflow and its tasks"),
     ("dida up --detach", "start a local system"),

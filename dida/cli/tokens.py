@@ -106,7 +106,8 @@ def _own_server(file: Path) -> _Servers | None:
 def _pin_for(file: Path) -> str:
     """Return the CA fingerprint to embed in a new token, or an empty string if no `ca.pem` is found.
 
-    It looks beside the token file, and then in DIDA_TLS or the default directory of `dida ca`.
+    It looks beside the token file, and then in DIDA_TLS. Without that variable, it looks in the `tls` directory beside
+    the token file.
     """
     given = Path(os.environ.get(TLS) or file.parent / "tls")
     for folder in (file.parent, given.parent if os.path.isfile(given) else given):

@@ -100,7 +100,11 @@ class Declared:
         return _checked_schedule(name, **self.schedules[name])
 
     def check(self, client: Client) -> None:
-        """Raise UserError if the queues and schedules cannot be applied. Call this before deploying code."""
+        """Raise UserError if the scheduler is too old for a queue's limits, or a schedule names an unknown queue.
+
+        Call this before deploying code. For a Celery application, unknown queues are not checked here, because the new
+        code may name them.
+        """
         self._check_limits(client)
         if not self._has_framework:  # otherwise the new code may name further queues
             self._check_queues(client)
@@ -162,7 +166,7 @@ class Declared:
 
     @contextmanager
     def ahead_of_code(self, client: Client) -> Iterator[None]:
-        """Create the new queues before the `with` block deploys code, and delete them if the code is refused."""
+        """Create the new queues before the `with` block deploys code, and try to delete them if the code is refused."""
         new = sorted(self.queues.keys() - self._in_system(client).keys())
         for name in new:
             with _located("queues", name):
@@ -194,7 +198,7 @@ class Declared:
     def unapplied_change(self, schedule: ScheduleInfo) -> str:
         """Return a warning if a running schedule's task or input has been changed in this `dida.toml`.
 
-        There is no warning unless this file was the last to set the schedule.
+        There is no warning unless this file was the last to set the schedule. A sensitive input is not compared.
         """
         if schedule.name not in self.schedules or not self.has_set(schedule, is_deployment=True):
             return ""
@@ -212,7 +216,10 @@ class Declared:
         )
 
     def has_set(self, schedule: ScheduleInfo, is_deployment: bool) -> bool:
-        """Return True if this `dida.toml` was the last to set the schedule."""
+        """Return True if this `dida.toml` was the last to set the schedule.
+
+        With `is_deployment`, a file that was deployed from the same path on another host counts too.
+        """
         declarer = schedule.declared_by or ""
         # A build service deploys the same checkout from a new host each time.
         if is_deployment and declarer.partition(":")[2] == self._path + DEPLOYED:
@@ -272,10 +279,10 @@ class Declared:
         return self.doubts_about_queues(named)
 
     def warnings_about_others(self, client: Client) -> list[str]:
-        """Return a warning for each schedule that keeps running although this file does not declare it.
+        """Return a warning for each schedule that another file has set, and that this file does not declare.
 
-        Only schedules that `dida up` applied from another file count. There are no warnings unless the `defaults`
-        setting in `[app]` enables the deletion of removed schedules.
+        Schedules from `dida deploy` or from an application's periodic tasks are left out. There are no warnings unless
+        the `defaults` setting in `[app]` enables the deletion of removed schedules.
         """
         return [
             f"warning: schedule {each.name} came from {each.declared_by}, so it goes on although {CONFIG} lacks it:"
