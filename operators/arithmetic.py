@@ -34,8 +34,8 @@ class AddOperator:
 class UpdateAndChainOperator:
     """Sets the record at key `input` to `success`, if it still holds the previous operator's output.
 
-    It then tries the same conditional update with `failure`. Only the first update can succeed, so the record never
-    says `failure`. Returns `end`.
+    It then tries the same conditional update with `failure`. That is normally refused, unless the previous output is
+    itself `success`. Returns `end`.
     """
 
     def configure_storage(self, storage: IStorage) -> None:
@@ -72,7 +72,7 @@ class CounterOperator:
     """Increments the integer at key `input` and returns it. Concurrent runs get different numbers.
 
     After a conflict it retries with the current value: a read after a failed `update_if_value_is` returns the record
-    that made it fail.
+    that made it fail. It raises after ATTEMPTS conflicts.
     """
 
     ATTEMPTS = 1000

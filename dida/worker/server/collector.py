@@ -19,7 +19,7 @@ _log = Logger()
 
 
 class DebugReporter:
-    """Logs each step's output in debug mode, and sends it to the collector without waiting for a reply."""
+    """Logs steps' outputs in debug mode, and sends them to the collector, if any, without waiting for a reply."""
 
     def __init__(self, worker: str, pool: ConnectionPool, on: bool = False) -> None:
         self.on = on

@@ -24,7 +24,11 @@ from dida.functions.transactions import describe_conflicts
 from dida.protocols.wire.messages import Commit
 
 KEY_HOLD_MARGIN_SECONDS = 1.0
-"""A transaction's hold on its keys expires after twice the duration of its last try, plus this many seconds."""
+"""The extra seconds for which a transaction may hold its keys.
+
+They are added to twice the duration of its last try. If the step holds keys at the scheduler, they are added to the
+time limit for those instead.
+"""
 MAX_KEY_WAIT_SECONDS = 300.0
 """The most seconds that a transaction queues for its keys before it tries anyway."""
 
@@ -105,7 +109,8 @@ class Contender:
     def overtaken_keys(self, commit: Commit) -> list[str]:
         """Return the keys that a commit would write although other transactions are queued for them.
 
-        A commit without checks cannot conflict. It never has to wait, so the list is empty.
+        A commit without checks cannot conflict, so its list is empty. This worker's own queues are ignored while the
+        attempt holds keys in them.
         """
         if not commit.checks:
             return []
@@ -130,7 +135,10 @@ class Contender:
             self.leave()
 
     def pause(self, backoff: float, longest: float = MAX_KEY_WAIT_SECONDS) -> Deferred[None]:
-        """Queue for the conflicting keys for up to `longest` seconds, or sleep `backoff` seconds if there are none."""
+        """Wait before the transaction's next try, normally by queuing for its keys for up to `longest` seconds.
+
+        Sleep `backoff` seconds instead if it wants no keys, as after a read-only commit, or is already waiting.
+        """
         if not self._wanted or (self._wakeup is not None and self._wakeup.active()):
             return deferLater(self._reactor, backoff)
         paused: Deferred[None] = Deferred(lambda _: self.leave())

@@ -28,12 +28,15 @@ from dida.worker.server.patience import Patience
 MAX_SCHEDULERS = 10
 """The most schedulers that are notified."""
 MAX_NAMED_STEPS = 20
-"""The most steps of each kind that are listed by name in a shutdown's status."""
+"""The most names in each list of durable, plain or deadlocked steps in a shutdown's status.
+
+The list of steps that cannot run again has no limit.
+"""
 POLL_INTERVAL = 0.5
 FINAL_REPORT_SECONDS = 2.0
-"""The seconds that a shutdown allows for reporting the last outcome to a scheduler.
+"""The seconds that a shutdown allows for its last reports, after a deadlock or after steps got extra time.
 
-This applies after the shutdown has waited for steps that cannot run again.
+In the second case, it may allow its whole time limit again instead.
 """
 
 _log = Logger()
@@ -133,7 +136,10 @@ class Draining:
         return [] if self._deadlocked else self._all_unrepeatable()
 
     def _repeatable(self, unrepeatable: set[str]) -> dict[str, list[str]]:
-        """Return the names of the running steps that can run again, as `durable_steps` and `plain_steps`."""
+        """Return the names of the running steps that can run again, as `durable_steps` and `plain_steps`.
+
+        Each list is cut off after MAX_NAMED_STEPS names, and then ends with a count of the rest.
+        """
         names: dict[str, list[str]] = {}
         for request in self._running():
             if (name := step_name(request)) not in unrepeatable:
@@ -145,7 +151,10 @@ class Draining:
 
     @property
     def time_left(self) -> float:
-        """The seconds that remain of the shutdown's time limit. The runners may use them to exit."""
+        """The seconds that the runners may take to exit.
+
+        It is the time that a running task would still get, but no more than the limit in the `Drain` request.
+        """
         return max(0.0, min(self._limit_seconds, float(self._tasks_end - self._reactor.seconds())))
 
     def be_patient(self, patience: Patience, uses_default: bool) -> None:

@@ -93,7 +93,7 @@ class Operators:
         - `known_values` limits the cached record values that are passed from step to step.
         - `bounds` has the limits for isolated processes.
         - `processes` computes the pool's size from `PoolDefaults.processes`.
-        - `drain` is the seconds that a runner gets to exit.
+        - `drain` is the seconds that a runner normally gets to exit. It is raised to at least CLOSE_TIMEOUT.
         """
         self.engines = engines
         self.labels = tuple(dict.fromkeys(labels))
@@ -113,7 +113,7 @@ class Operators:
         self.keep_defaults: Callable[[Execute, Budget, str], str | Awaitable[str]] = lambda request, budget, text: text
         """Records the default arguments generated for a step, and returns those that were recorded first."""
         self.on_abort: Callable[[Connection], None] = lambda connection: None
-        """Called with each attempt that was given up or lost, if its application has abort hooks."""
+        """Called with an attempt that was given up or lost, if it has abort hooks and was not speculative."""
         self.on_run_wait: Callable[[Budget], None] | None = None
         """Called with a step's budget when the step starts or stops waiting for other runs."""
         self.moment: Callable[[], object] = object
@@ -277,7 +277,7 @@ class Operators:
                 self.on_abort(connection)
 
     async def call_abort_hooks(self, aborted: Connection, runners: Runners) -> None:
-        """Run the application's `on_abort` hooks for an interrupted attempt, in a shared runner. Raises StepFailed."""
+        """Run the application's `on_abort` hooks for an interrupted attempt, in a runner. Raises StepFailed."""
         seconds = finite(self.timeout)
         request = replace(aborted.request, left=seconds, flexible=True)
         budget = Budget(request, self._reactor.seconds())

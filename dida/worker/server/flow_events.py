@@ -48,7 +48,10 @@ class FlowEvents:
             self._emit(WorkEvent(time_of_day(), "started", turn.run, turn.flow, root=turn.root))
 
     def log_end(self, turn: Turn, members: Mapping[str, Any]) -> None:
-        """Log the end of a flow, if the turn's reply fields, `members`, show that it has finished."""
+        """Log the end of a flow, if the turn's reply fields, `members`, show that it has finished.
+
+        If the flow's start was not logged here, or the reply has a `problem`, the leader must confirm the end first.
+        """
         end = _end_in(members)
         if end is None:
             return

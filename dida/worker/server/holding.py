@@ -2,8 +2,8 @@
 
 It also reports the steps that wait for other runs. The reply says which of this worker's steps may borrow their slots.
 
-Each message is a snapshot, so a lost one or a restarted scheduler needs no special care. Steps that start at once and
-have no limits of their own are never mentioned.
+Each message is a snapshot, so a lost one or a restarted scheduler needs no special care. A step is left out while it
+has nothing to report, such as a wait, a limit of its own, a retry or progress.
 """
 
 from __future__ import annotations
@@ -31,9 +31,10 @@ from dida.worker.server.live import REFUSALS
 SNAPSHOT_INTERVAL = 0.25
 """Seconds between two snapshots."""
 SHORT_DEADLINE = 5.0
-"""If a run has fewer than this many seconds left, its deadline is extended at once.
+"""The seconds below which a run's deadline is too close to rely on the next periodic report.
 
-The next periodic report to the scheduler might come too late.
+If less time is left, a step with a longer timeout announces it before starting. A run whose default deadline is paused
+by a wait is reported with at least this much time.
 """
 STALL_WARNING_SECONDS = 3.0
 """A gap of more than this many seconds between snapshots is logged as an unresponsive worker."""
@@ -42,7 +43,7 @@ LONG_WAIT = 10.0
 WAIT_BATCH_SECONDS = 0.005
 """How long new waits for other runs are batched before they are reported, in seconds."""
 ENTRY_BYTES = 4000
-"""The most bytes that one step adds to a snapshot message."""
+"""The bytes that are allowed for each step when a snapshot is split into messages."""
 
 _log = Logger()
 
@@ -105,7 +106,7 @@ class HeldSteps:
         self.on_loans()
 
     async def announce(self, request: Execute, seconds: float) -> None:
-        """Tell the scheduler about a step's long timeout before the step starts.
+        """Try to tell the scheduler about a step's long timeout before the step starts.
 
         Once it runs, the step might hold the GIL and so block the periodic reports.
         """
@@ -114,10 +115,11 @@ class HeldSteps:
             await self._pool.ask(to.host, to.port, Holding(self._me, ((request.meta.run, seconds, False),)), 1.0)
 
     async def keep_defaults(self, request: Execute, budget: Budget, text: str) -> str:
-        """Record a step's generated default arguments at its scheduler. Return the first values ever recorded.
+        """Record a step's generated default arguments at its scheduler. Return the first values that were recorded.
 
-        If the scheduler cannot be reached, a non-durable run stores the arguments only on this worker. A durable run
-        waits for a leader as long as its budget allows, and then raises DidaError.
+        If the request fails, a non-durable run keeps the arguments only on this worker. So does a durable run whose
+        scheduler is too old for the request. Otherwise a durable run retries while its budget allows, and then raises
+        DidaError. It raises at once if the leader rejects the request.
         """
         while not budget.defaults:
             to, message = self._leader.address_of(request), Defaults(request.meta.run, text, request.next)

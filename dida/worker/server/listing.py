@@ -28,7 +28,7 @@ IMPORT_WAIT = 0.5
 The scheduler itself waits one second for the reply.
 """
 TRIAL_TIMEOUT = 20.0
-"""How many seconds a test import may go without progress.
+"""The base timeout of a test import, in seconds. It is extended for a while if the import makes progress.
 
 An operator gets a test import if it is suspected of having crashed a worker.
 """
@@ -41,11 +41,15 @@ class OperatorNames:
     operators: dict[str, str] = field(factory=dict)
     """The file of each operator that this worker can execute, by name."""
     classes: list[str] = field(factory=list)
-    """Names of classes that might be operators, because they may inherit from an operator defined elsewhere."""
+    """Names that are not listed as operators, but may still turn out to be.
+
+    For a folder, these are its other classes, and its operators whose names start with `_`. For an application, they
+    are the operators with an invalid declaration.
+    """
     unable: dict[str, str] = field(factory=dict)
     """Operators that this worker can't execute as they are, with the reason."""
     hints: dict[str, str] = field(factory=dict)
-    """Advice for each function that lacks an operator's decorator, by name."""
+    """Advice for some names that are not operators, such as functions that lack the decorator."""
     details: dict[str, dict[str, Any]] = field(factory=dict)
     """The descriptions of functions, if they were asked for."""
     specs: Specs = field(factory=dict)
@@ -53,10 +57,14 @@ class OperatorNames:
     loading: bool = False
     """True if code is being imported, so the names or the specs may be out of date."""
     broken: bool = False
-    """True if no step can run, because the import has failed. The names then come from an earlier import."""
+    """True if the application cannot run steps, because its import has failed or its `dida.toml` is invalid.
+
+    Any names then come from an earlier import. It is False for a folder, and while a deployment overrides the
+    application.
+    """
     aliases: dict[str, str] = field(factory=dict)
     sensitive: Sequence[str] = ()
-    """The `sensitive` patterns of `[app]`, which match the operators whose values are hidden."""
+    """The names of an application's sensitive operators, and the `sensitive` patterns of `[app]`."""
     queues: Sequence[str] = ()
     """The names of the queues that the code refers to."""
     imported_ahead: Collection[str] = ()
@@ -90,8 +98,8 @@ class FolderListing:
     async def names(self, engines: Collection[str], labels: Collection[str], request: ListOperators) -> OperatorNames:
         """List the folder's operators for a worker with these engines and labels. Raises DidaError.
 
-        If `request.needed` is None, the reply waits for the imports. Such a sender cannot handle operators whose
-        options are only partly known.
+        Clients and older schedulers leave `request.needed` as None. Their reply waits for the operators that must be
+        imported in advance. Other requests wait up to IMPORT_WAIT for imports, and may get a `loading` list.
         """
         needed = request.needed
         listing = partial(names_in_folder, self._folder, engines, request.detail, labels)
@@ -138,7 +146,7 @@ def names_in_folder(
 ) -> OperatorNames:
     """List the operators in a folder, for a worker with these engines and labels.
 
-    This reads the files. With `detail`, it also imports them.
+    This reads the files. With `detail`, it also imports those that define function operators for this worker.
     """
     operators = folder.operators()
     others = sorted(set(folder.defined()) - set(operators))

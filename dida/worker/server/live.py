@@ -62,7 +62,7 @@ class LiveChannel:
         self._problem = ""
 
     def emit(self, value: str, once: tuple[str, ...]) -> None:
-        """Buffer an item, and have it sent soon."""
+        """Buffer an item, and have it sent soon. Once the channel is closed, the item is dropped."""
         with self._lock:
             if self._closed:
                 return
@@ -140,7 +140,7 @@ class LiveChannel:
     async def once(self, call: RecordOnce, seconds: float) -> str | None:
         """Send a step's `once` call to the leader. Return the first value recorded under the call's name, if any.
 
-        All items that the step has emitted so far are stored before the call is sent.
+        It first waits until the emitted items that are still buffered have been stored.
         """
         return await self._outlast_outage(partial(self._once, call, seconds))
 

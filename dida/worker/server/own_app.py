@@ -1,6 +1,6 @@
 """Runs and reloads a worker's own application, as opposed to deployed code.
 
-Each saved file starts a new generation of runners, while the old one finishes its steps.
+If reloading is on, a change to a watched file starts a new generation of runners. The old one finishes its steps.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ _log = Logger()
 class AppOrigin:
     """The location and settings of a worker's application.
 
-    If `config` is set, the settings come from the `[app]` table of that file. Otherwise they are `app`, in `directory`.
+    `app` holds the settings. If `config` is set, they are read again from that file's `[app]` table at each reload.
     """
 
     directory: str
@@ -168,7 +168,8 @@ class OwnApp:
     async def try_import(self, request: TryImport) -> Reply:
         """Test whether a new worker could import the files as they are now. Raises BadRequest if it could not.
 
-        Reply `no` without testing if this worker is not running its own code. A restart then has nothing to lose.
+        Reply `no` without testing if this worker is not running its own code, or has no project file. Raises
+        Unavailable if the test cannot be completed.
         """
         self._refresh()
         if self._shadowed or self.problem or self._current.runners.manifest is None or not self._origin.config:
@@ -281,7 +282,7 @@ class OwnApp:
             self._close_unused()
 
     def is_outdated(self, generation: Generation) -> bool:
-        """Return True if a file has been saved since this version of the code was created."""
+        """Check for changed files, and return True if a newer version of the code has replaced this one."""
         self._refresh()
         return generation is not self._current
 

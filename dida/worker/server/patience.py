@@ -50,8 +50,8 @@ class Patience:
     def is_working(self) -> bool:
         """True if at least one task is working, rather than waiting.
 
-        A task is waiting while it awaits another run. A task that can run again also counts as waiting once a call to
-        the storage or the leader has taken LONG_WAIT seconds.
+        A task is waiting while it is blocked on other runs, unless a timeout will end that wait. A task that can run
+        again also counts as waiting after LONG_WAIT seconds of waiting for the storage, the leader or a key.
         """
         return not all(map(self._is_waiting, self.tasks))
 
@@ -64,7 +64,7 @@ class Patience:
         return attempt.budget.is_repeatable and self._reactor.seconds() >= wait[0] + LONG_WAIT
 
     def watch(self, on_deadlock: Callable[[], None]) -> None:
-        """Call `on_deadlock` once all tasks have been waiting for DRAIN seconds without progress."""
+        """Call `on_deadlock` once all tasks have been waiting for DRAIN seconds, and no other worker could help."""
         self._watching = Deferred.fromCoroutine(self._await_deadlock())
         self._watching.addCallbacks(lambda _: on_deadlock(), lambda failure: failure.trap(CancelledError))
 

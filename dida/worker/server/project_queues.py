@@ -1,6 +1,6 @@
 """Reads the `[queues]` table of a worker's own project.
 
-The worker reports those queues together with its code, so that a new queue never lacks its limits.
+The worker reports those queues together with its code, so that a new queue can be created with its limits.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ class ProjectQueues:
         self._names: tuple[frozenset[str], frozenset[str]] | None = None
         self._queues: tuple[ChangeQueue, ...] = ()
         self._content: bytes | None = None
-        """The project file's content when `_follow_file` last read it."""
+        """The project file's content when `_follow_file` last read it. It is reset when the code's names change."""
 
     def for_code(self, operators: Iterable[str], queues: Iterable[str]) -> tuple[ChangeQueue, ...]:
         """Return the queue settings that the worker should report, given its code's operator and queue names.

@@ -158,9 +158,10 @@ class ReportQueue:
         self._forget(report)
 
     def tell_outcomes(self, scheduler: Address, life: str) -> None:
-        """Resend the outcomes of finished runs to a scheduler that may not know them.
+        """Resend the retained outcomes of finished runs to a scheduler that may not know them.
 
-        `life` identifies the scheduler's current incarnation. Runs that this incarnation has started are skipped.
+        `life` identifies the scheduler's current incarnation. Runs that this incarnation has started are skipped. If
+        `life` is empty, nothing is sent.
         """
         for to, report in list(self._outcomes.values()) if life else ():
             if to == scheduler and not report.request.began_in(life):
@@ -233,7 +234,10 @@ class ReportQueue:
             self._ask(report, self._dated(report), partial(self._acknowledged, report))
 
     def _acknowledged(self, report: Report, reply: Reply | DidaError) -> None:
-        """Handle the reply to a report. Even an error reply acknowledges it, but without a reply it is sent again."""
+        """Handle the reply to a report. Even an error reply acknowledges it.
+
+        Without a reply it is sent again, unless it is too long to send.
+        """
         if isinstance(reply, DidaError) and reply.code != errors.LINE_TOO_LONG:
             self._unacknowledged(report)
             return

@@ -51,12 +51,12 @@ from dida.worker.core.budget import Awaited, Budget
 from dida.worker.server.contention import Contender
 
 MAX_DELIVERIES_PER_ITERATION = 100
-"""The most storage results that a step receives in one reactor iteration.
+"""The most storage results that are delivered to a step in one go, before the rest wait for the reactor.
 
 Without a limit, a step that reads cached records in a loop would block the reactor.
 """
 _LETTERS: dict[type[Request], str] = {Write: "w", UpdateIf: "c", Replace: "v", Create: "a", Delete: "d"}
-"""The letter that stands for each kind of update in the journal."""
+"""The letter that stands for each kind of single-record update in the journal."""
 _T = TypeVar("_T")
 
 NO_STORAGE = "the run's scheduler knows no storage node: start it with --storage R=ID@URL, or send it: storage R ID URL"
@@ -93,7 +93,7 @@ class _Slot:
 
     answer: Deferred[Any]
     note: Callable[[Any], None] | None = None
-    """Records the result in the journal when it is delivered."""
+    """Called with the result on delivery, normally to record it. None if the call bypasses `_deliver`."""
     result: Any = None
     here: bool = field(default=False, init=False)
 
@@ -102,8 +102,9 @@ class _Slot:
 class RunStorage(AsyncStorage):
     """The storage interface for one attempt of a step. It records the attempt's accesses in the run's metadata.
 
-    Once a run has read or written a record, its later reads return that same version. If the step is executed again,
-    the calls that it repeats get their earlier results from the run's journal.
+    Once a run has read or written a record, its later reads default to that version. A refused update or a conflict can
+    move them on to a newer one. If the step is executed again, its calls up to its last update are replayed from the
+    run's journal.
 
     Results are delivered one at a time, in the order of the calls, and never from inside a call. So the arrival order
     of replies cannot affect an operator that has several calls in flight.
@@ -159,7 +160,7 @@ class RunStorage(AsyncStorage):
 
     @property
     def records(self) -> tuple[Access, ...]:
-        """The step's record accesses so far."""
+        """The step's record accesses so far, up to MAX_RECORDS of them."""
         return tuple(self._seen.records)
 
     @property
@@ -192,7 +193,7 @@ class RunStorage(AsyncStorage):
         return self._seen.lost
 
     def call(self, request: Request) -> Deferred[Any]:
-        """Execute a storage request. If an earlier execution made it, return the result from the journal instead.
+        """Execute a storage request. If the journal has its result from an earlier execution, return that instead.
 
         When a conditional update fails, the record that it found counts as read.
         """
@@ -536,7 +537,7 @@ class RunStorage(AsyncStorage):
     def _deliver_new(self, call: Call, asked: Deferred[_T], note: Callable[[Call, Any], None]) -> Deferred[_T]:
         """Return a Deferred that gives the step the result of a new storage call.
 
-        Results are delivered in the order of the calls. On delivery, `note` is called to record the result.
+        Results are delivered in the order of the calls. If the call succeeds, `note` records its result on delivery.
         """
         self._as_wait(asked, "the storage")
         if self._slots or self.after_effects is not None or asked.called:
@@ -565,7 +566,7 @@ class RunStorage(AsyncStorage):
     ) -> Deferred[_T]:
         """Answer a storage call that an earlier execution has already made, using its journal entry.
 
-        When the result is delivered, `note` is called to record what the run has seen.
+        When a successful result is delivered, `note` is called to record what the run has seen.
         """
         assert call.entry is not None
         entry = call.entry.entry
@@ -649,7 +650,7 @@ class RunStorage(AsyncStorage):
     def _deliver(self) -> None:
         """Deliver the ready results to the operator, in the order of the calls.
 
-        Each result is held back until the operator has processed the previous result.
+        If `after_effects` is set, each result is held back until the operator has processed the previous one.
         """
         for _ in range(MAX_DELIVERIES_PER_ITERATION):
             if not self._slots or not self._slots[0].here or self._busy:

@@ -17,13 +17,19 @@ from dida.worker.server.flow_events import FlowEvents
 from dida.worker.server.work_feed import WorkFeed
 
 MAX_LINES_PER_SECOND = 200
-"""The most lines of output from users' code that a worker logs in one second."""
+"""The most lines of output from users' code that go to the worker's own log in one second.
+
+The limit does not apply to the work log, or to the lines that are kept for `dida logs`.
+"""
 
 _log = Logger()
 
 
 class LogOfSteps:
-    """Logs the output of a worker's steps, flows and runners. Lines above its log's rate limit are only counted."""
+    """Logs the output of a worker's steps, flows and runners.
+
+    The worker's own log has a rate limit. The work log and `dida logs` are not subject to it.
+    """
 
     def __init__(self, seconds: Callable[[], float]) -> None:
         self._seconds = seconds
@@ -32,7 +38,7 @@ class LogOfSteps:
         self.keep: Callable[[str, LogLine], object] = lambda root, line: None
         """Keeps a line for `dida logs`. Any thread may call it."""
         self.show: Callable[[WorkEvent], None] | None = None
-        """If set, prints each work log event. These then replace the lines about steps in the worker's log."""
+        """If set, prints each work log event. The worker's log then leaves out steps' output and failures."""
         self.feed: WorkFeed | None = None
         self.flows = FlowEvents(self.emit)
 

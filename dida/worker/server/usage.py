@@ -37,7 +37,7 @@ def memory_with_descendants() -> int:
 class Usage:
     """Reports a worker's slots and memory.
 
-    Memory is measured on demand and in a thread, because the kernel takes milliseconds for each process.
+    Memory is measured on demand, and normally in a thread, because the kernel takes milliseconds for each process.
     """
 
     def __init__(self, reactor: Any, operators: Operators) -> None:
@@ -57,7 +57,7 @@ class Usage:
         return {**self._slots(), "memory": self._memory}
 
     def metrics(self) -> Iterator[Metric]:
-        """Yield the slots and the memory as metrics. Only the first scrape waits for a measurement."""
+        """Yield the slots and the memory as metrics. If no measurement is at hand, this blocks to make one."""
         for state in ("used", "free"):
             samples = [({"kind": kind}, counts[state]) for kind, counts in self._slots().items()]
             yield Metric(f"worker_slots_{state}", f"Threads and pool processes that are {state}.", samples)

@@ -67,7 +67,10 @@ class Versions:
         return DeferredList([answer for each in self.all_runners for answer in each.announce_stop()])
 
     def stop(self, seconds: float = 0.0) -> None:
-        """Stop all runners. They get `seconds` to close their resources, but at least CLOSE_TIMEOUT."""
+        """Stop all runners, and block until they have exited or are killed.
+
+        Together they get up to `seconds` to close their resources, or CLOSE_TIMEOUT if that is longer.
+        """
         self._turns.stop()
         self.relays.stop()
         self.bundles.stop()

@@ -23,7 +23,7 @@ from dida.protocols.wire.work_events import WorkEvent, WorkPage
 
 RECORDING_LINGER_SECONDS = 10.0
 FINAL_READ_SECONDS = 0.2
-"""How many seconds a drained worker stays alive, so that followers can fetch its last events."""
+"""How many seconds `await_last_read` delays a worker's exit, so that followers can fetch its last events."""
 MAX_BUFFER_BYTES = 4 * 1024 * 1024
 EVENT_BYTES = 200
 """The fixed overhead that each event counts towards MAX_BUFFER_BYTES, besides its texts."""
