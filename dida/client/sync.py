@@ -103,8 +103,10 @@ class Run(BaseRun[R], driver.Blocking):
     def retry(self, fresh: bool = False, *, continue_: bool = False) -> Run[R]:
         """Continue a failed, cancelled or parked run, and return it.
 
-        With `fresh`, the results that earlier attempts recorded are ignored. With `continue_`, a flow resumes at its
-        failed call even if it has since made clean-up calls, such as a refund.
+        With `fresh`, the failed step ignores what it has recorded, so its writes may be repeated. A flow still reuses
+        the results of its successful calls, unless it has to start over.
+
+        With `continue_`, a flow resumes at its failed call even if it has since made clean-up calls, such as a refund.
         """
         self._drive(calls.retry(self._talk, self._started, fresh, continue_, self))
         return self

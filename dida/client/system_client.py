@@ -101,8 +101,8 @@ class Connections(Driver, LinkListener):
     async def _ask_on(self, link: ReconnectingClient, step: Ask) -> Reply:
         """Send a request on `link`, and return the reply.
 
-        If the request times out and nothing at all has arrived on the connection, the connection is replaced. All idle
-        connections are then replaced too.
+        If the request times out and nothing has arrived on the connection since it was sent, the connection is
+        replaced. All idle connections are then replaced too.
         """
         client, sent_at = link.client, link.clock.seconds()
         try:
@@ -144,8 +144,8 @@ class Connections(Driver, LinkListener):
 async def connect_system(reactor: Any, *urls: str, deadline: Duration = DEFAULT_DEADLINE) -> Client:
     """Connect to a system through any of its nodes, and return a client whose calls return Deferreds.
 
-    Without a URL it uses `DIDA_URL`. `deadline` is the timeout for each call, in seconds. Raises `Unavailable` if no
-    node replies.
+    Without a URL it uses `DIDA_URL`, or the open test system if pytest has the setting `dida_connect = test`.
+    `deadline` is the timeout for each call, in seconds. Raises `Unavailable` if no node replies.
     """
     if (local := redirected_client(urls)) is not None:
         return Client(local._talk, lambda call: defer.execute(local.system, call), local.system.disconnect)

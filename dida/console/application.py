@@ -17,7 +17,7 @@ class Application:
 
     @classmethod
     def parse(cls, content: bytes, file: str) -> Application:
-        """Parse an application file. Raises UserError, whose message gives the file and the line."""
+        """Parse an application file. Raises UserError, whose message gives the file and any faulty line."""
         found: list[tuple[int, int, str]] = []
         for number, line_text, problem in decoded_lines(content):
             if problem:

@@ -28,7 +28,7 @@ _SEPARATOR_HINT = re.compile(r'("?)sep=([^\w" ])\1(?:\2| )*', re.IGNORECASE)
 def decoded_lines(data: bytes) -> Iterator[tuple[int, str, str]]:
     """Yield each line's number, text and decoding error, which is empty if there is none.
 
-    Any line ending is accepted. A byte-order mark indicates UTF-16.
+    Any line ending is accepted. The data is read as UTF-8, unless a byte-order mark says that it is UTF-16.
     """
     for number, raw in enumerate(without_bom(data).splitlines(), start=1):
         try:
@@ -54,7 +54,8 @@ def parse_data(
 
     - A key of `CSV_SEPARATORS` reads the file as CSV.
     - `RAW` splits each line at its first comma.
-    - "" does the same, but refuses CSV quotes, and calls `warn` if the file looks like CSV.
+    - "" does the same, but refuses a quoted key, or a quoted value that contains doubled quotes. Other quotes stay in
+      the value. It calls `warn` if the file seems to need a CSV format.
 
     Except with `RAW`, a first line `sep=X` also selects CSV.
     """

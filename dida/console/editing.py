@@ -34,7 +34,7 @@ class EditedLine:
     _place: int = 0
     """The index of the history line being shown, or `len(history)` for the new line."""
     _drafts: dict[int, str] = field(factory=dict)
-    """The edited versions of history lines, by index."""
+    """The text of each line that the user has moved away from, with any edits. The keys are values of `_place`."""
 
     def __attrs_post_init__(self) -> None:
         self._place = len(self.history)

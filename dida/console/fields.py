@@ -63,7 +63,7 @@ def scheduler_mode(word: str) -> str:
 
 
 def client_number(word: str) -> int:
-    """Parse a reference to a `client` command: its number, counted from 1, or LAST, which gives 0."""
+    """Parse a reference to a `client` or `run` command: its number, counted from 1, or LAST, which gives 0."""
     if word.lower() == "last":
         return 0
     if not (word.isascii() and word.isdigit() and 0 < len(word) < 8 and int(word)):

@@ -1,8 +1,8 @@
 """Rate-limits the displayed log of task events, and summarizes operators that produce more than a person can read.
 
 Each operator has its own allowance of lines, so a busy one never hides the others. Once that is spent, its events are
-only counted, until it has calmed down. The first failure of each kind is still shown, as is the end of every attempt
-whose start was shown.
+only counted, until it has calmed down. The first failure of each kind is still shown, for up to `MAX_FAILURE_KINDS`
+kinds. So is the end of an attempt whose start was shown.
 """
 
 from __future__ import annotations

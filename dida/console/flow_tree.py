@@ -23,7 +23,10 @@ Fetch = Callable[..., Mapping[str, Any]]
 
 
 def load_tree(run: str, fetch: Fetch) -> dict[str, Any]:
-    """Fetch a flow's `children`, `total` and `counts`, and those of its child flows, breadth first."""
+    """Fetch a flow's `children`, `total` and `counts`, and those of its child flows, breadth first.
+
+    It loads at most `MAX_FLOWS` flows, each with at most `MAX_CHILDREN_PER_FLOW` children.
+    """
     flows: list[dict[str, Any]] = [{"run": run}]
     for flow in flows:
         page = fetch(flow["run"], limit=MAX_CHILDREN_PER_FLOW)

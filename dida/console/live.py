@@ -1,4 +1,4 @@
-"""Stream items, published values, log lines and upgrades as text for people. Each result is one printable line."""
+"""Stream items, published values and upgrades as text for people."""
 
 from __future__ import annotations
 

@@ -28,7 +28,7 @@ class ReplicaDirectory:
     def __init__(self, members: Iterable[StorageAddress] = ()) -> None:
         self.groups = Shards((), None)
         self.knows_groups = False
-        """True once a storage node has reported the groups. Until then, `groups` only decides whom to ask first."""
+        """True once a storage node has reported the groups. Until then, `groups` has a single group."""
         self.label = ""
         """The group's name for error messages, if this directory covers one of several groups."""
         self.views: dict[int, str] = {}
@@ -40,7 +40,7 @@ class ReplicaDirectory:
         self._members: dict[int, StorageAddress] = {}
         self._suspected: dict[int, float] = {}
         self.hearsay: tuple[StorageAddress, ...] = ()
-        """The living nodes according to the latest meta record of a run, which is only a hint."""
+        """The latest hint about which nodes are alive. It comes from a run's meta record, or from the console."""
         self._hinted_members: set[StorageAddress] = set()
         """The nodes that are known only from a run's meta record. Empty once a storage node has sent a view."""
         self._ring = Ring(())
@@ -61,7 +61,7 @@ class ReplicaDirectory:
 
     @property
     def unknown(self) -> bool:
-        """True if this directory has never learned of any storage node."""
+        """True if this directory has no record of any storage node, living or dead."""
         return not (self._members or self.dead or self.hearsay or self.views)
 
     def add(self, member: StorageAddress) -> None:
@@ -77,9 +77,10 @@ class ReplicaDirectory:
 
     @property
     def number(self) -> int:
-        """A version number for the whole membership, which grows with each change.
+        """A version number for the whole membership.
 
-        It is the sum of the version (view) numbers of all groups.
+        It is the sum of the version (view) numbers of all groups. Until a view has arrived, it is the number of the
+        newest hint.
         """
         return max(self._hearsay_number, sum(self._numbers.values()))
 
@@ -123,7 +124,10 @@ class ReplicaDirectory:
         self._rebuild_ring()
 
     def on_groups(self, groups: Sequence[Sequence[int]], nodes: Iterable[StorageAddress]) -> None:
-        """Record the groups that a storage node has reported, and their nodes. No node is marked as dead."""
+        """Record the groups that a storage node has reported. If there are several, add their nodes too.
+
+        No node is marked as dead.
+        """
         self.groups, self.knows_groups = Shards.told(groups), True
         if len(self.groups) > 1:
             for member in nodes:
@@ -163,7 +167,7 @@ class ReplicaDirectory:
         self._suspected[member.replica] = max(until, self._suspected.get(member.replica, 0.0))
 
     def trust(self, member: StorageAddress) -> None:
-        """Stop asking this node last, because it has replied."""
+        """Stop asking this node last, because it has replied or accepted a connection."""
         self._suspected.pop(member.replica, None)
 
     def has_coordinator(self, key: str) -> bool:
@@ -177,8 +181,9 @@ class ReplicaDirectory:
     def order(self, key: str, now: float, coordinated: bool = False) -> list[StorageAddress]:
         """Return the living nodes in the order in which to ask them about `key`.
 
-        The key's owner on the hash ring comes first. With `coordinated`, the group's coordinator comes first instead,
-        which is its lowest-numbered node. Nodes that have recently failed to reply always come last.
+        The nodes of the key's group come first, in the order of the hash ring. With `coordinated`, they are ordered by
+        number instead, so that the group's coordinator comes first. Nodes that have recently failed to reply always
+        come last.
         """
         order = list(self.living) if coordinated else [self._members[int(name)] for name in self._ring.order(key)]
         if len(self.groups) > 1:
@@ -189,9 +194,10 @@ class ReplicaDirectory:
         return order
 
     def apart(self) -> list[ReplicaDirectory]:
-        """Return a separate directory for each replica group, with that group's living nodes.
+        """Return a directory for each replica group, with that group's living nodes.
 
-        All of them share this directory's record of the nodes that have failed to reply.
+        All of them share this directory's record of the nodes that have failed to reply. If there is only one group,
+        its directory is this one.
         """
         if len(self.groups) == 1:
             return [self]

@@ -126,7 +126,7 @@ class CausalContext(Struct):
     It holds the records that failed conditional updates returned, and values saved for later reads.
     """
     records: dict[Access, None] = {}
-    """The reads and writes so far, in order, up to MAX_RECORDS. Filled only if `versions` is set."""
+    """The distinct accesses to records so far, in order, up to MAX_RECORDS. Filled only if `versions` is set."""
     lost: Timestamp = {}
     """The updates that this client had seen and that the storage has lost. Filled only if `versions` is set."""
     on_gone: Callable[[Timestamp], None] = lambda lost: None
@@ -155,7 +155,7 @@ class CausalContext(Struct):
         return record
 
     def on_known(self, record: Record) -> None:
-        """Record a read that was answered from the cache."""
+        """Record a read of `record`, unless a refused update has already found that version."""
         if Access("refused", record.key, record.version) not in self.records:
             self.on_version("read", record.key, record.version)
 
@@ -229,7 +229,7 @@ class CausalContext(Struct):
         """Handle a reply that reports lost updates, by removing them from the timestamp `after`.
 
         Later operations then do not fail because of the same loss. Return True if another operation of this client has
-        already reported it.
+        already reported it. If `versions` is set, the updates are added to `lost`, and the result is always False.
         """
         lost = members.get("lost")
         lost = lost if isinstance(lost, dict) else {}

@@ -80,7 +80,7 @@ from dida.protocols.wire.messages import (
 )
 
 WATCH_SECONDS = 5.0
-"""The timeout of one `watch` request in seconds, which bounds the time lost on a silent node."""
+"""How many seconds a node may hold a `watch` request open. The client gives up one second later."""
 
 _log = Logger("dida.client.storage_client")
 _T = TypeVar("_T")
@@ -301,7 +301,7 @@ class StorageClient(AsyncListableStorage):
         return found
 
     async def secure(self, seen: CausalContext, key: str, by: int, seconds: float) -> None:
-        """Wait until a second replica has all updates in `seen`.
+        """Wait until a second replica of the group that stores `key` has that group's updates in `seen`.
 
         `by` is the number of the replica that wrote `key`. If there is no other replica, it returns without waiting.
         """
@@ -516,7 +516,8 @@ class StorageClient(AsyncListableStorage):
     async def _watch(self, group: int) -> None:
         """Track a replica group's membership until `stop` is called, by long-polling one of its living nodes.
 
-        If that node does not reply, the next is asked. Nodes that are known only from a run's metadata are asked last.
+        If that node does not reply, the next is asked. After those come the nodes in `replicas.hearsay` that do not
+        count as living.
         """
         failed: set[StorageAddress] = set()
         while True:

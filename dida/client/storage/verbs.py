@@ -31,7 +31,7 @@ VERBS: dict[type[Request], tuple[str, Any]] = {
     RecordOnce: ("once", str | None),
     AwaitChange: ("await_change", None),
 }
-"""The method name and result type for each class of storage request."""
+"""The method name and result type for each class of storage request that an operator can make."""
 CALLS = {name: kind for kind, (name, _) in VERBS.items()}
 
 

@@ -26,7 +26,8 @@ async def refuse_aliases(
 ) -> None:
     """Raise UserError if a node could reach the other side of a network cut through a second address.
 
-    This covers the addresses that each node has, and those that a scheduler may give it later.
+    This checks the addresses that each node has, and those that a scheduler may give it later. A check that gets no
+    reply counts as passed.
     """
     # Schedulers pass addresses on to the workers.
     schedulers = [node for node in cluster.nodes.named("scheduler") if node.state == READY and not node.paused]

@@ -1,4 +1,4 @@
-"""Numbers the runs that the console's `client` commands start, and waits for their results."""
+"""Numbers the runs that the console's `client` and `run` commands start, and waits for their results."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ RESULT_POLL_SECONDS = 30.0
 RETRY_INTERVAL = 0.2
 """Pause before the next request to a scheduler that did not answer, in seconds."""
 MAX_REQUESTS = 200
-"""The maximum number of concurrent requests for results."""
+"""The maximum number of concurrent requests that `ClientRuns.result` makes. Those of `map` do not count."""
 MAX_RUNS = 10_000
-"""How many of the latest `client` commands have their results retained for `expect-run`."""
+"""How many of the latest `client` and `run` commands have their results retained for `expect-run`."""
 
 
 @define(eq=False)
@@ -60,14 +60,14 @@ class ClientRuns:
         self._last = 0
 
     def add(self, line: Line) -> ClientRun:
-        """Create and return the record for a new `client` command, with the next number."""
+        """Create and return the record for a new `client` or `run` command, with the next number."""
         self._last += 1
         self._runs.pop(self._last - MAX_RUNS, None)
         run = self._runs[self._last] = ClientRun(line, self._last)
         return run
 
     def expected(self, number: int) -> ClientRun:
-        """Return the run of the `client` command with this number. The number 0 means the latest command.
+        """Return the run of the `client` or `run` command with this number. The number 0 means the latest command.
 
         Raises UserError if there is no such run.
         """
@@ -98,7 +98,7 @@ class ClientRuns:
         """Wait for a run to finish, and return its result. `began` is the scheduler that started the run.
 
         If that scheduler exits, the next scheduler is asked, which learns of the run from the workers. Raises DidaError
-        if no scheduler takes over by the deadline.
+        if no scheduler takes over by the deadline, or at once if waiting is `hopeless`.
         """
         scheduler = began = began or self._cluster.nodes.scheduler
         request, ends = Result(run, timeout=RESULT_POLL_SECONDS), 0.0

@@ -1,9 +1,9 @@
 """The running system as the puppetmaster sees it: nodes that process managers (PCSs) start, watch and stop.
 
-A node is settled once it is ready and known to the nodes that need it, or once it certainly will not be ready. That
-takes no longer than the deadline, unless it is making progress. `dida.console.puppetmaster.script_runner` decides when
-a command is executed, and `dida.console.puppetmaster.pcs_directory` which PCS starts a node. Requests to nodes are in
-`dida.console.puppetmaster.node_calls`.
+A node is settled once it is ready and known to the nodes that need it, or once its start or that introduction has
+failed. A start times out at the deadline, unless it is making progress. `dida.console.puppetmaster.script_runner`
+decides when a command is executed, and `dida.console.puppetmaster.pcs_directory` which PCS starts a node. Requests to
+nodes are in `dida.console.puppetmaster.node_calls`.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ class ClusterListener(Protocol):
         """Called when a node has failed to start. `node.problem` says why."""
 
     def node_lost(self, node: Node) -> None:
-        """Called when a ready node has exited although no command stopped it."""
+        """Called when a ready node has exited unexpectedly, or when a restarted PCS no longer knows a node."""
 
     def queued_commands(self) -> Deferred[None]:
         """Return a Deferred that fires when the commands that are queued now have been executed."""
@@ -88,7 +88,7 @@ class Cluster:
         """Create a cluster that has no nodes yet.
 
         `name` is the puppetmaster's name. The nodes stop when their `owner` stops. If `owner` is empty, they keep
-        running. With `fresh`, they start with empty data folders.
+        running. With `fresh`, the first start of each node uses an empty data folder.
 
         The callback `debug_url` opens the debug port on an address of this machine. The callback `who_listens`
         describes the node at an address, or returns "" if there is none.
@@ -162,7 +162,11 @@ class Cluster:
     # --- starting -------------------------------------------------------------------------------
 
     async def start(self, command: NodeSpec) -> Node:
-        """Start a node, and return it before it is ready. Raises UserError if it clashes with another node."""
+        """Start a node, and return it without waiting until it is ready.
+
+        Raises UserError if it clashes with another node of this cluster. If the start fails for another reason, the
+        node's state becomes `FAILED`.
+        """
         is_reused = self.nodes.knows(command)
         # A command that reuses an id has waited for its turn, so all that are queued come after it.
         earlier = succeed(None) if is_reused else self._listener.queued_commands()
@@ -549,7 +553,7 @@ class Cluster:
     # --- the end --------------------------------------------------------------------------------
 
     async def stop_nodes(self) -> list[Node]:
-        """Stop all nodes that this puppetmaster has started. Return the nodes whose PCS did not confirm the stop.
+        """Stop the nodes in `started_here`. Return those whose PCS did not confirm the stop.
 
         Workers are stopped first, and storage nodes last. So a step that finishes meanwhile can still write, and its
         result is recorded.
@@ -573,11 +577,14 @@ class Cluster:
         return [node for node, (success, _) in zip(nodes, stopped, strict=True) if not success]
 
     def started_here(self) -> list[Node]:
-        """Return the running nodes that this puppetmaster has started. Without `--keep`, it stops them at exit."""
+        """Return the running nodes that this puppetmaster has started. Without `--keep`, it stops them at exit.
+
+        A node that it has attached to does not count, even if it has restarted that node.
+        """
         return [node for node in self.nodes.named() if node.there and node.pid and not node.taken_up]
 
     def left_running(self) -> list[Node]:
-        """Return the running nodes that the puppetmaster has attached to, and did not start itself."""
+        """Return the running nodes that the puppetmaster has attached to, including those that it has restarted."""
         return [node for node in self.nodes.named() if node.there and node.taken_up]
 
     async def debug_off(self, *, keep: bool = False) -> None:

@@ -75,7 +75,7 @@ _IN_SHELL = (
     *("logs", "stream", "published", "ask", "upgrade", "debug", "failures", "outbox"),
     *("service", "invite", "join", "remove", "leave", "server", "secrets", "tasks"),
 )
-"""The subcommands of the `dida` program that the console lacks. An error points the user to the shell for them."""
+"""Subcommands of the `dida` program. If the console lacks one, its error points the user to the shell."""
 
 
 def command_class(name: str) -> type[Command]:

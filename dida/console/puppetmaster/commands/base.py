@@ -21,11 +21,12 @@ Execution = Callable[[], Coroutine[Any, Any, None]]
 class Command(Syntax):
     """The base class of a console command, which defines its syntax, help, completion and behaviour.
 
-    If one of its methods raises DidaError, the command's line in the script fails.
+    The command's line fails if `prepare` raises UserError, or if the execution raises DidaError. A command that sets
+    `holds` is an exception: errors of its execution are not caught.
     """
 
     requires: ClassVar[tuple[str, ...]] = ()
-    """The node roles that must be running for this command."""
+    """The node roles that must be running for this command. Only `check` uses it."""
     holds: ClassVar[bool] = False
     """True if all later commands wait until this one has finished, even commands that start nodes."""
     holds_starts: ClassVar[bool] = False

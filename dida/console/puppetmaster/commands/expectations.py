@@ -1,7 +1,7 @@
 """Commands that wait: `wait`, and `expect` and `expect-run`, which make a script a test.
 
-An expectation waits, up to a deadline, until it holds or no longer can. The commands after it wait too. A run whose
-failure is expected does not make its line fail.
+An expectation waits, up to a deadline, until it holds or no longer can. The commands queued after it wait too, but new
+nodes start at once. A run whose failure is expected does not make its line fail.
 """
 
 from __future__ import annotations
@@ -31,9 +31,9 @@ POLL_INTERVAL = 0.1
 
 
 class _Expectation(Command):
-    """Base class of the `expect` commands, whose last argument is free text.
+    """Base class of `expect` and `expect-run`, whose last argument is free text.
 
-    Quotes in that text are taken literally if the text is JSON, or if they are unbalanced.
+    Quotes in that text are taken literally if the text is a JSON object or array, or if they are unbalanced.
     """
 
     @classmethod
@@ -91,7 +91,7 @@ class ExpectRunCommand(_Expectation):
     )
     examples = ("expect-run LAST done 4", "expect-run 2 failed no-such-record")
     which: Annotated[int, fields.client_number]
-    """Which `client` command's run is meant, counting from 1. 0 means the latest one before this command."""
+    """The number of the `client` or `run` command whose run is meant, from 1. 0 means the latest one before this."""
     state: Annotated[str, fields.outcome]
     text: str = ""
     """The expected output, or a substring of the expected failure reason. If empty, anything matches."""

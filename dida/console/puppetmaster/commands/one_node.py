@@ -90,7 +90,7 @@ class OnCommand(_Prefix):
     async def outcome(self, context: Context) -> str | Error:
         """Send the inner command to the node, and return the text to print or the node's error reply.
 
-        Raises DidaError if the node gives no reply.
+        Raises DidaError if the node gives no reply, or if `expect` still finds another value when its time is up.
         """
         node = context.cluster.nodes.running(self.id)
         check_storage(node.command)
