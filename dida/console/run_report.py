@@ -208,7 +208,10 @@ def _printed(text: str, width: int | None, indent: str = "  ") -> list[str]:
 
 
 def _paragraph(name: str, text: str, width: int | None, indent: str = "  ") -> list[str]:
-    """Return a text with `name` as its label, wrapped over as many lines as it needs."""
+    """Return the lines of a text with `name` as its label.
+
+    If there is a `width`, a longer text is truncated to `MAX_TEXT` and wrapped.
+    """
     start = f"{indent}{name:<9} "
     text = printable(text) or '""'
     if width is None or max(len(text), columns(start + text)) <= width:

@@ -42,7 +42,10 @@ class ConsoleListener:
         """Ctrl-Z was typed."""
 
     def words_at(self, command: str, place: str, last: str) -> Iterable[str]:
-        """Return the completions for the placeholder `place` of a command's usage, given the typed prefix `last`."""
+        """Return the completions for the placeholder `place` of a command's usage, given the typed prefix `last`.
+
+        If `place` is `USAGE`, return the usage lines of all commands instead.
+        """
         return ()
 
 
@@ -66,7 +69,7 @@ class Console(Protocol):
         """Show the prompt and the typed text again."""
 
     def rest(self) -> None:
-        """Remove the prompt and the progress line, and stop showing them."""
+        """Erase the prompt or the progress line, or else move to a new row, so that other output can follow."""
 
     def _write(self, text: str) -> None:
         if self.transport is not None:

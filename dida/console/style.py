@@ -31,7 +31,7 @@ class Style(Struct, frozen=True):
         return self(tone, word) + blank + rest
 
     def escaped(self, line: str) -> str:
-        """Return the line with all control characters escaped, except this style's own colour codes."""
+        """Return the line with control characters escaped, except tabs, newlines and this style's own colour codes."""
         parts = _COLOUR.split(line) if self.colours else [line]
         return "".join(part if place % 2 else escape_controls(part) for place, part in enumerate(parts))
 
@@ -90,7 +90,10 @@ def cut(text: str, width: int | None) -> str:
 
 
 def wrapped(text: str, width: int, first: str = "", other: str = "") -> list[str]:
-    """Wrap a text to lines of at most `width` columns. `first` prefixes the first line, and `other` the rest."""
+    """Wrap a text to `width` columns. `first` prefixes the first line, and `other` the rest.
+
+    Each run of whitespace becomes one space. The first line may be too long if `first` is wider than `other`.
+    """
     from wcwidth import wrap
 
     lines = wrap(" ".join(text.split()), max(1, width - columns(other)), break_on_hyphens=False)

@@ -24,7 +24,10 @@ WIDTH = 80
 UNBOUNDED = 10**6
 """Width of an output that is not a terminal."""
 MAX_CELL = 30
-"""The maximum width of a table cell, except for the last cell of a row."""
+"""The width at which table cells are truncated on a terminal.
+
+It does not apply to the last cell of a row, nor to some columns in a list of runs.
+"""
 MIN_LAST_CELL_WIDTH = 24
 """Width below which the last cell of a status row moves to separate lines."""
 MIN_NAME_WIDTH = 6
@@ -138,7 +141,7 @@ class Held:
     on: tuple[str, ...]
     newest: bool
     everywhere: bool
-    """True if every node of the record's storage group has this version."""
+    """True if every node of the record's storage group has this version. Nodes that did not reply are ignored."""
     group: int
 
 

@@ -1,6 +1,6 @@
 """Formats the work log, the events and output of tasks, as text or JSON.
 
-Every line names its run, and users' text cannot pose as another line.
+Every line of a task's event names its run, and users' text cannot pose as another line.
 """
 
 from __future__ import annotations

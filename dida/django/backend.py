@@ -68,7 +68,11 @@ class Backend(api.DEFAULT.BaseTaskBackend):  # type: ignore[misc,name-defined]
         api.library_of(task).BaseTaskBackend.validate_task(self, task)
 
     def enqueue(self, task: Any, args: Iterable[Any], kwargs: Mapping[str, Any]) -> Any:
-        """Submit a run of the task, now or when the transaction commits, and return its initial `TaskResult`."""
+        """Submit a run of the task, and return its initial `TaskResult`.
+
+        The run may be sent later: when the transaction commits, through an outbox, or with an enclosing `dida.bulk`
+        block.
+        """
         _refuse_in_flow(task)
         if test_client() is not None and not is_debugging() and _in_async_step():
             raise RuntimeError(f"enqueue blocks the event loop of this async step: write await {task.name}.aenqueue()")
@@ -86,7 +90,8 @@ class Backend(api.DEFAULT.BaseTaskBackend):  # type: ignore[misc,name-defined]
     async def aenqueue(self, task: Any, args: Iterable[Any], kwargs: Mapping[str, Any]) -> Any:
         """The asynchronous version of `enqueue`.
 
-        It waits for DIDA in a separate thread, so that Django's thread for synchronous code is not blocked.
+        It normally waits for DIDA in a separate thread, so that Django's thread for synchronous code is not blocked. A
+        task that is deferred until a commit is sent by the thread that commits.
         """
         _refuse_in_flow(task)
         if self._uses_outbox():  # that thread has the transaction, and an insert does not hold it for long
@@ -284,7 +289,7 @@ def _refuse_in_flow(task: Any) -> None:
 
 
 def _in_async_step() -> bool:
-    """Return True if the caller is in a step and on a running event loop.
+    """Return True if the caller is in a step or a flow, and on a running event loop.
 
     Under the `dida_client` test fixture, an enqueued task would run on that loop, where Django refuses queries.
     """

@@ -51,7 +51,7 @@ async def going_on(call: Callable[[], Awaitable[_T]]) -> _T:
 
 
 class ConsoleStorage:
-    """The storage client that all commands share, so that each sees what earlier commands have written."""
+    """The console's shared storage client. A command that uses it sees what earlier commands have written with it."""
 
     def __init__(self, cluster: Cluster, output: Output, lost_time: float = LOST_CHECK_TIMEOUT_SECONDS) -> None:
         self.probing: Callable[[str], AbstractAsyncContextManager[object]] = nullcontext

@@ -62,7 +62,10 @@ class _End(LinkListener):
         return grammar.structure(reply.object, Links)
 
     def renew(self) -> None:
-        """Repeat the request that cuts the node off, so that the cut does not expire. The reply is not awaited."""
+        """Repeat the request that cuts the node off, so that the cut does not expire. The reply is not awaited.
+
+        Nothing is sent once the connection has broken, even after a reconnect.
+        """
         if self._link.client is not None and not self._was_lost:
             self._link.send(self._request(), REPLY_TIMEOUT_SECONDS, lambda outcome: None)
 
@@ -105,7 +108,7 @@ class NetworkCuts:
         self._monitors = monitors
         self._ends: dict[Node, _End] = {}
         self._lines: dict[Node, Line] = {}
-        """For each node, the latest script line that has cut it off."""
+        """For each node, the latest script line that has cut it off, or has tried to."""
         self._changing = DeferredLock()
         self._renewing = LoopingCall(self._renew)
         self._renewing.clock = cluster.reactor

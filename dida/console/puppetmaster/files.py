@@ -25,7 +25,7 @@ _PARSERS: dict[str, Callable[[bytes, str], object]] = {
 def find_file(name: str, folders: Sequence[str]) -> str:
     """Return the path of a file that a command names, searching the current folder and then the `folders` trees.
 
-    Raises UserError, which lists the folders and suggests a file with a similar name.
+    Raises UserError if there is no such file. The message suggests a file with a similar name, if there is one.
     """
     if os.path.isfile(name):
         return name
@@ -75,9 +75,10 @@ def read_file(name: str, folders: Sequence[str]) -> tuple[str, bytes]:
 
 
 def usable_files(place: str, last: str, folders: Sequence[str]) -> list[str]:
-    """Return the tab completions for a file argument: the files that start with `last` and parse correctly.
+    """Return the tab completions for a file argument: files that start with `last` and parse correctly.
 
-    `place` is the argument's placeholder, such as `APP_FILE`. If no file fits, return the matching subfolders.
+    `place` is the argument's placeholder, such as `APP_FILE`. Large files are skipped, and so are some files of very
+    large folders. If no file fits, return the matching subfolders.
     """
     if place not in _PARSERS:
         return []

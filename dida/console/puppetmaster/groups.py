@@ -4,7 +4,8 @@ With a replication factor, a node computes its group, and the group of every key
 messages, so a node with a different list is never corrected: it founds an empty group, and denies that records exist.
 
 The groups are therefore fixed by the first node's list, and a node is started only with a list that yields the same
-groups. They are reset only when that cannot lose a record: after all nodes have exited, or while the storage is empty.
+groups. They may be reset while the storage is empty. They are also reset if no storage node is running and the new node
+has no earlier records on disk.
 """
 
 from __future__ import annotations

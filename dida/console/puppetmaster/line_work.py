@@ -38,9 +38,9 @@ class Counts:
     runs: int = 0
     done: int = 0
     failed: list[Line] = field(factory=list)
-    """The script lines that have failed, without duplicates."""
+    """The script lines that have failed, without duplicates. `expect-run` removes a line whose failure it expects."""
     going_on: int = 0
-    """The number of runs that are still in progress."""
+    """The number of runs from `client` and `run` commands that are still in progress. Runs of `map` do not count."""
 
 
 class LineWork:

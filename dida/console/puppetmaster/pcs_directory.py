@@ -32,7 +32,7 @@ class PcsDirectory:
     (`own`) arrive.
 
     `owner` names the puppetmaster whose exit stops the nodes, and is empty if they are to be left running. With
-    `private`, a shared PCS on this machine is never used.
+    `private`, a shared PCS on this machine is not used, unless it belongs to an attached system (`take`).
     """
 
     def __init__(
@@ -123,7 +123,8 @@ class PcsDirectory:
     async def _find_or_start(self, address: Address, key: str) -> Address:
         """Return the address of a usable PCS: the one at `address`, or else a new one on this machine.
 
-        Raises UserError if there is neither.
+        A new one is started only if `address` is on this machine. Raises UserError if there is no usable PCS, or if a
+        node other than a PCS replies at `address`.
         """
         try:
             status = await self._status_of(address)
@@ -150,7 +151,10 @@ class PcsDirectory:
             self._local_pcs.found(address, status)
 
     def tell(self, nodes: list[Elsewhere]) -> None:
-        """Tell each PCS which nodes the other PCSs have started. Calls within one reactor iteration are merged."""
+        """Tell each machine's first PCS which nodes the other PCSs have started.
+
+        Nothing is sent if `owner` is empty. Calls within one reactor iteration are merged.
+        """
         self._nodes = nodes
         if self._telling is None and self.owner and len(self._pcs) > 1:
             self._telling = self.reactor.callLater(0, self._tell)

@@ -1,6 +1,6 @@
-"""The checks and error messages for console commands that cannot be executed.
+"""Checks and error messages for console commands that cannot be executed.
 
-`--check` and the running system raise the same errors.
+`--check` and the running console share most of them, so that they report a mistake in the same words.
 """
 
 from __future__ import annotations

@@ -1,11 +1,14 @@
 """Executes the console's commands in order, while nodes start and runs proceed in the background.
 
-Node commands start at once, and only the commands that need a node wait for it. All other commands are executed one
-after the other, each once the nodes named before it are ready or have failed. The next command may begin when
-`populate` has written its data, when `client` has a run id from the scheduler, and when any other command has its
-reply. So a run sees the data of earlier `populate` commands, and a `crash` comes after earlier runs have begun, not
-after they have finished. A `wait` begins when the commands before it are executed, and holds up everything after it.
-The result of a run is shown when it finishes. What each command does is in `dida.console.puppetmaster.commands`.
+A command that starts a node with a new id is executed at once. Most other commands are queued, and are executed one
+after the other. A queued command normally waits until the nodes named before it are ready or have failed.
+
+The next queued command may begin when `populate` has written its data, or when `client` has a run id from the
+scheduler. So a run sees the data of earlier `populate` commands. A `crash` comes after earlier runs have begun, not
+after they have finished. The result of a run is shown when it finishes.
+
+A few commands, such as `wait` and `cut`, hold up everything after them, even the start of a node. What each command
+does is in `dida.console.puppetmaster.commands`.
 """
 
 from __future__ import annotations

@@ -282,7 +282,10 @@ class Session(ConsoleListener):
             self._current = None
 
     def interrupted(self) -> None:
-        """Handle Ctrl-C: drop the waiting commands. If there are none, a second Ctrl-C ends the session."""
+        """Handle Ctrl-C: cancel a command that holds up the input, such as `wait`, and drop the lines typed after it.
+
+        If there is no such command, nothing is dropped, and a second Ctrl-C ends the session.
+        """
         if self._current is not None:
             while self._typed_lines.pending:
                 self._typed_lines.pending.pop()

@@ -68,8 +68,8 @@ class SessionConsole:
     def open(self, stays: bool = False) -> None:
         """Start reading standard input and writing standard output.
 
-        With `stays`, closing the terminal does not end the session at once. The session ends when it next prints
-        something.
+        With `stays`, a closed terminal on standard output is noticed only at the next print, which then ends the
+        session. SIGHUP still ends it at once, unless that signal is ignored.
         """
         if self._terminal is not None:
             self._handle_terminal_signals()
@@ -144,7 +144,10 @@ class SessionConsole:
         self.protocol.progress("" if is_background_job(1) else text)  # it would overwrite the shell's prompt
 
     def show_waiting(self, line: Callable[[], str], on_bug: Callable[[Failure], None]) -> None:
-        """Keep refreshing the progress line of a script, if the output is a terminal. `line` returns its text."""
+        """Keep refreshing the progress line of a script, if the output is a terminal that can move its cursor.
+
+        `line` returns the text, which is shown unless a command is showing its own progress.
+        """
         if self.page.width is not None and not is_dumb(os.environ):
             self._waiting = LoopingCall(lambda: self._draw_progress(self.page.paint(FAINT, self._bar or line())))
             self._waiting.clock = self.reactor

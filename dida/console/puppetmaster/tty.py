@@ -76,7 +76,10 @@ class TerminalMode:
                 termios.tcsetattr(self._terminal, termios.TCSANOW, self._found)
 
     def suspend(self, pid: int) -> None:
-        """Leave raw mode and suspend the process `pid`, or the whole job if it is 0. Return when it is continued."""
+        """Leave raw mode and suspend the process `pid`, or the whole job if it is 0. Return when it is continued.
+
+        Nothing is suspended if this process ignores SIGTSTP.
+        """
         self.restore()
         handler = signal.getsignal(signal.SIGTSTP)
         if handler is not signal.SIG_IGN:

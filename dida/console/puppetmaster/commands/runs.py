@@ -36,7 +36,11 @@ from dida.protocols.wire.records import short_id
 
 @frozen
 class _OneRun(Command):
-    """A command that starts one run. Later commands wait until the run has an id, but not until it ends."""
+    """A command that starts one run.
+
+    The next queued command waits until the run has an id, but not until it ends. If the reply with the id is lost, that
+    command goes ahead anyway.
+    """
 
     starts_runs = True
     input: str

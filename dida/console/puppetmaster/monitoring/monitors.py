@@ -37,7 +37,7 @@ _log = Logger("dida.puppetmaster.monitors")
 
 
 class Monitors:
-    """Collects the events of all nodes, to print them or to draw them in a diagram.
+    """Collects the events of the nodes, except gateways, to print them or to draw them in a diagram.
 
     It is connected to the nodes only while their events are needed.
     """

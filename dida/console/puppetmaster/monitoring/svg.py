@@ -37,7 +37,10 @@ ROW_HEIGHT = 25
 HEADER_EVERY = 60
 """The number of rows after which the names of the nodes are repeated."""
 PAGE_WIDTH = 830
-"""The width in pixels at which labels wrap. A diagram of a few nodes then fits on a web page without scaling."""
+"""The width in pixels at which labels wrap, unless the lifelines need a wider diagram.
+
+A diagram of a few nodes then fits on a web page without scaling.
+"""
 LINE_HEIGHT = 14
 MIN_WRAP_CHARACTERS = 40
 """The minimum width at which a label wraps, in characters, however far to the right it starts."""
