@@ -2,8 +2,8 @@
 
 Each step then starts with working connections and an empty query log.
 
-Django's connections belong to threads, so this covers every thread in which a step's queries may run: its own, the one
-for `sync_to_async`, and those of the event loop's default executor.
+Django's connections belong to threads. This module covers the step's own thread, the one for `sync_to_async`, and those
+of an asyncio step's default executor. It does not cover threads that the step starts itself.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _loops: WeakSet[asyncio.AbstractEventLoop] = WeakSet()
 def enable_health_checks() -> None:
     """Make Django test each database connection before a step reuses it, whatever the settings say.
 
-    It also closes the open connections and pools. Call it after the project has been imported.
+    It also closes this thread's connections, and the pools. Call it after the project has been imported.
     """
     for connection in connections.all(initialized_only=True):  # what the imports have opened
         connection.close()

@@ -22,7 +22,10 @@ _FOREIGN_DECORATOR = re.compile(r"^\s*from (celery|huey)\b.* import\b.*\btask\b"
 
 
 def is_dead(name: str, problem: BaseException) -> bool:
-    """Return True if a module whose import raised `problem` can be skipped without losing a Django or DIDA task."""
+    """Return True if a module whose import raised `problem` seems to declare no Django or DIDA task.
+
+    Such a module can be skipped. The check only searches source text, and returns False if that cannot be read.
+    """
     if not isinstance(problem, Exception | SystemExit):
         return False
     try:
@@ -36,7 +39,8 @@ def _may_declare_tasks(text: str) -> bool:
     """Return True if a module's source looks as if it declares Django or DIDA tasks.
 
     The check uses regular expressions, since the source may not parse. A decorator such as `@task` counts even without
-    an import of Django or DIDA, since the project may re-export that decorator.
+    an import of Django or DIDA, since the project may re-export it. It does not count if the module imports `task` from
+    Celery or Huey.
     """
     if _DECLARATION.search(text):
         return True

@@ -167,7 +167,10 @@ _running: ContextVar[_Running] = ContextVar("task")
 
 
 class _Signals:
-    """The hooks that send Django's `task_finished` signal once for each attempt, with its actual outcome."""
+    """The hooks that send Django's `task_finished` signal with an attempt's actual outcome.
+
+    An attempt that raises `dida.Retry`, or whose arguments are invalid, sends no signal.
+    """
 
     def __init__(self, signature: _TaskSignature) -> None:
         self._signature = signature

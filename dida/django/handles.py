@@ -17,10 +17,11 @@ __all__ = ["handle_for", "joined_run", "own_run"]
 
 
 def joined_run(client: Client, id: str) -> str | None:
-    """Return the id of the existing run that a `unique` task was merged into, or None. Raises DidaError.
+    """Return the id of the run that has answered a `unique` task's request, or None. Raises DidaError.
 
-    `id` is the task's result id, which stands for an idempotency key. The run is found by listing the runs with that
-    key, which works even with a scheduler of release 0.6.
+    That may be an existing run that the task was merged into. `id` is the task's result id, which stands for an
+    idempotency key. The run is found by listing the runs with that key, which works even with a scheduler of release
+    0.6.
     """
     key = key_of_handle(id)
     runs = client.runs(key=key).runs if key else []

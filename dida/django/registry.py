@@ -1,6 +1,7 @@
 """Finds a project's Django tasks, and gives each an operator name. Web processes and workers must agree on those names.
 
-Nothing here imports a name that came with a run: tasks are only ever looked up in modules that are already imported.
+Nothing here imports a name that came with a run. Tasks are looked up in the installed apps' `tasks` modules, and in
+modules that are already imported.
 """
 
 from __future__ import annotations
@@ -95,7 +96,11 @@ def full_name(task: Any) -> str:
 
 
 def find_task(operator: str, path: str) -> Any | None:
-    """Return the Django task that a run executes, or None. It is looked up by dotted `path`, then by operator name."""
+    """Return the Django task that a run executes, or None.
+
+    With a dotted `path`, the task is looked up by that, and then by the name from `@dida.operator(name=...)`. Without
+    one, it is looked up by operator name.
+    """
     for task in tasks_in([sys.modules.get(path.rpartition(".")[0])]) if path else ():
         if task.module_path == path:
             return task

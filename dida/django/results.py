@@ -97,7 +97,7 @@ def task_error(library: api.Library, problem: BaseException) -> Any:
 def note_class(problem: BaseException) -> None:
     """Add a note with the exception's full class path, so that the run's stored traceback contains it.
 
-    Otherwise a run records only the bare class name.
+    Otherwise a run records only the bare class name. Exception groups and frozen exceptions get no note.
     """
     from dida.protocols.wire.tracebacks import CLASS_NOTE  # a process that only sends never loads it
 

@@ -1,6 +1,6 @@
 """Sends one call of a Django task to DIDA, directly or through an outbox.
 
-Its `TaskResult` has an id before it is sent.
+Its `TaskResult` has an id before it is sent. For a `unique` task, sending may change that id.
 """
 
 from __future__ import annotations
@@ -116,7 +116,7 @@ class Submission:
     def send(self, began: float) -> None:
         """Submit the run, or add it to the enclosing `dida.bulk` block.
 
-        A missing queue is created. Raises DidaError.
+        A `unique` task is submitted at once, even in such a block. A missing queue is created. Raises DidaError.
         """
         bulk = bulk_for_send()
         if bulk is not None and "unique" in self._task_options:  # only the scheduler knows the result's id

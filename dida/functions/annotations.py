@@ -25,7 +25,10 @@ class Field(NamedTuple):
     paths: tuple[Path, ...]
     """The JSON paths from which the field may be read, in order of precedence. It is written to the last one."""
     generated: bool = False
-    """True if the field's default comes from a factory, and so may differ each time."""
+    """True if the field's default comes from a factory, and so may differ each time.
+
+    Factories such as `list` and `dict`, which always give an empty container, do not count.
+    """
     local: bool = False
     """True if the field is not meant to reach the receiver.
 

@@ -29,9 +29,9 @@ from dida.functions.storage import Storage
 from dida.functions.transactions import AsyncTransaction, Caller, StepCommit, transact
 
 MAX_ATOMIC_OUTPUT = 128 * 1024
-"""The maximum size of an atomic step's output, in bytes.
+"""The maximum size of an atomic step's inline output, in bytes.
 
-The output must fit into one protocol message together with the step's writes.
+It must fit into one protocol message together with the step's writes. A larger output needs the blob store.
 """
 NOT_ATOMIC = "only an atomic step can raise dida.Wait: add atomic=True"
 PLAIN_WRAPPER = (
@@ -92,7 +92,7 @@ class FunctionCall:
     async def _arguments(self, storage: Caller, text: str) -> Iterator[Bound]:
         """Return an iterator of freshly decoded arguments, one set for each execution of the body.
 
-        Defaults that come from factories are recorded, so that they are the same in every attempt.
+        Defaults that come from factories are recorded where possible, so that they are the same in every attempt.
         """
         rule = CallRule(self._link.shape, self._definition.defaults.calls_arrive_as_written)
         bind = partial(self._signature.bind, text, self._link.form, rule=rule)

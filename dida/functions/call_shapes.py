@@ -52,14 +52,15 @@ class Shape(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
 
 
 class CallRule(NamedTuple):
-    """Tells a worker how to pass one input's arguments to the function: as they were written, or all by position."""
+    """Tells a worker how to pass one input's arguments: as they were written, or by position where possible."""
 
     shape: str
     """The call's `Shape` as JSON. It is empty unless the input comes from a Python call in release 0.8 or later."""
     as_written: bool
     """Whether the arguments are passed as the caller wrote them.
 
-    If False, all go by position and all Pydantic fields count as set, with a warning where that may matter.
+    If False, they go by position where possible, and all Pydantic fields count as set. There is a warning where that
+    may matter.
     """
 
 

@@ -45,7 +45,7 @@ class Difference(NamedTuple):
     is_computed: bool = False
     """True if the part is, or is inside, a field with `init=False`."""
     is_omitted: bool = False
-    """True if the part is a field that was left out of the JSON, so that it would arrive as its default."""
+    """True if the part is, or is inside, a pydantic field that would arrive unset, and so with its default."""
 
     @property
     def is_adjustment(self) -> bool:
@@ -71,10 +71,13 @@ class Difference(NamedTuple):
 
 
 def differences(sent: Any, received: Any, annotation: Any, classes: Container[type]) -> Iterator[Difference]:
-    """Yield each part of a value that differs between what was sent and what would be received.
+    """Yield the parts of a value that differ between what was sent and what would be received.
 
     `classes` are the record classes in the annotation. An instance of one of them must not turn into an unrelated
     class.
+
+    Fields that are `Field.local` are skipped. A value and its JSON form, such as a UUID and its string, normally count
+    as the same.
     """
     # One iterator for each level, since an entry for each item of a long list would keep the garbage collector busy.
     levels: list[Iterator[_Pair]] = [iter([(None, (annotation, ""), sent, received)])]

@@ -81,7 +81,10 @@ class BaseContext:
 
     @property
     def scheduled_at(self) -> datetime | None:
-        """The time for which a schedule planned this run, in UTC, however late it runs. None if it has no schedule."""
+        """The time for which a schedule planned this run, in UTC, however late it runs.
+
+        A step that a flow has called gets the flow's time. It is None if no schedule started the run or such a flow.
+        """
         return EPOCH + timedelta(seconds=self._link.scheduled) if self._link.scheduled else None
 
     def uuid(self) -> UUID:
@@ -152,12 +155,13 @@ class Context(BaseContext):
         """Call a function and record its result, so that later attempts and retries of this step reuse the result.
 
         The run must be durable, and the function must not use `state` or `storage`. A crash before the result is stored
-        repeats the call. The result is decoded by the function's return annotation.
+        repeats the call, and so does a retry with `fresh`. The result is decoded by the function's return annotation.
 
         The name must identify the call, as ``f"charge-{customer}"`` does. If the name was recorded with other
-        arguments, the run gets a warning.
+        arguments, the run gets a warning. Only small, plain arguments are compared.
 
-        :raises InvalidValue: if the name was used before in this attempt, or the result cannot be recorded.
+        :raises InvalidValue: if the step is atomic, the result cannot be recorded, or this attempt has used the name
+            before. A name whose function has raised an exception may be used again.
         """
 
         async def call() -> T:

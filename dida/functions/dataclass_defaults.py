@@ -17,10 +17,10 @@ _MISSING = object()
 
 
 def with_defaults(root: Any) -> Any:
-    """Copy the class-level defaults of every dataclass in a value onto the instance, and return the value.
+    """Copy the class-level defaults of the dataclasses in a value onto their instances, and return the value.
 
-    Instances of the same class, such as the items of a list, are handled together. The class is then examined only once
-    for all of them.
+    Pydantic models are not searched. Instances of the same class, such as the items of a list, are handled together.
+    The class is then examined only once for all of them.
     """
     columns = [[root]]
     seen: dict[int, Any] = {}  # a __post_init__ may have linked records in a cycle

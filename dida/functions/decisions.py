@@ -28,8 +28,8 @@ from dida.protocols.wire.messages import FIRST
 MAX_TRIES = 360
 """How many times a step tries to read or write its start or outcome at the leading scheduler.
 
-Each try may last as long as the timeout of a storage call. The number is high because a write may be stored without a
-reply. A step that gave up on such a write would fail.
+One try may last long, since the worker itself waits for a missing leader. The number is high because a write may be
+stored without a reply. A step that gave up on such a write would fail.
 """
 
 

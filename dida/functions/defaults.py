@@ -21,7 +21,10 @@ from dida.functions.warnings import warn
 from dida.protocols.wire.messages import Request
 
 MAX_RECORDED_DEFAULTS_BYTES = 256 * 1024
-"""The most bytes of generated defaults that are recorded for one value. They must fit into one protocol message."""
+"""The size limit for the generated defaults of one input or result, which must fit into one protocol message.
+
+If they are larger, none of them is recorded.
+"""
 
 
 class KeepDefaults(Request, frozen=True):
@@ -90,9 +93,10 @@ def stabilized(
 
 
 def _recordable(fields: list[_Missing], text: str, decode: Callable[[str], Any]) -> Generated | None:
-    """Return the path and JSON data of each generated default, ready to be recorded.
+    """Return the paths and JSON data of the generated defaults, ready to be recorded.
 
-    Return None if a JSON round trip would change any of these defaults.
+    Defaults that are None or empty containers are left out. Return None if a JSON round trip would change any of the
+    others.
     """
     fields = [each for each in fields if each.value is not None and not _is_empty(each.value)]
     generated = [(each.path, _to_data(each)) for each in fields]

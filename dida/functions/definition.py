@@ -120,7 +120,10 @@ def check_option_names(options: Mapping[str, Any], kind: type[Definition]) -> No
 
 
 def declare(definition: Definition) -> Callable[..., Any]:
-    """Attach a definition to its function and register it. Return the wrapper that the decorator should return."""
+    """Register a definition, and return the wrapper that the decorator should return.
+
+    The definition is attached to that wrapper, and normally to the function too.
+    """
     function: Any = definition.function
     earlier = getattr(function, "__dida__", None)
     # `patient = task(send, name="patient", retries=9)` must not change what `send.enqueue` sends. An operator that is
@@ -319,7 +322,7 @@ class Definition:
 
     @cached_property
     def is_interactive(self) -> bool:
-        """True if the function was defined in a notebook or a shell, so that no worker can have the same code."""
+        """True if the function was defined in a notebook or a shell, so that a worker cannot import it."""
         function = inspect.unwrap(self.function)
         if function.__module__ != "__main__":
             return False
@@ -328,7 +331,7 @@ class Definition:
 
     @cached_property
     def may_run_ahead(self) -> bool:
-        """True if a flow may execute this function directly, in the flow's own process.
+        """True if a flow's worker may execute this function speculatively, without waiting for the scheduler.
 
         The function must be atomic, and must not need a worker label, an engine or a separate process. It must also
         have no rate or queue, since only the leading scheduler enforces those limits.
@@ -441,7 +444,7 @@ def definition_of(function: object) -> Definition:
 
 
 def may_run_ahead(target: object) -> bool:
-    """Return True if a flow may execute this operator in the flow's own process. Only atomic operators qualify."""
+    """Return True if a flow's worker may execute this operator speculatively. See `Definition.may_run_ahead`."""
     found = getattr(target, "__dida__", target)
     return isinstance(found, Definition) and found.may_run_ahead
 

@@ -2,8 +2,8 @@
 
 A `str` is unchanged, and other types are JSON that msgspec validates. Pickle is never used.
 
-The sender decodes what it has encoded, and refuses a value that would not arrive equal. A value that its own class
-changes only once, as by rounding, gets a warning instead.
+The sender decodes what it has encoded, and normally refuses a value that would not arrive equal. A value that its own
+class changes only once, as by rounding, gets a warning instead. Results and untyped values are checked less strictly.
 """
 
 from __future__ import annotations
@@ -223,9 +223,10 @@ class Codec:
         return self.encode_json(value, what)
 
     def encode_large(self, value: Any, what: str, limit: int = MAX_INLINE) -> str:
-        """Encode an argument or a result like `encode`, but turn a `bytes` value over `limit` into a blob reference.
+        """Encode an argument or a result like `encode`, but turn large `bytes` into a blob reference.
 
-        The reference is a `Packed` string, which still carries the bytes.
+        That happens if the annotation is `bytes` or `bytes | None`, and the JSON would exceed `limit` bytes. The
+        reference is a `Packed` string, which still carries the bytes.
         """
         return (self.is_bytes and pack_bytes(value, what, limit)) or self.encode(value, what)
 
@@ -403,7 +404,12 @@ _cached_codec = lru_cache(maxsize=1024)(Codec)
 
 
 def encode(value: Any, what: str, legacy: bool = False) -> str:
-    """Encode a value that has no declared type. Raises InvalidValue if decoding it as its own class would change it."""
+    """Encode a value that has no declared type.
+
+    Raises InvalidValue if it has no JSON form, or if two keys of a mapping would become the same string. It also raises
+    that if a record in it, such as a dataclass, would change unacceptably when decoded as its own class. With `legacy`,
+    keys and records are not checked.
+    """
     if type(value) is str:
         return value
     if scalar_base(type(value)) is str:

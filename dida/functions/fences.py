@@ -85,6 +85,8 @@ class SqlAttempt:
     async def settle(self, fence: Fence) -> bool:
         """Return True if an earlier attempt has committed. If none has, make sure that none ever will.
 
+        An attempt with `NO_RANK` skips this check, and blocks no other attempt.
+
         A step may be launched only for this check, after a failure or cancellation. In that case, Interrupted is raised
         if nothing has committed. Raises Unsettled if the database cannot be checked, and DidaError if the scheduler's
         record fails.

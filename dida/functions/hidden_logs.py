@@ -36,7 +36,10 @@ def _filter(record: logging.LogRecord) -> bool:
 
 
 def hide_error(record: logging.LogRecord) -> None:
-    """Remove the exception messages from a log record, and leave only their types and stack frames."""
+    """Remove the exception messages from a log record's traceback and arguments.
+
+    Types and stack frames remain. So does any text that is already part of the record's own message.
+    """
     if record.exc_info and record.exc_info[1] is not None:
         record.exc_text = hide_traceback("".join(format_exception(*record.exc_info)))
         record.exc_info = None  # or a handler could format it again

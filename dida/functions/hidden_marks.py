@@ -1,8 +1,8 @@
 """Detects a decorator without `functools.wraps` that hides a function's `@db.transaction` marker.
 
 Without the marker, the function's SQL could commit twice. Most wrappers hold a reference to the function, and are
-refused when the operator is defined. The others are detected when a step calls the function, because its name then
-refers to a task that is not an SQL step.
+refused when the operator is defined. Others are detected when a step calls the function, if its name then refers to a
+task that is not an SQL step.
 """
 
 from __future__ import annotations
@@ -32,9 +32,10 @@ def mark_of(function: Any) -> Any:
 
 
 def refuse_hidden_mark(function: Any) -> None:
-    """Raise TypeError if a function without the `@db.transaction` marker wraps a function that has it.
+    """Raise TypeError if a function without the `@db.transaction` marker seems to wrap a function that has it.
 
-    The wrapped function would not record its commit in the database, so a retry could commit its SQL twice.
+    The wrapped function would not record its commit in the database, so a retry could commit its SQL twice. The check
+    searches the function's closure and defaults, so it can miss a wrapper.
     """
     outer = inspect.unwrap(function)
     held = _callables_in(outer)
@@ -68,9 +69,10 @@ def _looks_like_wrapper(outer: FunctionType, inner: FunctionType) -> bool:
 
 
 def _callables_in(function: FunctionType) -> list[Any]:
-    """Return the callables that a function references through its closure and defaults, recursively.
+    """Return the callables that a function may wrap, found by a recursive search of its closure and defaults.
 
-    None of their code is run.
+    Tasks, classes and helpers that are called by their own name are left out. The search stops at `MAX_CALLABLES`, and
+    runs none of their code.
     """
     found: list[Any] = [function]
     for holder in found:

@@ -158,7 +158,8 @@ class Blobs(_StepBlobs):
     def delete(self, blob: Blob) -> None:
         """Release a blob that was stored with `keep`.
 
-        Its content is removed once no run refers to it and the grace period is over.
+        Its content is removed after a grace period, once no run refers to it and no other kept blob has the same
+        content.
         """
         self._delete(blob)()
 

@@ -1,6 +1,7 @@
 """Identifies leaf types, whose values contain no other values, so that a traversal need not look inside them.
 
-Most parts of a large value are leaves or lists of leaves. Only exact classes count: a subclass may behave in any way.
+Most parts of a large value are leaves or lists of leaves. Apart from enums, only exact classes count: a subclass may
+behave in any way.
 """
 
 from __future__ import annotations

@@ -27,7 +27,7 @@ _entered: WeakValueDictionary[int, StepLink] = WeakValueDictionary()
 
 
 def running_steps() -> list[StepLink]:
-    """Return the `StepLink` of every attempt that is running in this process.
+    """Return the `StepLink` of each attempt in this process that is running, and has not been asked to stop.
 
     This is for threads that cannot tell which attempt they belong to.
     """
@@ -85,7 +85,7 @@ class StepLink:
         self.started = started
         """The start of the run, in seconds since 1970."""
         self.scheduled = scheduled
-        """The time for which a schedule planned the run, in seconds since 1970, or 0 if it has no schedule."""
+        """The time for which a schedule planned the run or its calling flow, in seconds since 1970, or else 0."""
         self.form = form
         """How the step's input was encoded (`dida.functions.signature`)."""
         self.shape = shape
@@ -117,9 +117,9 @@ class StepLink:
         self.ending: tuple[str, str] | None = None
         """The kind and description of an earlier failure or cancellation that the step's code could not observe.
 
-        It tells how an earlier attempt on this worker was lost after it had called `on_begin`, or why the step is being
-        settled (`is_settling`). In an epilogue, a run that reacts to another run's failure or cancellation, it tells
-        how that run ended. Otherwise it is None.
+        It tells how an earlier attempt on this worker timed out or was lost after it had called `on_begin`, or why the
+        step is being settled (`is_settling`). In an epilogue with which a framework records another run's failure or
+        cancellation, it tells how that run ended. Otherwise it is None.
         """
         self.identity: AttemptId | None = None
         """This attempt's id in the scheduler's ledger.
@@ -148,7 +148,8 @@ class StepLink:
         """True if this attempt runs only to determine the final outcome of a failed or cancelled step.
 
         An SQL step, for example, checks whether an earlier attempt has committed. See
-        `dida.scheduler.ledger.steps.settlement`.
+        `dida.scheduler.ledger.steps.settlement`. It can also be True in an epilogue, where `ending` describes another
+        run.
         """
         return self.ending is not None and self.ending[0] in ("cancelled", "failed")
 

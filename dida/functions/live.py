@@ -25,9 +25,9 @@ from dida.protocols.wire.live import MAX_ONCE_BYTES, MAX_VALUE, NEEDS_DURABLE, N
 from dida.protocols.wire.messages import Request
 
 LEADER_TRIES = 6
-"""How many times `ctx.once` tries to reach the leading scheduler.
+"""How many times `ctx.once` tries a request to the leading scheduler.
 
-Each try may last as long as the timeout of a storage call.
+One try may last long, since the worker itself waits for a missing leader.
 """
 _KNOWN_TYPES = {each.__name__: each for each in (UUID, datetime, date, time, timedelta, Decimal, bytes)}
 """The non-JSON result types that `ctx.once` can record and restore without a return annotation, by name."""
@@ -38,7 +38,7 @@ _inside: ContextVar[tuple[str, ...]] = ContextVar("inside_once", default=())
 class Wait(Exception):
     """Raise this in an atomic step to wait until a record that the step has read changes.
 
-    The step commits nothing, and runs again after the change.
+    The step commits nothing, and runs again after the change. The run must be durable.
     """
 
 
