@@ -43,7 +43,7 @@ class RunInfo(_Members):
     size: int
     start: float
     began: float | None
-    """The time at which an unfinished durable run last left its queue."""
+    """The time at which an unfinished durable run first left its queue. A retry of the whole run resets it."""
     ms: float
     reason: str | None
     cause: str | None
@@ -90,7 +90,10 @@ class RunStatus(_Members):
     awaits: list[str] | None
     """The ids of the first few runs for which this run's task is waiting."""
     turn_holder: str | None
-    """The id of the run that currently has the right to use a contended record for which this run waits."""
+    """The id of the run that this run waits behind for a contended record.
+
+    That run may be using another record, which a step further ahead in the line needs.
+    """
     unique: str | None
     tags: dict[str, str] | None
     archived: bool | None
@@ -178,9 +181,9 @@ class ScheduleInfo(_Members):
     last_phase: Phase | None
     last_start: float | None
     last_kept: bool | None
-    """False once the scheduler no longer retains the run `last_run`."""
+    """True if there is a run `last_run`, and the scheduler still retains it."""
     last_outcome: Phase | None
-    """The final phase of the schedule's latest finished run.
+    """The final phase of the schedule's latest finished run, normally judged by the time at which it was due.
 
     `last_outcome_run` is the id of that run, and `last_end` is the Unix time at which it finished.
     """
@@ -189,9 +192,12 @@ class ScheduleInfo(_Members):
     priority: int | None
     run_deadline: float | None
     manual: bool | None
-    """True if the schedule was created by hand, and no `dida.toml` has declared it since."""
+    """True if the schedule was created by hand, and no `dida.toml` or application has declared it since."""
     declared_by: str | None
-    """The `dida.toml` that last set the schedule, if any, as HOST:PATH."""
+    """Where the schedule was last declared: a `dida.toml` as HOST:PATH, or the application of a periodic task.
+
+    It is None if the schedule was last set by hand.
+    """
     etag: str | None
     """The entity tag to send in `If-Match` for a conditional change over HTTP."""
     skipped: int
@@ -245,7 +251,7 @@ class OperatorInfo(_Members):
     built_in: bool | None
     """True if the operator is part of a framework, and is not meant to be run by hand."""
     queues: list[str] | None
-    """The queues named in the settings of the operator's framework, such as Celery."""
+    """The queues named in a Celery application's settings. Only one built-in operator of the application has them."""
 
 
 class DeploymentInfo(_Members):

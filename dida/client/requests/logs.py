@@ -50,7 +50,10 @@ class LogReader:
         self._cursors, self._silent, self._time = state
 
     def poll(self) -> Call[list[LogLine]]:
-        """Poll every worker once, and return the new lines, if any, sorted by time. Raises no-such-run."""
+        """Poll every worker once, and return the new lines, if any, sorted by time. Raises no-such-run.
+
+        If the scheduler is unavailable, the first round raises Unavailable, and later rounds return no lines.
+        """
         if self._rounds:
             yield from self._talk.await_news(self._run)
         self._rounds += 1

@@ -73,11 +73,11 @@ class Deadline(Struct):
             self.ends += extra
 
     def is_returning(self, problem: DidaError, find_pcs: Callable[[], Iterable[Address]]) -> Call[bool]:
-        """Return True if a request has failed because the system is restarting.
+        """Return True if there is a sign that a request has failed because the system is restarting.
 
         One sign is a new leader that has loaded more of its state than at the last check. Progress is required, so that
         a stuck or crashing leader delays nobody. The other sign is a process manager (PCS) that says it is replacing
-        nodes.
+        nodes. The PCS is asked at most once per `PROBE_INTERVAL`, so False does not rule out a restart.
         """
         timeout = min(PROBE_TIMEOUT, self.left()) if self.is_explicit else PROBE_TIMEOUT
         if timeout <= 0 or problem.code not in _TRANSIENT or problem.object.get("host_is_down"):

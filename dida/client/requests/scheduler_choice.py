@@ -9,7 +9,10 @@ from msgspec import Struct
 from dida.base.addresses import Address
 
 AVOIDANCE_FACTOR = 20
-"""For each second spent waiting in vain for a scheduler, the client avoids it for this many seconds."""
+"""For each second spent waiting in vain for a scheduler, the client avoids it for this many seconds.
+
+The period is at most `MAX_AVOIDANCE_SECONDS`.
+"""
 MAX_AVOIDANCE_SECONDS = 120.0
 INQUIRY_INTERVAL = 1.0
 """The minimum time, in seconds, between two searches for another leader.
@@ -27,7 +30,10 @@ class SchedulerChoice(Struct, eq=False):
     leader: Address | None = None
     """The scheduler that has answered last, or the leader that its reply has named."""
     refuser: Address | None = None
-    """The scheduler that refused the latest request as `unavailable` without naming a leader, if any."""
+    """The scheduler that refused the latest request as `unavailable` without naming a leader, if any.
+
+    It is cleared when the search for another leader begins.
+    """
     refuser_knows_no_leader: bool = False
     """True if the last reply of `refuser` said that there is no leader."""
     inquired_at: float = -inf
@@ -45,8 +51,8 @@ class SchedulerChoice(Struct, eq=False):
     def may_inquire_of(self, scheduler: Address, now: float) -> bool:
         """Return True if the client may ask this scheduler who the leader is.
 
-        The answer is False for a while after such a question has failed. Failures of ordinary requests do not count,
-        since this scheduler may be the only one that can serve.
+        The answer is False for a while after such a question has failed, unless the scheduler was merely slow. Failures
+        of ordinary requests do not count, since this scheduler may be the only one that can serve.
         """
         return now >= self._no_inquiry_until.get(scheduler, -inf)
 

@@ -20,8 +20,8 @@ from dida.protocols.wire.runs import EarlierEncoding, Input, Run
 def with_earlier_encoding(request: Run, target: object, input: Input) -> Run:
     """Return the request, extended by the run ids that it would have had when its task had a single parameter.
 
-    This keeps the request's idempotency key valid. `input` must be the original input, before any part was moved to the
-    blob store.
+    This keeps the request's idempotency key valid. The request is unchanged unless the call passes just the first of
+    several parameters. `input` must be the original input, before any part was moved to the blob store.
     """
     if input.form != "named":
         return request

@@ -43,8 +43,8 @@ def _broken_links(storage: Sequence[Node]) -> Iterator[tuple[Node, Node]]:
 def _fatal_restarts(serving: Sequence[Node]) -> Iterator[str]:
     """Yield a warning if restarting a storage node would stop the storage for good.
 
-    This applies to a node without a disk, when fewer than three members of its group are alive. After a restart the
-    node would have no vote, and the other member could not form a majority.
+    This applies under `majority` membership to a node without a disk, when fewer than three members of its group are
+    alive. After a restart the node would have no vote, and the other member could not form a majority.
     """
     needed = [node for node in serving if node.get("membership") == "majority" and len(node["alive"]) < 3]
     if ids := " or ".join(node["id"] for node in needed if "disk" not in node):

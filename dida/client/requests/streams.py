@@ -90,7 +90,7 @@ class Map:
         """Record the result for the next input, and return the outcomes that are ready to be reported.
 
         An error is held back until a later input has an outcome, or until `finish`. It is then reported as a failed
-        outcome.
+        outcome. If no input has had an outcome, `finish` only raises the first error.
         """
         if not isinstance(result, Outcome):
             self._held.append(result)

@@ -154,7 +154,10 @@ class Watch:
             yield from feed.poll(self._talk.deadline)
 
     def poll(self) -> Call[Batch]:
-        """Wait a limited time for changes, and return them. The batch is empty if there were none."""
+        """Wait a limited time for changes in one storage group, and return them.
+
+        The batch is empty if there were none. It is also empty during an outage, and until a full listing is complete.
+        """
         now, longest = self._talk.now, min(self._talk.deadline, POLL_SECONDS)
         feed = next((each for each in self._feeds if each.rests_until <= now()), None)
         if feed is None:

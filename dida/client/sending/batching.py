@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 MAX_BATCH = 500
 MAX_BATCH_SIZE = 192 * 1024
-"""The maximum size of a batch in characters, chosen so that it still fits one message after escaping."""
+"""The maximum size of a batch of several runs, in characters. Such a batch normally fits one message after escaping."""
 _OVERHEAD = 250
 
 Connect = Callable[[], "AbstractContextManager[Client]"]
@@ -65,7 +65,7 @@ class BatchSender:
         """Submit one batch from the front of `sends`, and return the ids of the runs that were stored.
 
         Raises an error only if the very first run fails. If `may_wait` is False and the system is unavailable or full,
-        the result has no ids.
+        the result has no ids. `may_wait` is ignored once the scheduler has turned out not to take batches.
         """
         batch = _first_batch(sends)
         stored = self._try_batch(batch) if self._has_batches and (len(batch) > 1 or not may_wait) else Stored([])

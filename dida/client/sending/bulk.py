@@ -29,10 +29,11 @@ MAX_PENDING_SIZE = 8 * 2**20
 def bulk() -> Iterator[None]:
     """Return a context manager for sending many tasks. All of them are stored, in order, when its block ends.
 
-    In the block, `enqueue`, Celery's `delay` and Django's `enqueue` check their arguments and return at once. If the
-    block raises an exception, the tasks sent before it are still stored.
+    In the block, `enqueue`, Celery's `delay` and Django's `enqueue` check their arguments and normally return at once.
+    They wait while too many tasks are pending. A task with `key`, `unique` or `durable=False` may wait for its own
+    submission. If the block raises an exception, the tasks sent before it are still stored.
 
-    If the system refuses a task, no later task is stored. The error is raised by the next send, or at the end of the
+    If the system refuses a task, no later task is stored. The error is raised by a later send, or at the end of the
     block. It says how many tasks are stored, and how many more may be.
     """
     if outer := bulk_for_send():
@@ -113,7 +114,10 @@ class Bulk:
                 raise self._problem or UnknownOutcome("its bulk was interrupted before this send was acknowledged")
 
     def flush(self) -> None:
-        """Wait until all sends so far are stored. If one has failed, raise its error."""
+        """Wait until all sends so far are stored. If one has failed, raise its error.
+
+        It does nothing after `close`, or in a forked child.
+        """
         if self._is_closed or os.getpid() != self._owner[0]:
             return
         with self._changed:

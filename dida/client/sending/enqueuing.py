@@ -214,7 +214,10 @@ def _is_under_pytest() -> bool:
 
 
 async def off_loop(work: Callable[[], T]) -> T:
-    """Call a blocking function in a thread, so that the event loop keeps running, and return its result."""
+    """Call a blocking function in a thread, so that the event loop keeps running, and return its result.
+
+    If no event loop is running, or the caller may block, the function is normally called directly.
+    """
     if test_client() is not None and "django.db" in sys.modules and _running_loop():
         # The task runs at once, and needs the thread that has the test's transaction.
         result: T = await sys.modules["asgiref.sync"].sync_to_async(work)()

@@ -47,7 +47,7 @@ def _arguments(members: Mapping[str, Any]) -> str:
 def log_open_runs(map_name: str, count: int, tag: str | None) -> None:
     """Warn that a map was abandoned while `count` of its runs were unfinished, as far as it knows.
 
-    If `tag` is given, it selects exactly those runs, and the warning shows how to cancel them.
+    If `tag` is given, it selects the map's runs, and the warning shows how to cancel them.
     """
     runs, them = f"{count:,} runs were open, which go on", "them"
     if count == 1:

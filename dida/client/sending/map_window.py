@@ -416,7 +416,7 @@ class MapWindow:
     def take_at_once(self) -> list[Any]:
         """Consume the next item and return `[value]`, or return `[]` if that would need a request.
 
-        Raises the item's error, unless the map yields errors.
+        The item's error is raised, unless it is one that `return_exceptions` makes the map yield as the value.
         """
         item = self._next_item()
         if item.problem is None and (item.output is None or PREFIX in item.output):
@@ -432,7 +432,10 @@ class MapWindow:
             return [self._as_value(item, problem)]
 
     def take(self) -> Call[list[Any]]:
-        """Consume the next item and return `[value]`, or raise its error. Return `[]` if its run is being retried."""
+        """Consume the next item and return `[value]`. Return `[]` if its run is being retried.
+
+        The item's error is raised, unless it is one that `return_exceptions` makes the map yield as the value.
+        """
         item = self._next_item()
         try:
             if not (yield from self._failures.refresh(self.talk, item.run)):

@@ -79,7 +79,10 @@ class Destination(msgspec.Struct, frozen=True):
     directory: str = ""
     """A directory in which to search for the project, besides the current one."""
     retry_connecting: bool = False
-    """True to retry the first connection until the timeout. If False, only a slow node is tried again."""
+    """True to retry the first connection until the timeout. It is always on for a call from inside a task.
+
+    If False, a node is still tried again if it is slow or restarting.
+    """
     is_explicit: bool = False
     """True if the user has set the timeout, so that nothing extends it."""
 
@@ -117,7 +120,7 @@ _were_local: set[Destination] = set()
 A development server that outlives that system must not start sending its tasks to the cluster.
 """
 _accepted_at: dict[tuple[str, ...], float] = {}
-"""When each system last accepted a run from this process, by `Destination.url`."""
+"""When each system last accepted a new run from this process, by `Destination.url`. Batches do not count."""
 
 
 def _time_without_extensions() -> float:
@@ -147,7 +150,7 @@ class _TimedDriver(Driver):
     search: Callable[[], Location] | None = None
     """A function that looks up the system's current addresses.
 
-    It is set only if `dida up` chose the ports, because they may then change.
+    It is set only if they were read from the files of the project's `dida up`, whose ports may change.
     """
     restart_seen_at: float | None = None
     url: tuple[str, ...] = ()
@@ -209,8 +212,8 @@ class _TimedDriver(Driver):
 class _LazyClient:
     """A lazy proxy for `Client`, which imports and builds the real client only when a public member is used.
 
-    This keeps a process that only sends tasks small. `submit` and the functions of `dida.client.lowlevel` use no public
-    member.
+    This keeps a process that only sends tasks small. `submit` and most functions of `dida.client.lowlevel` use no
+    public member.
     """
 
     def __init__(self, talk: Conversation, drive: Driver) -> None:
@@ -243,11 +246,12 @@ def test_client() -> Client | None:
 def shared_client(destination: Destination, ends: float, action: str, latest: float = inf) -> Iterator[Client]:
     """Yield the shared client, whose calls give up at the monotonic time `ends`.
 
-    `action` describes the call in error messages, as in "enqueue x".
+    `action` describes the call in error messages, as in "enqueue x". In a test, `test_client()` is yielded instead, if
+    there is one.
 
     Unless the user has set the timeout, it can be extended. Inside a task it is at least TIMEOUT_IN_TASK. It starts
-    over while the system restarts. It also starts over when another run of this process is accepted, since the call may
-    have waited behind that run. Starting over never moves the deadline beyond `latest`.
+    over while the system restarts. It may also start over when another run of this process is accepted, since the call
+    may have waited behind that run. Starting over never moves the deadline beyond `latest`.
 
     Raises Unavailable if the system does not answer, or UnknownOutcome if it may have stored a run nevertheless.
     """

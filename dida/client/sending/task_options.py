@@ -99,7 +99,10 @@ def _prepare_commit_hooks() -> None:
 
 
 def current_options() -> Mapping[str, Any]:
-    """Return the options of the enclosing `task_options` block, as fields for a run's request."""
+    """Return the options of the enclosing `task_options` block, as fields for a run's request.
+
+    The result is empty if there is no block, or if it was entered outside the running task attempt.
+    """
     block = _block.get()
     return block.members if block is not None and block.attempt is collector.get_own() else {}
 

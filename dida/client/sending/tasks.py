@@ -49,8 +49,9 @@ class Enqueuer(Generic[F_co]):
         queue. ``deadline`` limits the whole run, and ``tags`` and ``application`` label it. With ``durable=False``, the
         run is not stored.
 
-        Repeating a ``key`` returns the same run. Repeating a ``unique`` key does so only while that run is unfinished,
-        and ``debounce`` and ``max_wait`` postpone its start.
+        Repeating a call with the same ``key`` returns the same run, as long as the scheduler remembers the key. With
+        other arguments, it raises `IdInUse`. Repeating a ``unique`` key returns the same run only while that run is
+        unfinished, and ``debounce`` and ``max_wait`` postpone its start.
 
         These options override those of `dida.task_options`. Raises `BadRequest` for an invalid value.
         """
@@ -134,14 +135,14 @@ class Enqueuer(Generic[F_co]):
     else:
 
         def map(self, /, *iterables, concurrency=None, return_exceptions=False, item_key=None, retry_failed=False):
-            """Send a durable run for each item, and iterate over their values in order, as `Executor.map` does.
+            """Send a run for each item, and iterate over their values in order, as `Executor.map` does.
 
             Pass one iterable for each parameter. They are read as you iterate, and at most `concurrency` runs are
-            unfinished at once, by default 500.
+            unfinished at once, by default 500. The runs are durable by default.
 
             With the option `key`, repeating the map resumes it. An item is recognised by the name that `item_key`
-            returns for its arguments, or else by its position. `retry_failed` reruns the items that failed in an
-            earlier start.
+            returns for its arguments, or else by its position. `retry_failed` reruns the items that failed or were
+            cancelled in an earlier start, except those whose error is `expected`.
 
             Raises an item's `RunFailed` when the iteration reaches it, or yields it if you set `return_exceptions`.
             """

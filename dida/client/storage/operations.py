@@ -64,7 +64,7 @@ PERMANENT_ERROR_CODES = (errors.BAD_REQUEST, errors.FORBIDDEN, errors.LINE_TOO_L
 PAUSES = (0.01, 0.02, 0.05, 0.1, 0.2)
 """Pauses between rounds through all replicas, in seconds; the last one repeats."""
 WATCH_TIMEOUT_SECONDS = 5.0
-"""The timeout of one watch request, in seconds.
+"""The timeout, in seconds, of one request that waits for changes, if there are several storage nodes.
 
 The watch then sends a new request. If the node did not reply, it prefers another node.
 """
@@ -93,7 +93,7 @@ class ClientOperation(ABC, Generic[_T]):
     """
 
     changes = True
-    """True if the request modifies data. Otherwise it is safe to repeat, so its outcome is never uncertain."""
+    """True if an attempt that was sent but got no reply makes the operation's outcome unknown."""
     coordinated = False
     """True if the request should go to the group's coordinator, to which any other node would forward it."""
 
@@ -185,9 +185,10 @@ class ClientOperation(ABC, Generic[_T]):
         return None
 
     def on_no_reply(self, member: StorageAddress, problem: DidaError, now: float, sent: bool = True) -> None:
-        """Record that an attempt got no reply. Raises `problem` if no retry can succeed.
+        """Record that an attempt got no reply.
 
-        `sent` is True if the attempt timed out or lost its connection, and False if it could not connect.
+        `sent` is True if the attempt timed out or lost its connection, and False if it could not connect. Raises
+        `problem` if no retry can fix it, unless an earlier attempt may have been applied.
         """
         if problem.code in PERMANENT_ERROR_CODES and not self._uncertain:
             raise problem
@@ -312,7 +313,7 @@ class SecureOperation(ClientOperation[None]):
 
 
 class _Update(ClientOperation[_T]):
-    """The base of the operations that modify data. Each carries an id, so that a retry is applied only once."""
+    """The base of the operations that modify data. A retry normally has the same id, so that it is applied once."""
 
     def __init__(
         self,
@@ -508,7 +509,10 @@ class NamedGroups(NamedTuple):
 
 
 def groups_in(reply: Reply) -> NamedGroups | None:
-    """Return the replica groups in a reply to `watch`, or None if the node does not know its own group yet."""
+    """Return the replica groups in a reply to `watch`.
+
+    Return None if the reply is not `ok`, or if the node does not know its own group yet.
+    """
     if not isinstance(reply, Ok):
         return None
     view = structure(reply.object, View)
