@@ -43,7 +43,7 @@ from dida.protocols.wire.settings import Duration
 T = TypeVar("T")
 
 CONNECT_TIMEOUT = 3.0
-"""How many seconds a host gets to accept a connection. It is also the minimum timeout of the handshake."""
+"""How many seconds a host gets to accept a connection. It is also the minimum timeout of a handshake with a node."""
 
 
 class _Connection(asyncio.Protocol):
@@ -204,12 +204,13 @@ class _Connections:
         self._access = access
         self._open: dict[Address, asyncio.Task[_Connection]] = {}
         self._connections: set[_Connection] = set()
-        """All connections that are not closed yet, including those that accept no further requests."""
+        """The connections that may still be open, including those that accept no further requests."""
 
     async def connected(self, address: Address, timeout: float = CONNECT_TIMEOUT) -> _Connection:
         """Return the connection to a node, and open it if necessary.
 
-        Concurrent callers share one attempt to connect. `timeout` limits the handshake.
+        Concurrent callers share one attempt to connect. The handshake gets `timeout` seconds, but at least
+        CONNECT_TIMEOUT.
         """
         task, timeout = self._open.get(address), max(CONNECT_TIMEOUT, timeout)
         if task is None or _is_lost(task):
@@ -339,8 +340,8 @@ async def connect(
 ) -> Client:
     """Connect to a system through any of its nodes.
 
-    `deadline` is the timeout for each call, in seconds. `tls` and `token` are as for `dida.connect`. Raises
-    `Unavailable` if no node replies.
+    `deadline` is the timeout for a request, in seconds. It does not limit the wait for a run to finish. `tls` and
+    `token` are as for `dida.connect`. Raises `Unavailable` if no node replies.
     """
     if (local := redirected_client(urls)) is not None:
         return Client(local._talk, local.system.awaited_drive(local._talk), local.system.disconnect)

@@ -40,7 +40,10 @@ class Drive(Protocol):
     """A function that performs the I/O of one client call, and returns its result as an awaitable."""
 
     def __call__(self, call: Call[T], /) -> Awaitable[T]:
-        """Start a call at once, and return an awaitable that can also be cancelled."""
+        """Return an awaitable for a call's result.
+
+        Within a running asyncio loop, the call starts even before it is awaited, and can be cancelled.
+        """
 
 
 class Storage(AsyncListableStorage):
@@ -66,7 +69,8 @@ class Storage(AsyncListableStorage):
 
             async for change in await d.storage.watch("orders/*"):
 
-        Each key's versions rise. The last change yielded for a key is its current value or its deletion.
+        Each key's versions normally rise. Once the watch has caught up, the last change yielded for a key is its
+        current value or its deletion.
 
         `on_gap` is called with an explanation before any changes that skip versions, repeat records or go back to older
         versions. It may be a coroutine function. `on_disconnect` is called once per outage, while the watch reconnects.
@@ -91,8 +95,11 @@ class Run(BaseRun[R], Awaited):
     def retry(self, fresh: bool = False, *, continue_: bool = False) -> Awaitable[Run[R]]:
         """Continue a failed, cancelled or parked run, and return it.
 
-        A parked run is a flow that could not be replayed. `fresh` ignores the results that earlier attempts recorded.
-        `continue_` resumes a flow at its failed call, even if the flow has cleaned up since that failure.
+        A parked run is a flow that could not be replayed. With `fresh`, the failed step ignores what its earlier
+        attempts recorded. A flow still reuses its finished calls, unless it has cleaned up since its failure. In that
+        case, `fresh` starts it over.
+
+        `continue_` resumes a flow at its failed call, even if it has since made clean-up calls, such as a refund.
         """
         retried: Awaitable[Run[R]] = self._drive(calls.retry(self._talk, self._started, fresh, continue_, self))
         return retried
@@ -121,10 +128,7 @@ class Client(BaseClient, Awaited):
     """An awaitable client of a system. Call `close` when you are done, or use it in an `async with` statement."""
 
     def __init__(self, talk: Conversation, drive: Drive, close: Callable[[], Awaitable[None]]) -> None:
-        """Create a client that uses `drive` to perform its I/O.
-
-        `drive` starts a call at once, and returns an awaitable that can be cancelled.
-        """
+        """Create a client that uses `drive` to perform its I/O."""
         self.close = close
         self.storage = Storage(talk, drive)
         self.state = AsyncState(self.storage.call)
@@ -195,8 +199,9 @@ class Client(BaseClient, Awaited):
         """Start a run that passes `input` through a chain of operators.
 
         An input that is not a `str` is sent as JSON. `key` is an idempotency key: repeating it returns the same run.
-        The run must end within `deadline` seconds, including any time spent waiting. By default, the scheduler's
-        deadline applies.
+
+        The run must end within `deadline` seconds. A durable run's time in its queue does not count. The default comes
+        from `options`, or else from the scheduler.
         """
         return self._drive(self._run(self._talk.run(input, operators, key, application, deadline)))
 

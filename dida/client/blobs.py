@@ -40,7 +40,7 @@ class _ClientBlobs:
     def delete(self, blob: Blob) -> Call[None]:
         """Release a blob that was stored with `keep`.
 
-        Its content is removed once no run refers to it and the grace period is over.
+        Its content is removed after a grace period, unless a run or another kept blob still refers to it.
         """
         reference = kept_reference(blob)
         return self._talk.with_blobs(lambda store: store.release(reference))

@@ -144,6 +144,8 @@ class BaseRun(Generic[R]):
     def outcome(self, timeout: Duration | None = 60.0, *, fetch: bool = True) -> Call[Outcome]:
         """Wait for the run to succeed or fail. Raises `TimedOut` after `timeout` seconds (None: no limit).
 
+        If the scheduler does not reply, the error is `Unavailable` instead.
+
         If `fetch` is False, a large output is not downloaded from the blob store. The outcome then holds a reference to
         that output.
         """
@@ -158,7 +160,8 @@ class BaseRun(Generic[R]):
     def value(self, timeout: Duration | None = None) -> Call[R]:
         """Wait for the run to succeed, and return its typed result.
 
-        Raises `RunFailed`, or `TimedOut` after `timeout` seconds.
+        Raises `RunFailed` if the run fails. After `timeout` seconds it raises `TimedOut`, or `Unavailable` if the
+        scheduler does not reply.
         """
         return value(self._talk, self._started, timeout)
 
@@ -287,9 +290,10 @@ class BaseClient(QueuesAndSchedules, CodeDeployment):
 
     @driven
     def operators(self) -> Call[list[OperatorInfo]]:
-        """Return the operators (tasks) that the workers have, sorted by name.
+        """Return the operators (tasks) of the workers or of the current deployment, sorted by name.
 
-        Each entry has the fields `operator`, `file` and `workers`.
+        An entry has the fields `operator`, `file` and `workers`. If no worker can execute the operator, the entry has
+        `problem` instead of `file`.
         """
         return self._talk.operators()
 

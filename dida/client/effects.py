@@ -30,9 +30,12 @@ class Ask(Struct, frozen=True):
     request: Request
     timeout: float
     token: str = ""
-    """In a gateway, the access token of the HTTP client on whose behalf the request is sent."""
+    """For an admin request from a gateway, the access token of the HTTP client on whose behalf it is sent."""
     is_brief: bool = False
-    """True if `timeout` also covers the time spent connecting. This suits a caller that can do without the reply."""
+    """True if the caller can do without the reply.
+
+    The asyncio driver then limits the time for connecting to `timeout` too. The other drivers ignore this flag.
+    """
     ahead: tuple[Ask, ...] = ()
     """Read-only requests that the call will probably make next, which a driver may send in advance."""
 

@@ -101,7 +101,7 @@ def store_input(client: Client, input: str) -> str:
 def store_packed(client: Client, value: Packed) -> None:
     """Upload a value's large parts, `value.contents`, to the blob store.
 
-    Raises InvalidValue if there is no blob store.
+    Raises InvalidValue if there is no blob store, or if not all workers support references to blobs yet.
     """
     client._drive(client._talk.with_blobs(lambda store: store.save(value.contents), new_value=True))
 
@@ -120,8 +120,8 @@ def offer_operators(client: Client, operators: Sequence[Operator]) -> None:
 def cancel_all(client: Client, runs: Sequence[RunInfo]) -> Iterator[Mapping[str, bool | BadRequest]]:
     """Cancel runs in the given order, in batches where possible.
 
-    Yield one mapping after each request. It maps the id of each handled run to the result or error that `Run.cancel`
-    would give.
+    Yield one mapping after each request. It maps the id of each handled run to True if it was cancelled, to False if it
+    had ended or is unknown, or to the BadRequest that refused it. Other errors are raised.
     """
     from dida.client.requests.batches import MAX_CHANGES, BatchChanger  # a sender does without
     from dida.protocols.wire.batches import CancelRuns

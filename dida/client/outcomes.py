@@ -32,11 +32,17 @@ class Outcome(Struct, frozen=True, weakref=True):
     id: str
     state: Literal["done", "failed"]
     output: str
-    """The output of the last operator; empty if the run has failed."""
+    """The output of the last operator; empty if the run has failed.
+
+    A large output that has not been fetched appears as a reference to a blob.
+    """
     reason: str
     """Why the run has failed; empty if it has succeeded."""
     members: Mapping[str, Any]
-    """The JSON object of the reply to `result`: the steps, the duration and more (docs/contributors/protocol.md)."""
+    """The JSON object of the reply to `result`: the steps, the duration and more (docs/contributors/protocol.md).
+
+    It is empty if the run could not be started.
+    """
 
     @property
     def steps(self) -> list[StepInfo]:
@@ -58,10 +64,10 @@ class Outcome(Struct, frozen=True, weakref=True):
 
 
 class RunFailed(errors.Error):
-    """A run failed. `operator`, `position` and `worker` identify the step, and `reason` says why.
+    """A run failed, and `reason` says why.
 
-    `traceback` comes from the operator's exception on the worker. Python prints it below this exception's own
-    traceback.
+    `operator`, `position` and `worker` identify the failed step, if there is one. `traceback` comes from the operator's
+    exception on the worker, if any. Python prints it below this exception's own traceback.
     """
 
     def __init__(self, outcome: Outcome) -> None:
@@ -79,19 +85,22 @@ class RunFailed(errors.Error):
 class Started(Struct, eq=False, weakref=True):
     """A client's state for a run that it has started or looked up.
 
-    `request` is retained to resubmit the run if the scheduler loses it. It is None if the run must not be resubmitted,
-    because it is durable or another client started it.
+    `request` is retained to resubmit the run if the scheduler loses it. Without it, the run is not resubmitted. It is
+    None for a run that was looked up or retried, and normally for a durable run.
     """
 
     id: str
     request: Run | None = None
     repeated: bool = False
-    """True if the scheduler already knew the request's id, so that no new run was started."""
+    """True if the scheduler has reported that it used an existing run instead of starting one.
+
+    It reports this only if the request has `mark` set.
+    """
     outcome: Outcome | None = None
     result: Codec | None = None
     """The codec that decodes the run's output, if its type is known."""
     warning: str = ""
-    """The scheduler's warning, if any, that this durable run could be lost in certain failures."""
+    """The warning in the scheduler's reply, if any. For example, it may say that a durable run could be lost."""
     is_queue_undeclared: bool = False
     """True if the scheduler has just created the run's queue, and holds the run until the queue is declared."""
     is_stored: bool = False
@@ -108,8 +117,8 @@ class Started(Struct, eq=False, weakref=True):
     earlier: str | None = None
     """The state (phase) of the run that an interrupted `map` had already started for the same input.
 
-    It is set when that `map` is resumed, and is empty if there was no such run. It is None if the reply lacks the field
-    `dida.protocols.wire.runs.EARLIER`, which older schedulers do not send.
+    It is empty if there was no such run, or if that run has been retried since. It is None if the reply lacks the field
+    `dida.protocols.wire.runs.EARLIER`, as with older schedulers and with runs that are not part of a `map`.
     """
 
 
@@ -151,6 +160,6 @@ def advice_for(request: Request) -> str:
 def remark_on(request: Request) -> str:
     """Return a remark on whether it is safe to repeat a request that may have been applied.
 
-    Repeating a cancellation is not safe, because a workflow that is cancelled twice skips its cleanup.
+    Repeating a cancellation is not safe, because a workflow that is cancelled twice may skip its cleanup.
     """
     return MAY_COUNT_TWICE if verb_of(type(request)) in ("cancel", "cancel-runs") else SAFE_TO_REPEAT

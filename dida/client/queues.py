@@ -111,7 +111,8 @@ class QueuesAndSchedules:
         value of the run option `queue_key`. With `fair`, runs of equal priority take turns by `queue_key`.
 
         `on` is a worker label: only workers with that label execute the queue's runs. An empty text removes the label.
-        `declared` marks the queue as part of `dida.toml`, so that no `dida worker` changes it.
+        `declared` marks the queue as part of `dida.toml`. A `dida worker` then changes its limits only if it never had
+        any.
         """
         limits = {"concurrency": concurrency, "rate": rate, "per_key": per_key, "per_key_rate": per_key_rate}
         change = build(ChangeQueue, action="set", name=name, **limits, fair=fair, on=on, declared=declared)
@@ -168,8 +169,9 @@ class QueuesAndSchedules:
     ) -> Call[None]:
         """Create or replace a schedule, with either `cron` or `every`. An `input` that is not a `str` becomes JSON.
 
-        `declared` marks the schedule as coming from a `dida.toml`. `dida deploy` then reports the schedule if it is
-        missing from the file. `declared_by` identifies that file, as HOST:PATH.
+        `declared` marks the schedule as coming from a `dida.toml`, and `declared_by` identifies that file, as
+        HOST:PATH. If the file no longer has the schedule, `dida deploy` reports or deletes it, depending on the
+        `defaults` setting.
         """
         whole = input_of(input)
         reply = yield from self._change(

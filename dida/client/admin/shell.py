@@ -75,7 +75,7 @@ class _Shell:
     def _monitor(self) -> str:
         """Print the events that follow a `monitor` request, until a line of input arrives. Return that line.
 
-        If piped input ends, the events are still printed.
+        If piped input ends, the events are still printed. An empty result means that the session is over.
         """
         next_line = _in_background(_read_typed_line if self._is_typed else sys.stdin.readline)
         while not (next_line.done() and (next_line.result() or self._is_typed)):

@@ -37,7 +37,10 @@ from dida.protocols.wire.tokens import Certified, Certify, WorkerView
 INTERVAL = 1.0
 TIMEOUT = 3.0
 MAX_REFUSALS = 3
-"""How many consecutive refused updates make a running worker treat the refusal as final."""
+"""How many refused updates make a running worker treat the refusal as final.
+
+A successful update or a full folder resets the count. An outage does not.
+"""
 
 _log = Logger("dida.client.worker_certificate")
 
@@ -119,7 +122,10 @@ class WorkerCertificate:
         raise Unavailable(f"no server answers: {'; '.join(map(plain, problems))}")
 
     def _restore_files(self) -> None:
-        """Rewrite the files that a cleaner of temporary directories has deleted."""
+        """Try to rewrite the files that a cleaner of temporary directories has deleted.
+
+        Raises UserError if the folder now belongs to another user.
+        """
         with self._writing:
             if self._stopped.is_set():
                 return
@@ -196,8 +202,8 @@ class WorkerCertificate:
     def start(self, on_refused: Callable[[DidaError], None], on_recovery: Callable[[], None]) -> None:
         """Start a thread that keeps the certificate and the revocation files up to date.
 
-        The thread calls `on_recovery` when it learns that the cluster was recovered. After MAX_REFUSALS consecutive
-        refused updates, it calls `on_refused` and exits.
+        The thread calls `on_recovery` when it learns that the cluster was recovered. Once the count of refused updates
+        reaches MAX_REFUSALS, it calls `on_refused` and exits.
         """
         self._thread = threading.Thread(
             target=self._keep_current, args=(on_refused, on_recovery), name="certificate", daemon=True

@@ -105,7 +105,10 @@ class Driver(ABC):
     """
 
     stand_in: Driver | None = None
-    """A driver that answers the requests of all clients in this process. `dida debug` sets it on the class."""
+    """A driver that answers requests in place of the real system.
+
+    `dida debug` sets it on the class. It then applies to each client in this process that does not bypass it.
+    """
 
     def __init__(self, urls: Collection[Address] = (), token: str | None = None) -> None:
         self._urls = urls

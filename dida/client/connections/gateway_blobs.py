@@ -22,7 +22,10 @@ from dida.errors import UNAVAILABLE, Damaged, DidaError, Unavailable
 from dida.protocols.security.client import Access
 
 TIMEOUT = 90.0
-"""How many seconds a client waits for a silent gateway. This is longer than the gateway waits for the store."""
+"""How many seconds a client waits for a silent gateway. A large transfer gets extra time.
+
+This is longer than the gateway's timeout for one small request to the store.
+"""
 
 
 class _Reply(NamedTuple):

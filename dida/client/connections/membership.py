@@ -212,8 +212,11 @@ def _time_of_issue(enrolment: Enrolment, server: Address) -> float:
 def renewing(access: Access, servers: KnownServers | None = None) -> Access:
     """Make `access` renew its client certificate automatically, and return `access`.
 
-    This applies only to a certificate that `dida join` has issued. The certificate is renewed before connecting, if
-    renewal is due. Changes to the list `servers` are saved in the certificate's folder.
+    This applies only to a certificate in the folder of a cluster's machine, such as the one that `dida join` creates.
+    The certificate is renewed before connecting, if renewal is due.
+
+    The client also tries to save changes to the list `servers` in that folder. On a machine that runs nodes, it leaves
+    this to `dida up`.
     """
     if access.files is not None and access.files.is_file() and os.path.isfile(access.files.with_name("machine.json")):
         access.before_connecting = partial(_renew_if_due, MachineFolder(access.files.parent), [0.0])
@@ -231,7 +234,10 @@ def _exchange_servers(folder: MachineFolder, servers: ServerList) -> ServerList:
 
 
 def learn_servers(folder: MachineFolder, server: Address) -> None:
-    """Fetch and save the list of servers from `server`, which need not be known here yet. Raises DidaError."""
+    """Renew this machine's certificates at `server`, and fetch its list of servers. Raises DidaError.
+
+    `server` need not be known here yet. The list is saved if it is newer than this machine's.
+    """
     renew(folder, server=server)
     access = Access.given(folder.certificate(folder.machine.own_id))
     access.kinds = ("pcs",)
@@ -285,7 +291,9 @@ class ListSync:
         self._peers = peers or peers_of(folder, "storage")
 
     def pull(self) -> None:
-        """Fetch and save the list of servers. Raises DidaError unless the storage node is serving."""
+        """Fetch the list of servers, and save it if it is newer. Raises DidaError unless the storage
+        node is serving.
+        """
         reply = expect_ok(self._peers.ask(self._storage, ChangeServers(), TIMEOUT))
         self._folder.learn(decoding.convert(reply.object["servers"], ServerList))
 

@@ -48,7 +48,8 @@ def required_urls(found: Location) -> list[str]:
 def tries_default_port(root: Path) -> bool:
     """Return True if clients fall back to the default port while the project's system is stopped.
 
-    The `defaults` setting in the project's `dida.toml` decides this. Errors in its other settings are ignored.
+    The `defaults` setting in the project's `dida.toml` decides this. The result is True if that setting is missing or
+    cannot be read.
     """
     import tomllib  # a sender does without these while its system runs
 
@@ -128,7 +129,10 @@ class StopWatcher:
 
 
 def following(call: Call[T], nodes: Nodes, search: Callable[[], Location]) -> Call[T]:
-    """Run a call, and look up the system's addresses again before it begins and after each failed request."""
+    """Run a call, and look up the system's addresses again before it begins and after each I/O error.
+
+    An error reply from a node causes no lookup.
+    """
     _relocate(nodes, search)
     with closing(call):
         given: Any = None

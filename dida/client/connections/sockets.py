@@ -22,7 +22,7 @@ from dida.protocols.wire import grammar
 from dida.protocols.wire.messages import Auth, Error, Reply, Request
 
 ACCEPT_TIMEOUT = 3.0
-"""How many seconds a host gets to accept a connection.
+"""How many seconds a host gets to accept a connection, unless the caller's timeout is shorter.
 
 The host's kernel accepts connections even while the node's process gets no CPU time.
 """

@@ -114,7 +114,7 @@ def _install(
 def change(talk: Conversation, request: Deploy) -> Call[DeploymentInfo]:
     """Set, roll back or clear the current deployment, and return the one that is current afterwards.
 
-    It waits for any requirements to be installed.
+    Setting one includes the wait for its requirements to be installed.
     """
     if is_app := request.action == "set" and APP_FILE in request.files and not request.version:
         from dida.protocols.wire import bundles
@@ -177,7 +177,7 @@ class CodeDeployment:
     def deploy(
         self, folder: str | os.PathLike[str] | None = None, *, progress: Callable[[str, str], object] | None = None
     ) -> Call[DeploymentInfo]:
-        """Deploy the code of a project or a folder, and make it current on all workers.
+        """Deploy the code of a project or a folder, and make it the current version, which new runs use.
 
         The default is the project around the working directory. While workers install `requirements`, `progress` is
         called with a worker's id and what it is doing. Raises `BadRequest` if the code is broken or too large.

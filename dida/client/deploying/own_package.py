@@ -27,10 +27,11 @@ def project_name(folder: Path) -> str:
 
 
 def with_project_as_dot(requirements: bytes, name: str, project: Path) -> bytes:
-    """Return the content of a requirements file, with `.` in place of each line that names the project itself.
+    """Return the content of a requirements file, with `.` in place of the lines that point to the project itself.
 
-    Workers skip a line that is just `.`. They would otherwise look for the project's path on their own machine, or
-    clone an older commit. `name` is the file's name, for use in messages. Raises UserError.
+    Such a line has the project's absolute path, or an editable checkout of it. Workers skip a line that is just `.`.
+    They would otherwise look for the project's path on their own machine, or clone an older commit. `name` is the
+    file's name, for use in messages. Raises UserError.
     """
     lines = decode_text(requirements, name).splitlines()
     changed = ["." if _is_project(re.sub(r"\s#.*", "", line).strip(), project) else line for line in lines]

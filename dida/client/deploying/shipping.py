@@ -1,7 +1,8 @@
 """Selects the files to deploy.
 
-A plain folder of operators (task code) is shipped whole. For an application, only the files that are needed and safe to
-ship are selected.
+Hidden files, Python's caches, virtual environments and DIDA backups are left out. The rest of a plain folder of
+operators (task code) is shipped without a check for secrets. An application also leaves out the files that look
+sensitive and, by default, those that git ignores.
 """
 
 from __future__ import annotations
@@ -34,11 +35,11 @@ from dida.protocols.wire.bundles import MAX_FILES, MAX_UNPACKED_BYTES, check_siz
 from dida.protocols.wire.requirements import Line, Requirements, is_outside
 
 MAX_NAMED = 5
-"""The maximum number of withheld files that a warning lists."""
+"""The maximum number of withheld files, or of SQLite databases, that a warning lists."""
 MAX_NAMED_PER_RULE = 3
 """The maximum number of ignored files that a warning lists for one line of a `.gitignore`."""
 SECRET_SCAN_BYTES = 2**20
-"""How many bytes at the start of a git-ignored file are searched for secrets."""
+"""How many bytes of a git-ignored file are searched for secrets, before a warning says that it is not shipped."""
 UNREPORTED_SUFFIXES = (".pyc", ".pyo", ".egg-info", ".dist-info", ".env", "~")
 """The name suffixes of caches, backups and files of secrets, which need no warning when git ignores them."""
 MAX_SEARCHED = 200
@@ -103,7 +104,10 @@ class AppFiles:
 
     def __init__(self, directory: Path, app: App) -> None:
         self.files: dict[str, bytes] = {}
-        """The content of each file to ship, by its path within the project."""
+        """The content of each file to ship, by its path within the project.
+
+        It also has the generated file `APP_FILE`, with the application's settings.
+        """
         self.withheld: dict[str, str] = {}
         """Maps each path that was left out for safety to a description, such as "a private key"."""
         self._skipped: dict[str, str] = {}
@@ -157,7 +161,7 @@ class AppFiles:
             yield f"{APP} include: no file that can be shipped matches {', '.join(unmatched)}"
 
     def _databases(self) -> Iterator[str]:
-        """Yield the SQLite databases that are not shipped, whether they were withheld or git ignores them."""
+        """Yield the SQLite databases that were withheld, and those that a limited search finds in git-ignored paths."""
         for name, what in self.withheld.items():
             if what == DATABASE and not name.endswith(JOURNAL_ENDINGS):
                 yield name
@@ -189,7 +193,7 @@ class AppFiles:
         """Return the directories that count as the application's packages.
 
         These are the directories with a shipped `__init__.py`, and the top-level package of each module that the
-        settings name.
+        settings `modules`, `django`, `celery` and `labels` name.
         """
         found = {str(path.parent) for path in map(PurePosixPath, self.files) if path.name == "__init__.py"}
         labelled = [module for modules in self._app.labels.values() for module in modules]
@@ -216,7 +220,8 @@ class AppFiles:
     def _walk(self, name: str, enters: Callable[[str], bool], above: tuple[Path, ...] = ()) -> Iterator[str]:
         """Yield the file at the path `name`, or the files below it, including those that git ignores.
 
-        A directory is entered only if `enters` returns True for it.
+        A directory is entered only if `enters` returns True for it. Hidden paths are skipped, and so are directories
+        that are generated, withheld or unreadable.
         """
         path = self._project / name
         if self._reason_to_skip(name, ignorable=False):
@@ -230,7 +235,10 @@ class AppFiles:
                 yield from self._walk(f"{name}/{entry}", enters, (*above, path.resolve()))
 
     def _add_included(self) -> None:
-        """Add the files that `include` matches, even in git-ignored directories and outside the import roots."""
+        """Add the files that `include` matches, even in git-ignored directories and outside the import roots.
+
+        Hidden, generated and sensitive files are still left out.
+        """
         for entry in sorted(os.listdir(self._project)):
             for name in self._walk(entry, self._include.may_reach, (self._project,)):
                 if self._include.verdict(name, is_directory=False) and self._admits(name, ignorable=False):
@@ -255,7 +263,7 @@ class AppFiles:
             raise BadRequest(f"{place}: {name} cannot be shipped: {why}")
 
     def _add(self, name: str, above: tuple[Path, ...]) -> None:
-        """Add a file unless its content is sensitive, or a directory recursively.
+        """Add a file unless its content is sensitive. For a directory, add the entries that may be shipped.
 
         `above` has the real paths of the directories being walked, so that a link back to one of them causes no loop.
         """
@@ -329,9 +337,10 @@ class AppFiles:
         return next((f"{each if each != name else 'it'} is {what}" for each, what in reasons if what), "")
 
     def _check_modules(self, app: App) -> None:
-        """Raise BadRequest if a module that the settings name needs a file that cannot be shipped.
+        """Raise BadRequest if the file of a configured module, or of its parent packages, cannot be shipped.
 
-        Workers would otherwise report a missing module, or import their own copy of it.
+        This covers the settings `modules`, `django`, `celery` and `setup`. Workers would otherwise report a missing
+        module, or import their own copy of it.
         """
         named = [
             ("django", app.django),

@@ -72,7 +72,10 @@ class BlobCalls(LeaderCalls):
             yield next(pauses)
 
     def stored_input(self, value: object) -> Call[Any]:
-        """Encode a value as a run's `Input`, and move its text to the blob store if it is large."""
+        """Encode a value as a run's `Input`, and move its text to the blob store if it is large.
+
+        A value that looks like an operator, or a list of them, is returned unchanged so that `request` can refuse it.
+        """
         first = value[0] if isinstance(value, list | tuple) and value else None
         if isinstance(value, type | FunctionType) or callable(first):
             return value  # `request` has the words for that
@@ -119,6 +122,7 @@ class BlobCalls(LeaderCalls):
         """Return a successful run's output, decoded by `convert` and fetched from the blob store if necessary.
 
         An error in fetching says that the run has succeeded, so that nobody repeats the run to get its result.
+        InvalidValue is raised unchanged, as when there is no blob store.
         """
         try:
             return (yield from self.loaded(outcome.output, convert))

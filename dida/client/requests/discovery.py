@@ -63,7 +63,7 @@ class Nodes(Struct, eq=False):
     replicas: ReplicaDirectory = field(default_factory=ReplicaDirectory)
     schedulers: list[Address] = []
     others: dict[str, dict[str, str]] = {}
-    """The URLs of all nodes except storage nodes, by role and then by id."""
+    """The URLs of the known nodes other than storage nodes, by role and then by id."""
     unreachable: set[str] = set()
     """The hosts to which the last search could not connect at all."""
     servers: KnownServers = field(default_factory=KnownServers)
@@ -78,7 +78,7 @@ def is_slow(problem: DidaError) -> bool:
 class Discovery:
     """Holds a client's state, and discovers the nodes of its system.
 
-    `deadline` is the timeout for one call, in seconds.
+    `deadline` is the timeout for a request, in seconds. It does not limit the wait for a run to finish.
     """
 
     def __init__(
@@ -119,8 +119,8 @@ class Discovery:
     def after(self, after: Timestamp) -> Self:
         """Return a copy of this state for use by another client.
 
-        `after` is the timestamp up to which that client has seen all updates. The copy shares the known nodes and
-        connections with the original.
+        `after` is the timestamp up to which that client has seen all updates. The copy shares the known nodes and the
+        session with the original.
         """
         other = copy(self)
         other.seen = CausalContext(after)
@@ -158,11 +158,11 @@ class Discovery:
             logging.getLogger("dida").warning("dida: warning: %s", escape_controls(text))
 
     def find(self, everywhere: bool = False, timeout: float | None = None) -> Call[None]:
-        """Discover the system's nodes. Raises an `unavailable` error if no node replies.
+        """Discover the system's nodes. Raises DidaError if it finds none, and knows none from an earlier search.
 
-        The search stops once storage nodes and a scheduler are known. With `everywhere`, it goes on until all nodes
-        have been asked. If it finds nothing because nodes are slow, it is repeated within the client's deadline. If
-        `timeout` is given, that limits the wait for each node, and the search is not repeated.
+        The search stops once storage nodes and a scheduler are known. With `everywhere`, it asks all known storage
+        nodes, schedulers and process-creation services. If it fails because nodes are slow, it is repeated within the
+        client's deadline. If `timeout` is given, that limits the wait for each node, and the search is not repeated.
         """
         if timeout is not None:
             return (yield from self._ask_around(everywhere, timeout))
@@ -332,9 +332,11 @@ class Discovery:
     ) -> Call[dict[str, Any]]:
         """Ask one node for its status, and return a dictionary that describes the node.
 
-        If there is no reply in time, `state` is "silent" and `problem` says why. The nodes in `ahead` are asked in
-        parallel, so that their replies are ready when needed. `asked` is the earliest time at which the request to this
-        node may have been sent.
+        If the request fails, `state` is "silent" and `problem` says why. HTTP gateways and nodes on unreachable hosts
+        are not asked.
+
+        The nodes in `ahead` may be asked in parallel, so that their replies are ready when needed. `asked` is the
+        earliest time at which the request to this node may have been sent.
         """
         node = {"id": id, "role": role, "url": f"http://{address}"}
         if address.host in self.nodes.unreachable:
@@ -356,8 +358,8 @@ class Discovery:
 
 
 def _ask_in_parallel(request: Request, timeout: float, address: Address, ahead: Sequence[Address]) -> Ask:
-    """Return an `Ask` for one node that also sends the request to the nodes `ahead`.
+    """Return an `Ask` for one node that lets the driver also send the request to the nodes `ahead`.
 
-    Several silent nodes then cost only one timeout.
+    Several silent nodes then cost only one timeout. At most MAX_AHEAD of these nodes are included.
     """
     return Ask(address, request, timeout, ahead=tuple(Ask(each, request, timeout) for each in ahead[:MAX_AHEAD]))

@@ -67,7 +67,10 @@ def time_filter(name: str, value: Duration | date, flag: str = "") -> dict[str, 
 
 
 def check_period(members: Mapping[str, Any]) -> None:
-    """Raise BadRequest if the fields from `time_filter` describe a period that ends before it begins."""
+    """Raise BadRequest if the fields from `time_filter` describe a period that ends before it begins.
+
+    It compares two times or two ages, but not a time with an age.
+    """
     for less, more in (("since", "until"), ("min_age", "age")):
         if members.get(less) is not None and members.get(more) is not None and members[less] > members[more]:
             raise BadRequest("since is later than until, so no run can match: swap them")

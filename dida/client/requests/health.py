@@ -43,7 +43,8 @@ _FAULTS = {"runs": "cannot save runs", "history": "cannot write its history", "b
 class Health(Struct, frozen=True):
     """A system's health verdict, with the reasons for it.
 
-    `down`: runs cannot start or finish. `degraded`: they can, but something needs attention.
+    `down`: an essential part is missing or split, so runs may not start or finish. `degraded`: those parts work, but
+    something needs attention.
     """
 
     verdict: Literal["healthy", "degraded", "down"]
@@ -160,7 +161,7 @@ def _without_worker_waits(node: Node) -> Node:
 def _ignored_defaults(nodes: Sequence[Node]) -> list[str]:
     """Return a note that names the workers which are too old to apply the `defaults` setting in `[app]`.
 
-    The list is empty if there are no such workers, or if the application does not use that setting.
+    The list is empty if there are no such workers, or if no newer worker reports that the setting is in use.
     """
     workers = [node for node in nodes if node["role"] == "worker" and "pid" in node]
     old = [node["id"] for node in workers if "defaults" not in node]
@@ -181,7 +182,8 @@ def _is_scaled_to_zero(nodes: Sequence[Node]) -> bool:
 def _outages(nodes: Sequence[Node]) -> Iterator[str]:
     """Yield the reasons why the system is down.
 
-    A role that the system has never had, such as the scheduler in a storage-only system, does not count as down.
+    A role with no entry in `nodes`, such as the scheduler in a storage-only system, does not count as down. But a
+    system with a scheduler needs a worker, unless it is a cluster that is scaled to zero.
     """
     for role, text in _ESSENTIAL.items():
         if role == "worker" and _is_scaled_to_zero(nodes):
