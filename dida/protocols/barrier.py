@@ -42,14 +42,14 @@ class HeldBytes:
 
 
 def place_of(address: Address) -> Address:
-    """Return an address in canonical form, so that all names of this machine compare equal."""
+    """Return an address in canonical form, so that `localhost`, `127.0.0.1` and `::1` compare equal."""
     return Address(address.machine, address.port)
 
 
 class Barrier:
     """Blocks one node's outgoing connections to the nodes from which it is cut off.
 
-    It tracks all of the node's outgoing connections, so that it can block them later.
+    It tracks the connections that are registered with `add`, so that it can block them later.
     """
 
     def __init__(self) -> None:

@@ -1,4 +1,4 @@
-"""The two clocks of a process: a steady (monotonic) one for all deadlines, and the time of day for people.
+"""The two clocks of a process: a steady (monotonic) one for timers, and the time of day for dates and timestamps.
 
 Twisted's reactors use the time of day: when an administrator or NTP sets it forward, every wait ends at once; when it
 is set back, every wait gets longer.
@@ -62,7 +62,9 @@ def sleep(seconds: float) -> None:
 
 
 def time_of_day() -> float:
-    """Return the Unix time, for timestamps that people read, such as a run's start. No deadline depends on it."""
+    """Return the Unix time, for times that are shown, stored or shared between machines. It jumps if
+    the clock is set.
+    """
     return time.time()  # noqa: TID251 - the one place
 
 
@@ -79,7 +81,7 @@ def utc_ctime(seconds: float) -> str:
 def unix_time(moment: str | date) -> float:
     """Convert a date, a datetime or an ISO string to Unix time. The default time zone is this machine's.
 
-    Raises ValueError.
+    A time before 1970 gives 0. Raises ValueError.
     """
     parsed = datetime.fromisoformat(moment if isinstance(moment, str) else moment.isoformat())
     return max(0.0, parsed.timestamp())

@@ -46,9 +46,10 @@ class Cuts:
         self._ticking.clock = clock
 
     def serve(self, request: Cut, connection: LineServer) -> Ok:
-        """Answer a `cut` request: block all traffic to the nodes that it lists. Raises BadRequest.
+        """Answer a `cut` request: block this node's connections to the nodes that it lists. Raises BadRequest.
 
-        The list replaces any earlier list from the same connection.
+        The list replaces any earlier list from the same connection. It counts as empty if that connection is half
+        closed.
         """
         try:
             nodes = [NodeAddress.parse(text) for text in request.node]

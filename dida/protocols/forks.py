@@ -20,9 +20,10 @@ Identity = tuple[int, int]
 def leave_nothing_to_children(
     reactor: Any, others: Callable[[], Iterable[int]], in_child: Callable[[], None], spared: Container[int] = ()
 ) -> None:
-    """Make each forked child close the node's file descriptors, reset the signal handlers, and call `in_child`.
+    """Make each forked child release the node's file descriptors, reset the signal handlers, and call `in_child`.
 
-    Call this in the node's own process, once its reactor runs. A child closes these descriptors:
+    Call this in the node's own process, once its reactor runs. A child keeps the standard streams, and redirects these
+    descriptors to /dev/null:
 
     - The sockets, pipes and the like that are open now, except those in `spared`, which belong to users' code.
     - The descriptors of the reactor.

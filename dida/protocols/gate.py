@@ -39,10 +39,13 @@ class Caller(NamedTuple):
 
     granted: frozenset[Permission]
     name: str = ""
-    """The name of the client's token, or empty if it presented none."""
+    """The name of the client's token, or empty if it presented no valid one."""
     token: str = ""
     account: str = ""
-    """The client's local account, if that determines its permissions."""
+    """The client's local account, if that determines its permissions.
+
+    It is empty for root and for DIDA's own account, and `EVERYBODY` if the account is unknown.
+    """
 
 
 def is_revoked(key: str) -> bool:
@@ -59,7 +62,7 @@ class Gate:
         self.cluster = cluster
         self.tokens = tokens
         self.strangers: dict[str, dict[Visit, None]] = {}
-        """The unauthenticated connections by client address, oldest first."""
+        """The unauthenticated connections by client address (in an `AccountGate`, by account), oldest first."""
 
     def enter(self, connection: Any) -> Visit | None:
         """Register a new connection and return its `Visit`, or None if its requests need no permission checks."""
@@ -133,7 +136,10 @@ class Visit:
         return self._patience is None or self._read <= MAX_UNAUTHENTICATED_BYTES
 
     def look(self) -> None:
-        """Grant the permissions of the client's certificate, if it has one. This is called after the TLS handshake."""
+        """Grant the permissions of the client's certificate, if it has a valid one. Call this after the TLS handshake.
+
+        The certificate of this node's own machine gets all permissions.
+        """
         self.farewell = "authentication timed out"
         self.identity = self._gate.identity(self._connection.transport)
         self.key = tls.peer_of(self._connection.transport)[1]

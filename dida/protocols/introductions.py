@@ -4,6 +4,8 @@ A storage node that connects to another one sends its URL and a random word (`pe
 to that URL and asks whether the word is the node's (`vouch WORD`). So a line that a client types never counts as a
 member's message, and no keys have to be distributed. This does not protect against an attacker who can listen at a
 member's URL, or read the network's traffic.
+
+A node that presents a storage node's certificate is not asked to vouch.
 """
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ class PeerIdentity:
     ask: Callable[[], Deferred[Reply]]
     """Asks the node at `url` to confirm that it opened this connection."""
     refusal: str = ""
-    """The reason why this node rejects the peer's messages, or empty if it accepts them."""
+    """The reason why this node rejects the peer as incompatible, or empty if it does not."""
     proved: bool = False
     _waiting: list[Deferred[bool]] = Factory(list)
 

@@ -88,9 +88,15 @@ LINES_PER_CLOCK_CHECK = 64
 This applies only to lines that are answered without decoding. After a decoded line, the clock is always checked.
 """
 LINGER = 5.0
-"""The seconds that a client has to read the last reply and close its side, before its connection is aborted."""
+"""The seconds that a client has to close its side once the server has half-closed the connection.
+
+The connection is then aborted. A TLS connection is never half-closed.
+"""
 HALF_CLOSED_TIMEOUT = 9.0
-"""The seconds without a reply after which a client that has closed its sending side counts as gone."""
+"""The seconds without a reply after which a client that has closed its sending side counts as gone.
+
+This does not apply to a client that is getting a `monitor` stream.
+"""
 CLOSE_POLL_INTERVAL = 0.5
 """The seconds between two checks of whether a client has closed a connection whose reading is paused."""
 REJECTION_LINGER_SECONDS = 1.0
@@ -629,7 +635,7 @@ class LineServer(Protocol):
     def _hang_up(self) -> None:
         """Close the connection.
 
-        If the client may still send, half-close the connection first. Otherwise a TCP reset could lose the last reply.
+        Without TLS, half-close it first if the client may still send. Otherwise a TCP reset could lose the last reply.
         """
         transport = cast(Any, self.transport)
         if not self._hung_up:
@@ -861,7 +867,7 @@ class NodeCommands:
     recorder: RequestRecorder | None = None
     """The handler of `monitor` and `caller` requests, or None if the node does not have those verbs."""
     about_port: Callable[[], Mapping[str, object]] = dict
-    """Returns the `status` fields about the node's ports: who may use them, and the HOST:PORT for `metrics`."""
+    """Returns the `status` fields that the node's service adds, such as its release and its address for `metrics`."""
 
     def peer_request(self, request: Any, connection: LineServer) -> Answer:
         """Answer a request that needs its connection (`Request.of_connection`). Nodes with such verbs override this."""

@@ -17,7 +17,10 @@ MAX_LINKS = 256
 
 
 class ConnectionPool(LinkListener):
-    """Caches one link for each address. A link that fails is dropped, and the next request opens a new one."""
+    """Caches one link for each address.
+
+    A link that cannot connect or loses its connection is dropped, and the next request opens a new one.
+    """
 
     def __init__(
         self, reactor: Any, max_sent: int = 0, recorder: LinkRecorder | None = None, barrier: Barrier | None = None

@@ -37,7 +37,7 @@ _log = Logger("dida.links")
 class _Suspect:
     outage: LinkOutage
     node: Reached | None = None
-    """The node that is running at this address, if another node has reached it there."""
+    """The node that a witness has last reached at this address, if any. It may have stopped since."""
     links: WeakSet[ReconnectingClient] = Factory(WeakSet)
     """The clients whose requests to this address have failed.
 
@@ -87,7 +87,7 @@ class LinkWatch:
             self._examinations[address].addBoth(self._forget, address)
 
     def release(self, address: Address, link: ReconnectingClient) -> None:
-        """Let the probing of an address stop after the next round of probes.
+        """Let the probing of an address stop as soon as the node there seems to be down.
 
         Probing continues if other nodes can reach a node there, but `link` cannot.
         """

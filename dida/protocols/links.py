@@ -142,7 +142,8 @@ class LineClient(Protocol):
         """Send a request, and return a Deferred of its reply.
 
         It fails with Unreachable if the request was not sent, Unavailable if the connection breaks, `timed-out` after
-        `timeout` seconds, and `line-too-long` if the request exceeds the peer's limit.
+        `timeout` seconds, and `line-too-long` if the request exceeds the peer's limit. If the peer refuses the whole
+        connection, it fails with the error for that, such as `forbidden`.
         """
         answer: Deferred[Reply] = Deferred()
         self.send(request, timeout, lambda came: _fire(answer, came))
@@ -263,7 +264,10 @@ class LineClient(Protocol):
         self._output.append(grammar.encode(several, str(number)))
 
     def _take_several(self, several: Several, came: Reply | DidaError) -> None:
-        """Pass the reply to a batch on to each of its requests, except those that get a reply of their own."""
+        """Pass the reply to a batch on to each of its requests, except those that get a reply of their own.
+
+        If the peer does not know batches, send the requests again one by one. If no reply came, do nothing.
+        """
         if isinstance(came, DidaError):
             return  # each of them has its own deadline
         numbers = range(several.first, several.first + len(several.lines))

@@ -35,7 +35,7 @@ POLL_INTERVAL = 0.5
 KEPT_LINES = 1000
 """How many of a node's newest output lines stay in memory."""
 MAX_OUTPUT_LINE = 4096
-"""The longest line of a node's output, in bytes. Longer lines are split or truncated."""
+"""The longest output line that stays in memory, in bytes. Longer ones are split or truncated, but not in the file."""
 READ_SIZE = 2**18
 """Size of one read of a node's output, in bytes."""
 MAX_READS_PER_POLL = 4
@@ -55,7 +55,10 @@ def how_it_ended(failure: Failure) -> str:
 
 
 def start_time(pid: int) -> str:
-    """Return a string that identifies a process by when it started, or an empty string if it has exited."""
+    """Return a string that identifies a process by when it started.
+
+    It is empty if the process has exited, or cannot be inspected.
+    """
     import psutil  # most nodes import this module without calling this function
 
     try:
@@ -224,7 +227,10 @@ class OutputFile:
         self._file: BinaryIO | None = None
 
     def begin(self) -> BinaryIO:
-        """Return the file opened for a new process to append to. Reading starts after any earlier output."""
+        """Return the file opened for a new process to append to.
+
+        Reading starts after any earlier output. A stream, such as a FIFO or a device, is not read.
+        """
         writing = open(self.path, "ab", buffering=0, opener=private_log)  # noqa: SIM115 - the caller closes it
         if is_stream(self.path):  # it has a reader of its own
             return writing
@@ -289,7 +295,7 @@ class OutputFile:
     def _open_next_file(self, file: BinaryIO) -> BinaryIO | None:
         """Open the log file that follows `file` in the rotation. Return None if there is none.
 
-        If `file` has been deleted, open the newest log file.
+        If `file` has been deleted, open the file at `self.path`, if that exists.
         """
         current = os.fstat(file.fileno())
         newer = newest = None

@@ -37,10 +37,9 @@ class Restarts:
         self._first_delay = first_delay
 
     def ended(self, node: NodeProcess) -> None:
-        """Schedule the restart of a node that has exited.
+        """Schedule the restart of a node that has exited, if it has failed.
 
-        A node that was stopped on purpose is not restarted. Neither is a node that belongs to a console
-        (`entry.owner`).
+        A node is not restarted if it was asked to stop, exited gracefully, or belongs to a console (`entry.owner`).
         """
         entry = node.entry
         if not node.words or entry.owner or not entry.last_failure:

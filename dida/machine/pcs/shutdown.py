@@ -68,7 +68,7 @@ class OrderlyStop:
     def interrupt(self, forced: Collection[str]) -> None:
         """Speed up the stop, so that workers finish only the steps that cannot run again.
 
-        The workers whose ids are in `forced` exit at once.
+        The workers whose ids are in `forced` exit at once, if the stop is already waiting for their steps.
         """
         self._is_interrupted = True
         for id in self._watches.keys() & forced:
@@ -121,8 +121,8 @@ class OrderlyStop:
     async def _follow(self, entry: NodeEntry, watch: DrainWatch) -> None:
         """Watch a node while it stops, and report an error if it is stuck.
 
-        A worker is told to hurry once none of its remaining steps needs to be awaited, or the stop is interrupted. The
-        caller cancels this coroutine when the node exits.
+        A worker is told to hurry once `watch.must_hurry` is set, or the stop is interrupted. The caller cancels this
+        coroutine when the node exits.
         """
         began = self._now()
         deadline = self._new_deadline(entry)
@@ -157,7 +157,7 @@ class OrderlyStop:
         return any(entry.id == node.id and entry.state != "ended" for entry in self._table.entries())
 
     def _check_exit(self, id: str) -> None:
-        """Report an error if the node is a storage node or a scheduler, and has not exited cleanly."""
+        """Report an error if the node is a storage node or a scheduler, and is known to have exited uncleanly."""
         for entry in self._table.entries():
             if entry.id != id or entry.role not in ("storage", "scheduler"):
                 continue
@@ -186,9 +186,9 @@ class OrderlyStop:
 
 
 def _hurried_after(entry: NodeEntry, awaited: Awaited) -> float | None:
-    """Return the seconds after which a stopping node is told to hurry, or None to allow its usual drain time.
+    """Return the seconds after which a stopping node is told to hurry, or None to set no such time in advance.
 
-    Only a worker is hurried, and only if it cannot have any step that the stop must wait for.
+    Only a worker is hurried. It still finishes the steps that cannot run again.
     """
     if entry.role != "worker" or awaited is Awaited.ALL:
         return None

@@ -36,7 +36,7 @@ class TokenPort:
         self._file = folder.path / TOKENS
 
     def certify(self, request: Certify, token: tokens.Token | None, peer: str) -> Ok:
-        """Answer `certify`: issue a certificate to a worker that has presented a token."""
+        """Answer `certify` from a worker that has presented a token. It gets a certificate if it names its host."""
         return Ok((), msgspec.to_builtins(exchange(self._folder, token, request, peer, utc())))
 
     async def new(self, request: NewToken) -> Ok:

@@ -25,7 +25,10 @@ It applies to a project that has no `[access]` table, if its `defaults` setting 
 
 
 def access_table(project: Project) -> AccessTable | None:
-    """Return the project's effective `[access]` table, or None if the project is open to all accounts."""
+    """Return the project's `[access]` table, or the empty one that its `defaults` setting implies, or else None.
+
+    This does not check whether another setting, such as TLS, overrides the table.
+    """
     if project.access is None and defaults_of(project.app).other_accounts_are_refused:
         return _IMPLICIT_ACCESS_TABLE
     return project.access

@@ -30,11 +30,14 @@ class StateFolder:
     system = _Entry("system.json")
     """The addresses of the running system, from when it is ready until it begins to stop."""
     addresses = _Entry("addresses.json")
-    """The addresses of the system for as long as steps may run: from before the nodes start until they have stopped."""
+    """The addresses of the system for as long as steps may run: from before the nodes start until they have stopped.
+
+    The file remains if the supervisor is killed.
+    """
     local_system = _Entry("local.json")
     """The file with the addresses of the system that `dida up --local` runs.
 
-    It exists from before the nodes start until they have stopped.
+    It exists from before the nodes start until they have stopped. It remains if the supervisor is killed.
     """
     local_data = _Entry("local")
     """The data directory of `dida up --local`."""
@@ -62,7 +65,7 @@ class StateFolder:
     declared = _Entry(f"{MEMBERSHIP}/declared")
     """The queues and schedules that this machine has last applied to its cluster."""
     formed = _Entry(f"{MEMBERSHIP}/formed")
-    """A marker file that exists once this server has seen a majority of the cluster's servers running.
+    """A marker file that exists once this server has stopped waiting for a new cluster's first majority.
 
     It matters only in a cluster that `dida server` has created.
     """
@@ -71,7 +74,7 @@ class StateFolder:
     left = _Entry("left")
     """A marker file that exists from `dida leave` until the machine next joins a cluster."""
     recovering = _Entry("recovering")
-    """A marker file that exists while a recovery is moving directories."""
+    """A marker file that exists while a recovery is moving directories. It remains if that is interrupted."""
     system_id = _Entry("system-id")
     """The file with the name that identifies a one-machine system in its backups."""
     backup_state = _Entry("backup.json")

@@ -42,10 +42,10 @@ class SystemState(Struct, frozen=True, omit_defaults=True):
     fixed: dict[str, Any] = {}
     """The settings that cannot change while the system runs."""
     honours_drain: bool | None = None
-    """True if stopping the system waits for the running steps of durable runs.
+    """True if the `defaults` setting at the start made a stop wait for the running steps of durable runs.
 
-    The value follows the project's `defaults` setting when the system started. It is None if an earlier release wrote
-    the file.
+    `stop_policy.awaited_by` decides what a stop really waits for. The value is None if an earlier release wrote the
+    file.
     """
     latest_defaults: str = ""
     """The newest value for the `defaults` setting that the running release of DIDA supports.
@@ -55,7 +55,10 @@ class SystemState(Struct, frozen=True, omit_defaults=True):
     reloads_by_default: bool = True
     """False if DIDA_RELOAD has turned reloading off, as in the unit of `dida service`."""
     access: str | None = ""
-    """The nodes' access rules for local accounts. None if the nodes could not enforce any."""
+    """The nodes' access rules for local accounts, or an empty string if access is not by account.
+
+    It is None if the rules could not be enforced, or if DIDA_INSECURE_NETWORK was set.
+    """
 
 
 class Profile(Struct, frozen=True):

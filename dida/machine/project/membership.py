@@ -31,8 +31,8 @@ def defaults_to_majority(project: Project) -> bool:
 def with_default_membership(project: Project, running: Mapping[str, Any] | None = None) -> Project:
     """Return the project's settings, with `membership = "majority"` added if that is the project's default.
 
-    If the system is already running, `running` has the settings that it cannot change. Such a system keeps its current
-    mode, because all storage nodes of a group must use the same one.
+    If the system is already running, `running` has the settings that it cannot change. The default is then added only
+    if the system already uses `majority`, because all storage nodes of a group must use the same mode.
     """
     if running is not None and running.get(FIXED_MEMBERSHIP) != "majority":
         return project

@@ -44,7 +44,8 @@ RESTART_LOCAL = "start it with dida up --local; dida down then returns this proj
 def running_pid(folder: Path) -> int | None:
     """Return the pid of the `dida up` process that has locked `folder`, or None if there is none.
 
-    Return 0 if the process has only just started, and has not written its pid yet.
+    Return 0 if the lock's holder has written no pid, as in a recovery or just after a start. On Windows, return the pid
+    in `system.json`, even if that process is gone.
     """
     if WINDOWS:  # the lock of a system in WSL cannot be seen, but its files can
         state = read_state(folder)
@@ -60,7 +61,10 @@ def running_pid(folder: Path) -> int | None:
 
 
 def has_pcs(folder: Path) -> bool:
-    """Return True if a PCS (process creation service) is running for the project whose `.dida` is `folder`."""
+    """Return True if a PCS (process creation service) is running for the project whose `.dida` is `folder`.
+
+    On Windows, the result is always False.
+    """
     if WINDOWS:
         return False
     try:
@@ -88,9 +92,9 @@ def refuse_second_system(folder: Path) -> None:
 
 
 def stopped_cleanly(folder: Path) -> bool:
-    """Return False if the project's last system was killed, or failed while it was stopping.
+    """Return False if the project's last system was killed while it was up, or reported errors when it stopped.
 
-    Call this before `claim`, which deletes the files that show it.
+    A kill during the start or the stop is not detected. Call this before `claim`, which deletes the evidence.
     """
     files = StateFolder(folder)
     return not files.system.exists() and not files.stop_errors.exists()

@@ -14,8 +14,8 @@ from dida.protocols.wire.stops import Awaited
 def awaited_by(folder: Path, state: SystemState) -> Awaited:
     """Return which kinds of running steps may finish when the system stops.
 
-    `folder` is the project's `.dida` directory. The answer uses the current `dida.toml`, since `dida restart` may have
-    applied a change to it.
+    `folder` is the project's `.dida` directory. A cluster waits for all steps. For one machine, the answer uses the
+    current `dida.toml` if it is valid, since `dida restart` may have applied a change to it.
     """
     if state.fixed.get("[cluster]"):
         return Awaited.ALL

@@ -21,9 +21,9 @@ TOTAL_TIME = 0.6
 
 
 def send_last_events(recorder: Recorder, others: Iterable[LineServer] = ()) -> None:
-    """Send all remaining events to the monitors, blocking for at most `TOTAL_TIME`.
+    """Try to send the remaining events to the monitors, and close their connections. Block for at most `TOTAL_TIME`.
 
-    `others` are further connections whose buffered replies are sent too.
+    `others` are further connections to flush and close.
     """
     began = monotonic()
     readers = list(recorder.audience.readers.values())

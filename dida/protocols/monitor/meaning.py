@@ -34,7 +34,7 @@ class Meaning(NamedTuple):
 
     topic: str
     lines: Sequence[str]
-    """The text for the request: one line for each operation in it, and at least one."""
+    """The text for the request. It has at least one line, and each line becomes an event."""
     answer: Callable[[Ok | No], str] = outcome
     shows_reason: bool = False
     """True if the words of an `error` reply may be shown."""

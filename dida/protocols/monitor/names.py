@@ -23,7 +23,10 @@ class Names:
         self._by_replica: dict[str, str] = {}
 
     def refresh(self) -> None:
-        """Add all currently known nodes to the cache. Stopped nodes stay in it, since messages still mention them."""
+        """Add the known storage nodes, schedulers and workers to the cache.
+
+        Stopped nodes stay in it, since messages still mention them.
+        """
         known = grammar.structure(self._system().object, KnownNodes)
         for member in known.storage:
             self.add(member.url, member.id)
@@ -45,7 +48,10 @@ class Names:
         return self._by_address.get(address, address)
 
     def of_incarnation(self, incarnation: str) -> str:
-        """Return a storage node's id, such as `s1`, given the name of one of its incarnations, such as `1:a`."""
+        """Return a storage node's id, such as `s1`, given the name of one of its incarnations, such as `1:a`.
+
+        If the id is not cached, return a text such as `replica 1`.
+        """
         replica = incarnation.partition(":")[0]
         return self._by_replica.get(replica, f"replica {replica}")
 

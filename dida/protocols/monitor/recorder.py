@@ -46,7 +46,10 @@ from dida.protocols.wire.monitor import (
 )
 
 REFUSALS = (errors.FORBIDDEN, "other-view")
-"""The error codes that a monitor shows even for routine requests, such as heartbeats."""
+"""The error codes that count as a failure of a routine request, such as a heartbeat.
+
+A monitor shows the first failure in a row under `views`.
+"""
 
 _log = Logger("dida.monitor")
 
@@ -104,7 +107,10 @@ class Recorder:
     def serve(
         self, connection: LineServer, tag: str | None, request: Request, carry_out: Callable[[Request], Answer]
     ) -> Answer:
-        """Execute a request by calling `carry_out`, and record the request and its reply."""
+        """Execute a request by calling `carry_out`, and record the request and its reply.
+
+        The recorder answers `monitor` and `caller` itself. After `note_crash`, it ignores all other requests.
+        """
         if isinstance(request, Monitor | Caller):
             return self._serve_own_verb(connection, tag, request)
         if self._is_dying:
@@ -186,7 +192,10 @@ class Recorder:
         return Tap(self, address)
 
     def on_sent(self, address: str, request: Request, message: str | None, is_held: bool = False) -> Exchange | None:
-        """Record a request to the node at HOST:PORT. `message` is the request's id, or None if it could not be sent."""
+        """Record a request to the node at HOST:PORT, and return its `Exchange` for `on_outcome`.
+
+        `message` is the request's id. If it is None, the request could not be sent, and no event is published.
+        """
         try:
             meaning = self._meanings.get(type(request), routine)(request)
             if meaning.receiver:
@@ -235,7 +244,8 @@ class Recorder:
     def _is_new_trouble(self, exchange: Exchange, outcome: Reply | DidaError) -> bool:
         """Return True if a routine request, such as a heartbeat, is the first in a row to fail.
 
-        Failures are tracked separately for each pair of sender and receiver.
+        It fails if it gets no reply, or an error in `REFUSALS`. Failures are tracked separately for each pair of sender
+        and receiver.
         """
         pair = exchange.sender, exchange.receiver
         is_refusal = isinstance(outcome, Error) and outcome.code in REFUSALS
