@@ -72,6 +72,8 @@ def python_problem(account: Owner) -> str:
 
     This starts a trial process, because the interpreter's file mode is not enough to tell. Python must also be able to
     read its libraries, and Linux capabilities may apply.
+
+    The result is also empty if the trial shows nothing, as when it times out.
     """
     with acting_as(account):
         groups = os.getgroups()

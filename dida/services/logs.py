@@ -86,7 +86,10 @@ class NodeLog:
         return self._descriptor
 
     def write(self, text: str) -> None:
-        """Append text, after rotating the file if it is full. Text that exceeds a whole file's size is truncated."""
+        """Append text, after rotating the file if it is full. Text that exceeds a whole file's size is truncated.
+
+        If writing fails, as on a full disk, the text is silently lost.
+        """
         data = text.encode(errors="backslashreplace")
         if len(data) > self._size:
             data = data[: self._size] + b"\n(%d bytes left out)\n" % (len(data) - self._size)
@@ -159,7 +162,7 @@ class NodeLog:
     def look(self) -> None:
         """Rotate the file if it has grown too large, as it can when subprocesses of tasks write to it.
 
-        Also truncate the previous file if it exceeds twice the size limit.
+        Also truncate the previous file if it exceeds twice the size limit, unless the log's path is a symbolic link.
         """
         try:
             if os.fstat(self._descriptor).st_size > self._size:

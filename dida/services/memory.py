@@ -44,10 +44,10 @@ def half_of_memory() -> int:
 
 
 def default_max_memory(root: str = CGROUPS, of_process: str = OWN_GROUPS) -> int:
-    """Return the default memory limit: half of the memory of the machine or of this process's cgroup.
+    """Return the default memory limit: half of what the machine and this process's visible cgroups allow.
 
-    If a parent cgroup allows less, only log a warning. A lower result would make a node that already holds more data
-    refuse writes.
+    A parent cgroup may be hidden, as in a container. If it allows less, only log a warning. A lower result would make a
+    node that already holds more data refuse writes.
     """
     machine = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
     visible = min([machine, *limits(root, of_process)])

@@ -43,7 +43,10 @@ from dida.services.rundir import RunDirectory
 _log = Logger()
 
 PREDECESSOR_EXIT_TIMEOUT = 10.0
-"""The seconds, in addition to `--drain`, for which a starting node waits for its previous process to exit."""
+"""The seconds, in addition to `--drain`, for which a starting node waits for its previous process to exit.
+
+The wait is longer on an overloaded machine.
+"""
 READY_INTERVAL = 0.05
 """Seconds between two checks of the node's readiness, while the starting command waits for it."""
 
@@ -139,7 +142,7 @@ class Options(usage.Options):
     command = ""
     required: tuple[str, ...] = ()
     paths: tuple[str, ...] = ()
-    """The options whose relative paths are resolved against the shell's directory, even with `--rundir`."""
+    """Options that get a warning if their path is relative and `--rundir` is given, because they ignore `--rundir`."""
     account: Owner | None = None
     """The account of --uid, to which twistd switches once the service is made."""
 
@@ -251,7 +254,7 @@ class Options(usage.Options):
         return self.parent is not None and is_daemon(self.parent)
 
     def _name_default_files(self) -> None:
-        """Name the default pid file and log after the node's id.
+        """Name the default pid file and log after the node's id. Under `twistd -n`, there are no default files.
 
         twistd's defaults, twistd.pid and twistd.log, would clash, since several nodes often share a directory.
         """
@@ -269,7 +272,8 @@ class Options(usage.Options):
     def _own_files_under_twist(self, twist: usage.Options, name: str) -> None:
         """Give a node that is started with `twist ... --wait` a pid file and a log, like a daemon.
 
-        The node outlives its command, and twist has no options for these files.
+        The node outlives its command, and twist has no option for a pid file. If twist logs elsewhere than to standard
+        output, the node keeps that log. If the files cannot be written, this only warns.
         """
         log = f"{name}.log"
         uses_log = twist["logFile"] is sys.stdout

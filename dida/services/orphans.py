@@ -12,7 +12,7 @@ import signal
 from typing import NoReturn
 
 SENT_BY_KERNEL = 0x80
-"""Linux's `SI_KERNEL`: the `si_code` of a signal that was typed at the terminal, such as Ctrl-C."""
+"""Linux's `SI_KERNEL`: the `si_code` of a signal that the kernel has sent, as for Ctrl-C at a terminal."""
 
 
 def reap_orphans() -> None:

@@ -36,7 +36,10 @@ With Python's default of 700, the collector keeps rescanning the objects of a fe
 a fifth of a worker's time.
 """
 LISTEN_TIMEOUT = 60.0
-"""The seconds for which the starting command waits for a daemon to listen, if `--wait` is not given."""
+"""The seconds for which the starting command waits for a daemon to listen, if `--wait` is not given.
+
+The wait is longer on an overloaded machine.
+"""
 LOG_CHECK_INTERVAL = 1.0
 """Seconds between two checks of the log's size."""
 
@@ -84,7 +87,10 @@ class OwnProcess:
         if is_twist(twistd) and (log_format == "json" or twistd["logFormat"] == "text"):
             twistd["fileLogObserverFactory"] = lambda file: observer(file, name, log_format)
         self._twist = twistd if is_twist(twistd) and wait is not None and self.pid_file is not None else None
-        """The options of `twist`, if its command returns while the node keeps running (`--wait`), or else None."""
+        """The options of `twist`, under `twist ... --wait` with a pid file, or else None.
+
+        `outlive_twist` resets it to None.
+        """
         if self._in_background and twistd.get("umask") is None:
             twistd["umask"] = _current_umask()  # twistd would give a daemon 077, and users' code with it
         self.connections: Callable[[], Iterable[int]] = tuple
@@ -164,7 +170,7 @@ class OwnProcess:
         for the node to exit.
 
         If stdout is a file or systemd's journal, no reader waits for it. It then stays open, and still gets a copy of
-        the log.
+        the log. Nothing is done if the options name no pid file, as in a directory that is not writable.
         """
         twist = self._twist
         if twist is None:

@@ -61,7 +61,7 @@ class PidFile:
         return -1 if self._descriptor is None else self._descriptor
 
     def claim(self, patience: float, say: Callable[[str], None]) -> None:
-        """Make sure that no other process runs this node.
+        """Check that no other process holds this pid file. It does not create the file: `write` does.
 
         If another process is shutting down, wait up to `patience` seconds for it, and call `say` with a message about
         the wait. Raises UserError if the other process keeps running, or if the file cannot be written.

@@ -16,7 +16,7 @@ MIN_ROWS_TO_FREEZE = 10_000
 
 
 class LedgerHeap:
-    """Hides the loaded ledger from the garbage collector, with `gc.freeze`, until the leader's term is over."""
+    """Hides a large ledger from the garbage collector, with `gc.freeze`, until the leader's term is over."""
 
     def __init__(self) -> None:
         self._frozen_term: int | None = None

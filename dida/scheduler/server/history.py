@@ -33,9 +33,9 @@ from dida.scheduler.server.outboxes import OutboxControl
 MAX_PAGE = 1000
 """The most runs in one reply; clients ask for the rest."""
 MAX_RECORD_SEARCH_PAGE = 50
-"""The most runs in one reply to a search by storage record, which has to read each run's steps."""
+"""The most runs in one reply to a search of the archive by storage record, which has to read each run's steps."""
 MAX_LOOKUPS_WITHOUT_YIELD = 100
-"""The most runs that are looked up in memory without yielding to the reactor.
+"""The most archive entries of one listing that are looked up in memory without yielding to the reactor.
 
 Each lookup may have to unpack another batch of ended runs.
 """
@@ -44,7 +44,7 @@ Each lookup may have to unpack another batch of ended runs.
 def _entry_named(archiver: Archiver, name: str, detail: bool = True) -> Entry | None:
     """Return the archive entry whose id or short id is `name`, or else the newest one with that task id.
 
-    Call it only through `Archiver.read`.
+    A name that has the form of a run id is not tried as a task id. Call this only through `Archiver.read`.
     """
     entry = archiver.archive.get(name, detail)
     if entry is not None or is_run_id(name):
@@ -259,7 +259,7 @@ class History:
 
     @property
     def warning(self) -> dict[str, str]:
-        """The `warning` field for a reply while the archive is still being copied, or else an empty dict."""
+        """The `warning` field for a reply while the archive is incomplete, or else an empty dict."""
         return {"warning": self.archiver.incomplete} if self.archiver and self.archiver.incomplete else {}
 
     async def delete(self, request: DeleteRuns) -> Ok:
@@ -311,7 +311,8 @@ class History:
     async def _erase_from_ledger(self, calls: dict[str, int], request: DeleteRuns) -> None:
         """Delete the runs in `calls` from the ledger, the scheduler's table of durable runs.
 
-        The workflows that called these runs remain for now. They are needed later, to find the runs in the archive.
+        The workflows that the request deletes remain for now. Their other calls and the archived ones are found through
+        them.
         """
         await self._outboxes.erase(list(calls), request.deadline)
         self._machine.election.ledger()

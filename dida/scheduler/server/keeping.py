@@ -1,6 +1,6 @@
 """Saves a scheduler's non-durable runs to its local disk, so that a reply can wait until its run is saved.
 
-Changes made during a save go into the next batch. Only the saving thread uses the file.
+Saves run in a separate thread, one at a time. Changes made during a save go into the next batch.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ class Keeping:
 
     def __init__(self, reactor: Any, table: RunTable, die: Callable[[int], None] = os._exit) -> None:
         self.problem = ""
-        """Why runs currently cannot be saved, or an empty string. While it is set, new runs are refused."""
+        """Why runs currently cannot be saved, or an empty string. While it is set, new non-durable runs are refused."""
         self._reactor = reactor
         self._table = table
         self._die = die
@@ -112,7 +112,7 @@ class Keeping:
     def drop(self, id: str) -> None:
         """Delete a run's saved state from the disk, and leave only its id.
 
-        This is for a run that was deleted, or that another scheduler or the table of durable runs has taken over.
+        This is done, for example, when a run is deleted or another scheduler takes it over.
         """
         self._put(Row(id, True, None))
 
@@ -169,7 +169,10 @@ class Keeping:
         self._end(RETRY_PAUSE_SECONDS)
 
     def _end(self, pause: float) -> None:
-        """Clean up after a save, and schedule the next one in `pause` seconds if there are unsaved changes."""
+        """Clean up after a save, and schedule the next one in `pause` seconds if there are unsaved changes.
+
+        During shutdown, it resumes `stop` instead of scheduling a save.
+        """
         self._saving = None
         if self._watchdog is not None:
             self._watchdog.cancel()

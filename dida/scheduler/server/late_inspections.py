@@ -22,7 +22,10 @@ from dida.scheduler.server.workers import Workers
 
 RETRY_INTERVAL = 3.0
 REFUSAL_INTERVAL = 30.0
-"""Seconds before a worker is asked again after it has failed to import the code."""
+"""Seconds before a worker is asked about a code version again, after it has inspected or refused that version.
+
+After any other error, such as a timeout, `RETRY_INTERVAL` applies.
+"""
 
 
 class LateInspections:

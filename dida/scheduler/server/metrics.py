@@ -12,7 +12,10 @@ from dida.scheduler.ledger.store.rows import FAILED
 
 
 def ledger_metrics(election: Election) -> Iterator[Metric]:
-    """Yield the metrics of leadership, queues and schedules, or nothing while leader election is not in use."""
+    """Yield the metrics of leadership, queues and schedules, or nothing while leader election is not in use.
+
+    A standby yields only the `leader` gauge.
+    """
     if election.active:
         yield gauge("leader", "1 if this scheduler leads.", int(election.state.certain))
     if (ledger := election.state.ledger) is None:

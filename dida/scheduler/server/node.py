@@ -92,7 +92,7 @@ TICK_SECONDS = 0.25
 SAMPLE_INTERVAL = 1.0
 """Seconds between two samples of the queue lengths for the dashboard's charts."""
 LEADER_TIMEOUT = 1.0
-"""Seconds that a standby waits for the leader to say whether a worker started by `dida worker` may register."""
+"""The deadline, in seconds, when a standby asks the leader whether a worker started by `dida worker` may register."""
 NO_STORAGE = (
     "no storage node is known, so operators that use the storage fail:"
     " start the scheduler with --storage R=ID@URL, or send it: storage R ID URL"
@@ -132,8 +132,8 @@ class SchedulerNode(ClientVerbs):
     ) -> None:
         """Set up the scheduler, without starting it.
 
-        `keeping` saves the runs on disk; without it they are lost with the process. `on_end` is called with each run
-        that has ended. The directories `data` and `project` distinguish this system from its copies.
+        `keeping` saves the non-durable runs on disk. `on_end` is called with each run that has ended. The directories
+        `data` and `project` distinguish this system from its copies.
         """
         self._on_end = on_end
         self.me = me
@@ -209,7 +209,7 @@ class SchedulerNode(ClientVerbs):
         self._ticking.starttime = 0.0  # in step with whole seconds, to share a wake-up with the other timers
 
     def leave(self) -> Deferred[None] | None:
-        """Commit the last changes and hand over leadership, while the connections to the storage still work."""
+        """On the leader, try to commit the last changes and hand over, while the storage is still connected."""
         if self.machine.term is None:
             return None
         if self._other_schedulers():
@@ -435,7 +435,7 @@ class SchedulerNode(ClientVerbs):
 
     @property
     def _notes(self) -> list[str]:
-        """Messages that describe this scheduler's current problems and how to fix them."""
+        """Messages about an unknown storage, the errors in `_faults` and an incomplete archive."""
         notes = self.storage_client.replicas.unknown and NO_STORAGE, *self._faults.values()
         return [note for note in (*notes, *self._history.warning.values()) if note]
 
@@ -443,7 +443,7 @@ class SchedulerNode(ClientVerbs):
         return [each.address for each in self.election.schedulers if each != self.me]
 
     def _unsaveable(self) -> str:
-        """Return the message that refuses new runs while they cannot be saved to disk, or an empty string."""
+        """Return the message that refuses new non-durable runs while they cannot be saved, or an empty string."""
         problem = self._keeping.problem if self._keeping is not None else ""
         return f"no new run is accepted until runs can be saved: {problem}" if problem else ""
 

@@ -42,9 +42,11 @@ class OutboxControl:
 
     It receives the relays' reports, and puts pending commands in its replies.
 
-    `home` and `place` determine the system's name. `home` is the scheduler's data directory, or None without a disk. It
-    is empty with `--failover`, as in a cluster. `place` is the project or the URL. Without a disk, the name is derived
-    from the host name and `place`, so that it survives a restart.
+    `home` is empty with `--failover`, as in a cluster. Otherwise it is the scheduler's data directory, or None without
+    a disk. `place` is the project or the URL.
+
+    A new system gets a random name. If `home` is None, the name is instead derived from the host name and `place`, so
+    that it survives a restart.
     """
 
     def __init__(

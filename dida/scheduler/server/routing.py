@@ -76,7 +76,8 @@ class Router:
     def route(self, request: Request, here: Callable[[Any], Answer]) -> Answer:
         """Answer a request with the local handler `here`, or forward it to the leader if this is a standby.
 
-        If `here` raises NotLeading, wait for a leader and try again, until shortly before the request's deadline.
+        While no leader answers, it normally retries until about the request's deadline. A standby gives up sooner if
+        the leader is alive but unreachable, or if a forwarded request is not safe to repeat.
         """
         ends = self._now() + max(MIN_WAIT_SECONDS, 0.9 * request.deadline)
         if not self._election.standby:
@@ -102,7 +103,7 @@ class Router:
     async def _persist(
         self, request: Request, here: Callable[[Any], Any], ends: float, in_doubt: bool = False
     ) -> Reply:
-        """Retry a request until the time `ends`, and return its reply.
+        """Return a request's reply, and retry until the time `ends` at most while no leader answers.
 
         If an earlier try may have taken effect, an `unavailable` error gets the field `IN_DOUBT` to say so.
         """

@@ -11,7 +11,10 @@ from dida.scheduler.runs.runs import Runs
 from dida.scheduler.server.waiting import WaitingRoom
 
 DEADLINE_MARGIN_SECONDS = 0.5
-"""How many seconds before its deadline a long poll is answered if nothing has changed."""
+"""How many seconds before its deadline a long poll is answered if nothing has changed.
+
+A poll with a short deadline still waits for half of it.
+"""
 MAX_WATCHING = 100
 """The most long polls that may wait at once. Further ones are answered immediately."""
 
