@@ -8,9 +8,9 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.logger import Logger
 
 LOG_INTERVAL = 60.0
-"""The minimum time between two identical log messages, in seconds."""
+"""The minimum time between two identical messages of one `Refusals`, in seconds."""
 MAX_LOGGED = 1000
-"""The most distinct messages that are logged within `LOG_INTERVAL`."""
+"""The most distinct messages that one `Refusals` logs within `LOG_INTERVAL`."""
 
 _log = Logger()
 

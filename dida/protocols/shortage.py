@@ -49,9 +49,9 @@ def lack_of(problem: BaseException) -> str:
 
 
 def raise_descriptor_limit() -> None:
-    """Raise the soft limit on open files, which is usually 1,024, to `WANTED_DESCRIPTOR_LIMIT`.
+    """Try to raise the soft limit on open files, which is usually 1,024, to `WANTED_DESCRIPTOR_LIMIT`.
 
-    If the hard limit is lower, raise it only to the hard limit.
+    If the hard limit is lower, raise it only to the hard limit. A failure is ignored.
     """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = WANTED_DESCRIPTOR_LIMIT if hard == resource.RLIM_INFINITY else min(WANTED_DESCRIPTOR_LIMIT, hard)
@@ -63,7 +63,7 @@ def raise_descriptor_limit() -> None:
 def lack_of_descriptors() -> str:
     """Check whether only the reserved file descriptors are left.
 
-    Return the name of the exhausted resource if so, and otherwise an empty string.
+    Return the name of the exhausted resource if so, and otherwise an empty string. On Windows, nothing is checked.
     """
     if WINDOWS:
         return ""

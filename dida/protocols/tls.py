@@ -1,7 +1,7 @@
-"""Applies TLS to all connections of a process that was started with a folder of certificates.
+"""Applies TLS to the connections of a process that was started with a folder of certificates.
 
 A process is one node, or acts for one person. So its credentials are global: they are set once, before the first
-connection, and every connection uses them. Without a folder, connections stay as they are.
+connection. Without a folder, only outgoing connections use TLS, and only if the process has a token that pins a CA.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ CLIENT_HELLO_TIMEOUT = 5.0
 It is also a client's timeout for fetching the CA certificate that its token pins.
 """
 MAX_PENDING_HELLOS = 1000
-"""The most connections that have not sent a complete ClientHello yet. Beyond that, the oldest is aborted."""
+"""The most connections per port that have not sent a complete ClientHello yet. Beyond that, the oldest is aborted."""
 MAX_HELLO_BYTES = 4096
 """The most bytes that are buffered for an incomplete ClientHello."""
 HELLO_READS_PER_ITERATION = 1
@@ -78,9 +78,10 @@ _fetched: dict[str, FetchedAuthority] = {}
 
 
 def use(credentials: Credentials | None, tokens: Tokens | None = None) -> None:
-    """Set the TLS credentials for all future connections of this process. None turns TLS off.
+    """Set the TLS credentials for the future connections of this process.
 
-    `tokens` are the access tokens that the process's ports accept.
+    None clears them, but `mine` loads them again if DIDA_TLS is set. `tokens` are the access tokens that the process's
+    ports accept.
     """
     _mine[:] = [credentials] if credentials is not None else []
     _tokens[:] = [tokens] if tokens is not None else []

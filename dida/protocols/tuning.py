@@ -1,7 +1,8 @@
-"""Sets the socket options of every TCP connection, and asks the kernel whether a connection has closed.
+"""Sets the socket options of line-protocol connections, and asks the kernel whether a connection has closed.
 
-Lines are small and are sent at once. A peer that vanishes with its machine or its network is detected within
-`KEEPALIVE_IDLE_SECONDS` + `PROBES` * `PROBE_INTERVAL` seconds, whether or not something is sent to it.
+Lines are small and are sent at once. Where the platform has the options, a peer that vanishes with its machine or its
+network is detected after about `KEEPALIVE_IDLE_SECONDS` + `PROBES` * `PROBE_INTERVAL` seconds, whether or not something
+is sent to it.
 """
 
 from __future__ import annotations

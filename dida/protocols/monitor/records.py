@@ -32,7 +32,7 @@ from dida.protocols.wire.monitor import PINGS, RECORDS
 
 
 def with_words(reply: Ok | No) -> str:
-    """Describe a reply together with its arguments, which are a user's value and its version."""
+    """Describe a reply together with its arguments, such as a user's value and its version."""
     return " ".join([outcome(reply), *map(word, reply.words)])
 
 

@@ -1,7 +1,7 @@
 """Describes the messages between storage nodes for a monitor.
 
-The second phase of a commit names a transaction only by its number. So this module remembers the transactions whose
-first phase it has shown, and counts all others, which are the ledger's heartbeats, as routine traffic.
+The second phase of a commit names a transaction only by its number. So this module remembers the recent transactions
+whose first phase it has shown. It counts all others, such as the ledger's heartbeats, as routine traffic.
 """
 
 from __future__ import annotations

@@ -126,4 +126,4 @@ MEANINGS: Meanings = {
     Drain: lambda request: Meaning(RUNS, ["drain"]),
     Leaving: lambda request: Meaning(RUNS, ["leaving: send me no more steps"]),
 }
-"""The function that describes each type of request for workers and schedulers, including requests to the storage."""
+"""The functions that describe the main requests of workers and schedulers, including requests to the storage."""

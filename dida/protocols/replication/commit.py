@@ -45,7 +45,7 @@ class Wanted(Struct, frozen=True, array_like=True):
     id: UpdateId | None = None
     epoch: Epoch = FIRST
     base: Version | None = None
-    """The version of the key that the record replaces, or None if the record is the key's first version."""
+    """The version of the key that the record replaces. None if the key has no version yet, or there is no record."""
     record: Record | None = None
     more: tuple[str, ...] = ()
     """The transaction's other keys to lock, if there is no record."""
@@ -101,7 +101,7 @@ class Grant(Struct, frozen=True):
     ok: bool = True
     after: Timestamp = {}
     expired: bool = False
-    """True if this update is a duplicate of one that was executed, but the original reply is no longer stored."""
+    """True if the member no longer stores replies for this update's id, so the update may have been executed before."""
     superseded: Epoch | None = None
     """The epoch of the run's newer execution, if the member refuses the update for coming from an older one."""
     ended: bool = False
@@ -128,7 +128,7 @@ class Ended(Struct, frozen=True, array_like=True):
     key: str
     id: UpdateId | None = None
     answer: tuple[str, ...] | None = None
-    """The arguments of the `no` reply that the client gets, or None if nothing was decided.
+    """The arguments of the `no` reply that the client gets, or None if there is no such reply to remember.
 
     A long value is left out of the arguments, since all members already have it.
     """
@@ -173,8 +173,8 @@ class FenceRun(PeerMessage, frozen=True):
 class RunFenced(Struct, frozen=True):
     """The reply to `fencing`. It confirms that the member now rejects updates from the run's older executions.
 
-    `after` is the vector timestamp of the run's updates that the member knows. `highest` is the highest sequence number
-    among those updates.
+    `after` is the vector timestamp of the run's updates that the member knows. `highest` is the highest request number
+    among them, which is the N in an id `RUN:N`.
     """
 
     after: Timestamp = {}

@@ -35,7 +35,7 @@ class Gossip(PeerMessage, frozen=True):
     ranges: tuple[Range, ...] = ()
     have: Timestamp = {}
     hurry: bool = False
-    """True if a client is waiting for these updates to reach the receiver."""
+    """True if somebody is waiting for these updates to reach the receiver, such as a client or a joining node."""
 
     @property
     def soon(self) -> bool:

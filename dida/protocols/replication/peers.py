@@ -15,7 +15,7 @@ from dida.protocols.replication.records import PreparedId
 from dida.protocols.wire.messages import Counter, Name, Request, Timestamp
 
 PROTOCOL = 4
-"""The version of the protocols between storage nodes. A node works with peers of this version and the previous one."""
+"""The version of the protocols between storage nodes. A node works with peers whose version differs by at most 1."""
 
 
 class Peer(Request, frozen=True):
@@ -73,9 +73,12 @@ class Has(Struct, frozen=True):
     """
     prepared: tuple[PreparedId, ...] = ()
     complete: bool = False
-    """True if the replying node knows that all members have entered the view."""
+    """True if the replying node knows that all members have entered the view. Sent only with `majority` membership."""
 
     transactions: bool = False
-    """True if the replying node's release supports the `commit` verb."""
+    """True if the replying node's release supports the `commit` verb. Sent only during a view change."""
     follows_list: bool = False
-    """True if the replying node belongs to a cluster, and its release records the list of servers in views."""
+    """True if the replying node belongs to a cluster, and its release records the list of servers in views.
+
+    It is sent only during a view change.
+    """

@@ -81,7 +81,7 @@ class Alive(Struct, frozen=True):
     view with which all others exchange heartbeats.
     """
     complete: bool = False
-    """True if the replying node knows that all members have entered the view."""
+    """True if the replying node knows that all members have entered the view. Sent only with `majority` membership."""
     full: bool = False
     """True if the replying node's disk is full."""
     sync: float | None = None
@@ -107,7 +107,7 @@ class LinkNews(Struct, frozen=True):
     Each maps to the seconds since its last answer.
     """
     stopping: bool = False
-    """True if the replying node is shutting down.
+    """True if the replying node is shutting down and has `unreached` addresses.
 
     This is repeated here because the node's own `stop` message may not get through.
     """
@@ -120,6 +120,10 @@ class Suspect(PeerMessage, frozen=True):
 
 
 class Silence(Struct, frozen=True):
-    """The reply to `suspect`: the seconds since the replying node last heard from the suspected member."""
+    """The reply to `suspect`: the seconds for which the replying node has found the suspected member silent.
+
+    A node that does not usually watch that member starts to count when it is asked. If the suspect is not in its view,
+    it reports a whole day.
+    """
 
     silent: float

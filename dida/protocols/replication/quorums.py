@@ -19,7 +19,7 @@ class Voters(NamedTuple):
     """The nodes that vote on a change of one view: its members, and the servers that break a tie."""
 
     members: tuple[str, ...]
-    """The id under which each member of the view votes (`Member.vote`)."""
+    """The ids of the members that may vote (`Member.vote`). In the vote on the first view, they are replica numbers."""
     servers: tuple[str, ...] = ()
     """The data folder id of each of the cluster's servers, which vote to break a tie.
 

@@ -109,8 +109,9 @@ class View(Struct, frozen=True):
     era: Counter = 0
     """A counter that takes precedence over `number` when views are compared.
 
-    Raising it prevents discarded state from coming back. It is raised when a group starts without all members of its
-    last view. It is also raised when this view must win against a higher-ranked one, as after a partition.
+    Raising it prevents discarded state from coming back. With `available` membership, it is raised when a group starts
+    without all members of its last view. It is also raised when this view must win against a higher-ranked one, as
+    after a partition.
     """
     lineage: str = ""
     """The name of the group, which stays the same from its first view on. A restore from a backup starts a new one."""
@@ -121,7 +122,8 @@ class View(Struct, frozen=True):
     folders: tuple[tuple[int, str], ...] = ()
     """A pair (server number, data folder id) for each server of the cluster. Empty outside a cluster.
 
-    The folder is the last one that the server's storage node had as a member. Its id is empty if none is known.
+    The folder is the last one that the server's storage node had as a member. Its id is empty if none is known. A view
+    that follows no other may have no pairs yet.
     """
     tie_breakers_before: tuple[tuple[str, ...], ...] = ()
     """For each earlier view in `before`, the ids of the servers that break a tied vote (`tie_breakers`)."""
@@ -140,7 +142,10 @@ class View(Struct, frozen=True):
 
     @property
     def rank(self) -> Rank:
-        """The key that orders two conflicting views. The lower one gives way, even if it has more members."""
+        """The key that orders two conflicting views. The lower one normally gives way, even if it has more members.
+
+        With `available` membership, the lower side may instead keep its updates and move to a higher `era`.
+        """
         return Rank(self.era, self.number, self.leader)
 
     @property
@@ -201,8 +206,8 @@ class Counts(Struct, frozen=True, omit_defaults=True):
     certain: Timestamp = {}
     """The length of each stream, not counting the doubtful commits at its end.
 
-    A commit is doubtful if a view change decided it without its coordinator. Only the streams that end with such
-    commits are listed.
+    A commit is doubtful if it is only prepared, or if a view change decided it without its coordinator. Only the
+    streams that end with such commits are listed.
     """
     last_ids: dict[str, str] = {}
     """The id of the last commit in each stream, ignoring scheduler heartbeats.
@@ -242,14 +247,15 @@ class Install(PeerMessage, frozen=True):
 
 
 class Promised(Struct, frozen=True):
-    """The details of the error with which a node refuses to take part in a view change.
+    """The details of a `changing` error, with which a node refuses a request during a view change.
 
-    `promised` is the highest ballot number that the node has promised to follow.
+    `promised` is the highest ballot number that the node knows. It is 0 unless the request came with an outdated or
+    unexpected ballot.
     """
 
     promised: Counter = 0
     complete: bool = False
-    """True if the replying node knows that all members have entered the view that is being changed."""
+    """True if the replying node knows that all members have entered its view. Sent only with `majority` membership."""
 
 
 class OtherView(Struct, frozen=True):
@@ -258,7 +264,7 @@ class OtherView(Struct, frozen=True):
     view: View | None = None
     base: Timestamp = {}
     complete: bool = False
-    """True if the replying node knows that all members have entered its view."""
+    """True if the replying node knows that all members have entered its view. Sent only with `majority` membership."""
     counts: Counts | None = None
     """The numbers of updates that the replying node's view has.
 
@@ -283,7 +289,7 @@ class Join(PeerMessage, frozen=True):
     Knowing this name proves that the sender was alive, but no member, while that view was current.
     """
     recovered: View | None = field(default=None, name="ghost")
-    """The view whose state the sender has recovered from its disk.
+    """The view whose state the sender has recovered from its disk, or has kept when it left that view.
 
     It is None if the sender has since replaced that state with a snapshot from another node.
     """
@@ -323,7 +329,7 @@ class Join(PeerMessage, frozen=True):
     older release.
     """
     kept_running: bool = False
-    """True if the sender has been in a view since its process started.
+    """True if the sender has been in a view since its process started, and kept its state when it left that view.
 
     This shows that the storage nodes did not all stop together.
     """

@@ -47,7 +47,7 @@ CA_VALID_FROM = datetime(2015, 1, 1, tzinfo=UTC)
 A CA is never renewed, so its certificate must work even if the clock was wrong when it was created.
 """
 CERTIFICATE_DAYS = 365
-"""The default lifetime of a certificate, in days."""
+"""The default lifetime, in days, of a certificate from `issue` or `renew`."""
 CLOCK_SKEW_ALLOWANCE = timedelta(hours=1)
 """How far a new certificate's validity is backdated, to allow for clock skew."""
 LOOPBACK_HOSTS = ("localhost", "127.0.0.1", "::1")
@@ -74,7 +74,7 @@ class Issued:
 
     file: Path
     identity: Identity | None
-    """The identity in the certificate, or None for the CA's own certificate."""
+    """The identity in the certificate, or None if it states none, as the CA's own certificate does."""
     hosts: tuple[str, ...]
     ends: datetime
 

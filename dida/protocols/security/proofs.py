@@ -1,7 +1,8 @@
 """Derives three values from a token: its stored digest, its public tag, and a *proof* that replaces it at one worker.
 
-Anybody with a worker token can become a node, and `dida status` authenticates at every node. So a `dida worker` gets
-neither tokens nor their digests, but only proofs that are of no use at any other node.
+Anybody with a worker token can become a node, and `dida status` authenticates at every node. So DIDA sends a `dida
+worker` neither tokens nor their digests, but only proofs that are of no use at any other node. Other clients, such as
+Prometheus, still send it the token itself.
 """
 
 from __future__ import annotations

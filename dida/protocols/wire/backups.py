@@ -14,7 +14,11 @@ FOUNDING_PREFIX = "cluster-"
 
 
 class Generation(Struct, frozen=True):
-    """Identifies a system's most recent disaster recovery. A system that was never recovered has the default values."""
+    """Identifies a system's most recent disaster recovery.
+
+    A system that was never recovered has the default values, except that `dida server` stores a new cluster's id in
+    `system`.
+    """
 
     number: Counter = 0
     """The number of this generation.
@@ -27,7 +31,9 @@ class Generation(Struct, frozen=True):
     former: tuple[str, ...] = ()
     """The servers of earlier generations, which must be told to stop if they return."""
     system: str = ""
-    """The system's name in its backups, which a recovery preserves."""
+    """The system's name in its backups, or empty if it is derived. A recovery keeps it, unless it
+    creates a new system.
+    """
     replaced: dict[str, dict[str, str]] = {}
     """The replacements for values of the `data` and `blobs` settings that this system must not use.
 

@@ -32,7 +32,10 @@ class RepeatableChange(Request, frozen=True, kw_only=True):
 
     is_repeatable_change: ClassVar[bool] = True
     once: CallId = ""
-    """The call's idempotency key. Retries and late copies with the same key change nothing, and get the first reply."""
+    """The call's idempotency key. A repetition of the same request with it changes nothing, and gets the first reply.
+
+    That holds while the scheduler remembers the reply. It does not remember a refusal if a user chose the key.
+    """
 
 
 def call_id_of(request: Request) -> str:
@@ -54,5 +57,8 @@ def id_of_round(id: str, number: int) -> str:
 
 
 def without_round(id: str) -> str:
-    """Return the id of the whole call, given the id of one of its requests. This reverses `id_of_round`."""
+    """Return the id of the whole call, given the id of one of its requests (`id_of_round`).
+
+    This cuts the id at its first space.
+    """
     return id.partition(" ")[0]

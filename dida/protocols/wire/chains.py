@@ -90,7 +90,7 @@ class Parent(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """The leadership term of the scheduler that launched the child."""
     position: Position = 0
     previous: str = ""
-    """The output of the durable run's previous step."""
+    """The output of the durable run's previous step, or the value that a `Continuation` has put in its place."""
     limited: bool = False
     """True if the run's queue, key or operator has a rate limit.
 
@@ -112,7 +112,8 @@ class Parent(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     turn: Turn | None = None
     """A request to resume the workflow that called this step.
 
-    The worker adds the step's result to the request (`turn_after`), and executes the request itself.
+    The worker may add the step's result to the request (`turn_after`) and execute it. Otherwise the scheduler resumes
+    the workflow as usual.
     """
     live: bool = False
     """True if the leading scheduler supports `ctx.emit`, `ctx.once` and steps that wait."""
@@ -139,7 +140,7 @@ class Parent(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     The step then waits for its retries in the scheduler, so that it does not occupy a worker.
     """
     lines: bool = False
-    """True if the leading scheduler supports queues for contended keys.
+    """True if all schedulers are known to support queues for contended keys.
 
     An atomic step joins such a queue after its transaction has conflicted with another (`dida.base.conflicts`).
     """
@@ -149,9 +150,9 @@ class Parent(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     Conflicting steps queue for such keys, and this step has reached the front.
     """
     reserved_keys: tuple[str, ...] = ()
-    """The contended keys for which atomic steps are waiting in a queue.
+    """The contended keys for which atomic steps are waiting in a queue. A long list is truncated.
 
-    If this step tries to write such a key ahead of them, it must join that queue.
+    If this step tries to write such a key ahead of them, it must join that queue, unless its commit checks no record.
     """
     turn_seconds: float = 0.0
     """The seconds for which the keys in `held_keys` are reserved for this step.
@@ -175,7 +176,7 @@ class Postponement(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
 
     seconds: Delay
     error: Reason
-    """The error with which the last attempt ended."""
+    """The start of the error with which the last attempt ended. It is empty after a conflict between transactions."""
     failures: Counter = 0
     """The number of attempts that count against the step's retries."""
     runners_lost: Counter = 0
@@ -196,7 +197,7 @@ class Execute(Request, frozen=True, kw_only=True):
     size: int
     chain: tuple[Assignment, ...]
     left: Seconds
-    """The seconds until the run's deadline, after which nothing is executed."""
+    """The seconds until the run's deadline. The default deadline can still be extended (see `flexible`)."""
     limit: Seconds = 0.0
     """The run's total time limit in seconds, or 0 if it is unknown.
 
@@ -235,7 +236,8 @@ class Execute(Request, frozen=True, kw_only=True):
     apart: bool = False
     """True if this step is suspected of having killed a worker.
 
-    An operator that would normally run in a thread then runs in a separate process.
+    A synchronous operator that would normally run in a thread of the worker's own process then runs in a separate
+    process. Deployed code and applications are not affected.
     """
     repeated: bool = False
     """True if this request only asks whether the worker already has the step.
@@ -262,7 +264,7 @@ class Execute(Request, frozen=True, kw_only=True):
     """An upper bound on the encoded size of a long chain, or 0 if it was not measured."""
     parent: Parent | None = None
     code: LifeName = ""
-    """The deployment that the run is pinned to. If it is empty, the worker uses the code in its own folder."""
+    """The deployment that the run is pinned to. If it is empty, the worker uses its own folder or application."""
     call: CallInfo | None = None
     failures: Counter = 0
     """How many attempts at this step have failed before, on any worker. They count against its retries."""
@@ -393,7 +395,10 @@ class Completed(Request, frozen=True, kw_only=True):
     choose: bool = False
     """True if the sender waits for the reply, in which the scheduler may choose another worker for the next step."""
     printed: str = ""
-    """The text that the operator has printed: at most 64 KiB, and a count of the rest."""
+    """The text that the operator has printed: at most 64 KiB, and a count of the rest.
+
+    A short note replaces it if the report has no room for it.
+    """
     ago: Seconds = 0.0
     """Age of the report, in seconds."""
 
@@ -412,7 +417,7 @@ class Returned(Request, frozen=True, kw_only=True):
 
 
 class Superseded(Request, frozen=True, kw_only=True):
-    """A worker's report that it has stopped executing a run, because the storage accepts only a newer execution."""
+    """A worker's report that it has stopped or declined an execution of a run, because there is a newer one, `by`."""
 
     usage: ClassVar[str] = "superseded"
     about: ClassVar[str] = "from a worker: {run, position, epoch, by}"
@@ -452,7 +457,7 @@ class Ended(Request, frozen=True, kw_only=True):
     printed: str = ""
     """What the last operator has printed."""
     stop: bool = False
-    """True if this step of a durable run has stopped the run early, so that its remaining steps are skipped."""
+    """True if this step has stopped the run early, so that its remaining steps are skipped."""
     turned: dict[str, Any] | None = None
     """The reply of the calling workflow, if the worker resumed that workflow after the step.
 
@@ -472,7 +477,10 @@ class Ended(Request, frozen=True, kw_only=True):
 
 
 class Failed(Request, frozen=True, kw_only=True):
-    """A worker's report that a run cannot continue at `position`. `chain` has the steps that were executed before."""
+    """A worker's report that a run cannot continue at `position`, at least for now.
+
+    `chain` has the steps that were executed before. It is empty if they do not fit, or after a bug in the worker.
+    """
 
     usage: ClassVar[str] = "failed"
     about: ClassVar[str] = "from a worker: {run, position, operator, worker, reason, chain, after, lost, ago, printed}"
@@ -486,7 +494,8 @@ class Failed(Request, frozen=True, kw_only=True):
     lost: Timestamp = {}
     """The vector timestamp of storage updates that the run depended on, but that were lost.
 
-    The run depended on them from its start. It might succeed if it is started again without that dependency.
+    Either the run depended on them from its start, or it has been rewound too often. It might succeed if it is started
+    again without that dependency.
     """
     round: Round = 0
     epoch: Epoch = FIRST
@@ -514,12 +523,13 @@ class Failed(Request, frozen=True, kw_only=True):
     settled: bool = False
     """True if every storage call of the step got a reply. Only then is the update count in `mark` surely complete."""
     awaited: dict[str, Version | None] = {}
-    """The versions of the keys that an atomic step had read, if it raised `Wait`.
+    """The keys, with their versions, that an atomic step waits for after it raised `Wait` or met a conflict.
 
-    Despite this report, such a step has not failed. It waits for one of these keys to change.
+    Despite this report, such a step has not failed. It waits for one of these keys to change, or for its turn to write
+    them.
     """
     postponement: Postponement | None = None
-    """A request to attempt the step again later. If it is set, only this attempt has failed, not the run."""
+    """A request to attempt the step again later. If the scheduler grants it, only this attempt has failed."""
     reason_parts: ReasonParts | None = None
     """The structure of the `reason` message: the offset of the error's own text, and where the error happened.
 
@@ -570,9 +580,10 @@ class RunWait(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
 
 
 class Holding(Request, frozen=True):
-    """A worker's periodic report of its queued and long-running steps.
+    """A worker's periodic report of the steps that it has news about.
 
-    The reply lists the reported runs that have failed. The worker then cancels their steps.
+    These are steps that have been queued, have waited, are retried, report progress, or have their own timeout. The
+    reply lists the reported runs that have failed. The worker then cancels their steps.
     """
 
     usage: ClassVar[str] = "holding WORKER"
@@ -624,7 +635,10 @@ class Defaults(Request, frozen=True):
 
 
 class Adopt(Request, frozen=True, kw_only=True):
-    """Asks a scheduler to take over a run that an earlier scheduler has started."""
+    """Asks a scheduler to take over a run that an earlier scheduler has started.
+
+    If the scheduler already knows the run, it learns from this request where the run is now.
+    """
 
     usage: ClassVar[str] = "adopt"
     about: ClassVar[str] = "from a worker: the request of a run that the scheduler does not know; {ago, late}"
@@ -640,7 +654,10 @@ class Adopt(Request, frozen=True, kw_only=True):
 
 
 def aged(report: Request, ago: float) -> Request:
-    """Return a report with `ago` seconds added to its age. Reports carry ages, since machines' clocks differ."""
+    """Return a report with `ago` seconds added to its age. Reports carry ages, since machines' clocks differ.
+
+    A report that has no age is returned unchanged.
+    """
     if isinstance(report, Adopt):
         report = replace(report, late=round(min(report.late + ago, MAX_REPORT_AGE_SECONDS), 3))
     elif not isinstance(report, (Completed, Ended, Failed)):
@@ -716,7 +733,7 @@ class ReportTo(Request, frozen=True):
     about: ClassVar[str] = "from a scheduler that has connected: report its runs; {life: the end of their ids}"
     url: str
     life: str = ""
-    """Identifies the scheduler's current process. The ids of the runs that it has started end with this string."""
+    """Identifies the scheduler's current incarnation, which the runs that it has started carry in `Execute.life`."""
     term: int = 0
     """The scheduler's leadership term, or 0 if it does not claim to lead."""
     aliases: tuple[str, ...] = ()
