@@ -31,7 +31,10 @@ if TYPE_CHECKING:
     from dida.scheduler.server.keeping import Keeping
 
 RUN_ID_SUFFIX_LENGTH = 6
-"""The length of the random suffix of run ids that identifies one scheduler process. There are 62 ** 6 suffixes."""
+"""The length of the random name that identifies a scheduler process. There are 62 ** 6 such names.
+
+The name ends the ids of runs that are not durable and have no id from their client.
+"""
 
 
 _CHOICE = " or ".join(", ".join(POLICIES).rsplit(", ", 1))

@@ -37,7 +37,7 @@ class _PresetIds:
 def node_provider(node: str, reactor: Any, **options: Any) -> Any:
     """Return a node's TracerProvider, or None if tracing is off or misconfigured.
 
-    A misconfiguration is only logged, so that it never stops the node.
+    An ImportError or a ValueError from the setup is only logged, so that it does not stop the node.
     """
     try:
         if provider := new_provider(node, **options):

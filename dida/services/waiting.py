@@ -1,8 +1,8 @@
 """Makes the command that starts a background node wait until the node listens, or with `--wait` until it is ready.
 
-Twisted's own wait hangs forever if the node dies too early to report. So the command forks before anything else: its
-child becomes twistd, whose child becomes the node. Both hold the write end of a pipe, and the command reads the other
-end until the node reports, every writer has exited, or the wait times out.
+Twisted's own wait hangs forever if the node dies too early to report. So the command forks first: its child becomes
+twistd, whose child becomes the node. The node inherits the write end of a pipe, and twistd closes its own copy. The
+command reads the other end until the node reports, every writer is gone, or the wait times out.
 
 `twist` makes no daemon, so under `twist ... --wait` the command's child is the node itself.
 """
@@ -19,7 +19,10 @@ from dida.protocols.clock import monotonic, sleep
 
 READY = b"r"
 FAILED = b"f"
-"""The byte that a node writes to the pipe if its start has failed. The error message follows."""
+"""The byte with which a node reports a failed start on the pipe. The error message follows.
+
+It is used if the pid file cannot be written. After other failures, the pipe just closes.
+"""
 TWISTD_EXIT_TIMEOUT = 1.0
 """The seconds for which the command waits for twistd to exit, once the node is ready or has died."""
 EXIT_POLL_INTERVAL = 0.02

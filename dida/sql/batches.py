@@ -72,7 +72,8 @@ class Batch:
     def submit(self, rows: Sequence[UnsentRow]) -> Outcomes:
         """Send the rows in sequence, and return their outcomes.
 
-        Raises DidaError if the scheduler does not answer. It is then safe to send the rows again.
+        Raises DidaError if the scheduler does not answer the batch. It is then safe to send the rows again. A row whose
+        large input cannot be uploaded counts as refused instead.
         """
         items = []
         for row in rows:

@@ -53,7 +53,10 @@ class Connection(ABC):
 
     @abstractmethod
     def after_transaction(self, sql: str) -> None:
-        """Schedule SQL that restores a connection setting after the outermost transaction commits or rolls back."""
+        """Schedule SQL that restores a connection setting after the transaction commits or rolls back.
+
+        Use it on the connection of an outermost `begin`. A second call replaces the first.
+        """
 
     @abstractmethod
     def has_raised(self, error: BaseException) -> bool:
@@ -74,7 +77,7 @@ class Database(ABC):
     """A database of the application. Creating one registers it, and opens no connection."""
 
     is_async = False
-    """True if the database has async sessions. Transactions and statements must then run inside `call_async`."""
+    """True if the database has async sessions. `begin` and its statements must then run inside `call_async`."""
     can_await = True
     """True if `wait` works, so that a transaction can have an `async def` body."""
 
@@ -96,7 +99,10 @@ class Database(ABC):
     @property
     @abstractmethod
     def in_transaction(self) -> bool:
-        """True if a transaction is already open, so that `begin` would only create a savepoint."""
+        """True if a transaction is already open, so that `begin` would only create a savepoint.
+
+        With Django, any `atomic` block counts. With SQLAlchemy, only a transaction that `begin` has opened counts.
+        """
 
     @abstractmethod
     def send(self, envelope: Envelope, session: Any = None, task_id: str = "") -> str:
@@ -108,7 +114,11 @@ class Database(ABC):
 
     @abstractmethod
     def holds(self, id: str) -> bool:
-        """Return True if the caller's open transaction has an uncommitted outbox row with this run id or task id."""
+        """Return True if the caller is known to have an uncommitted outbox row with this run id or task id.
+
+        Rows are not tracked under the test fixture `dida_client`. Django's are tracked only inside `atomic`, and not in
+        a `TestCase`.
+        """
 
     def warnings(self) -> list[str]:
         """Return the warnings for `dida check` about how the application has declared this database."""
@@ -118,7 +128,7 @@ class Database(ABC):
     def begin(self, isolation: str | None = None) -> AbstractContextManager[Connection]:
         """Open a transaction in which the application's code can run. It commits unless the block raises.
 
-        Inside another transaction, this creates a savepoint, and the outer isolation level applies. SQLite is always
+        If `in_transaction` is True, this creates a savepoint, and the outer isolation level applies. SQLite is always
         serializable. As in `run`, a lost or read-only connection is discarded, so that the next transaction opens a new
         one.
         """
@@ -135,8 +145,8 @@ class Database(ABC):
     def run(self, work: Callable[[Connection], T]) -> T:
         """Call `work` in a transaction, and block until it has committed, even if the database is async.
 
-        `work` should only run statements. On SQLite, the transaction waits for the write lock only if its first
-        statement is a write.
+        Inside Django's `atomic`, this is only a savepoint. `work` should only run statements. On SQLite, the
+        transaction waits for the write lock only if its first statement is a write.
         """
 
     def execute(self, sql: str, /, **parameters: Any) -> int:
@@ -161,7 +171,7 @@ class Database(ABC):
         return None if cause is None else classify(self.vendor, cause)
 
     def is_lock_refusal(self, error: BaseException) -> bool:
-        """Return True if a statement failed because the application chose not to wait for a lock, as with NOWAIT."""
+        """Return True if a `CONFLICT` arose because the application chose not to wait for a lock, as with NOWAIT."""
         return is_lock_refusal(self._driver_error(error) or error, self._statement_of(error))
 
     def check_writable(self) -> None:

@@ -1,6 +1,6 @@
 """Erases the results of deleted runs from their receipts, the rows that record their committed SQL steps.
 
-The rows stay, so that their steps never commit again.
+The rows stay until they expire, so that their steps do not commit again.
 """
 
 from __future__ import annotations

@@ -116,10 +116,10 @@ def describe(error: BaseException) -> str:
 
 
 def is_lock_refusal(error: BaseException, statement: str) -> bool:
-    """Return True if a statement failed because the application chose not to wait for a lock.
+    """Return True if a `CONFLICT` arose because the application chose not to wait for a lock.
 
-    That covers NOWAIT and PostgreSQL's `lock_timeout`. MariaDB has the same error for NOWAIT and for its default lock
-    timeout, so the text of `statement` decides there.
+    That covers NOWAIT on PostgreSQL and MariaDB, and PostgreSQL's `lock_timeout`. MariaDB has the same error for NOWAIT
+    and for its default lock timeout, so the text of `statement` decides there.
     """
     return _sqlstate(error) == "55P03" or (_mysql_code(error) == 1205 and bool(_NO_WAITING.search(statement)))
 

@@ -24,7 +24,7 @@ SECOND_DATABASE = "{} uses a second database, where its SQL may commit again: ma
 
 
 class ReceiptWarnings:
-    """Issues the warnings about one function. Each affected run gets them, but each is logged only once."""
+    """Issues the warnings about one function. Each goes to the affected run, if known, and is logged only once."""
 
     def __init__(self, name: str) -> None:
         self._name = name
@@ -40,8 +40,9 @@ class ReceiptWarnings:
     def warn_without_context(self, mark: object) -> None:
         """Warn that the function was called from a thread that lacks a step's context variables.
 
-        This applies only if a running step may have started the thread. The warning is attached to that step. If it is
-        unclear which step that is, the warning is only logged.
+        Nothing happens in the main thread, or if no step is running. Otherwise the warning is logged. If just one step
+        is running, it gets the warning too. If several are, those get it that have yet to call `mark` as their own
+        function.
         """
         running = [] if current_thread() is main_thread() else running_steps()
         if not running:

@@ -20,7 +20,10 @@ from dida.sql.database import Database
 
 REPORT_INTERVAL = 1.0
 COUNTING_SHARE = 0.05
-"""The largest fraction of its time that a relay spends on counting a long backlog of unsent rows."""
+"""The fraction of its time that a relay aims to spend, at most, on counting a long backlog of unsent rows.
+
+It counts again after `MAX_COUNT_INTERVAL` in any case, and after a command.
+"""
 MAX_COUNT_INTERVAL = 20.0
 
 
@@ -59,7 +62,10 @@ class Oversight:
         return bool(self.system) and administration.claim(self._db, self.system) == self.system
 
     def _report(self, problem: str) -> bool:
-        """Send one report, and execute the commands in the reply. Return True if another should follow at once."""
+        """Send one report, and execute the commands in the reply. Return True if another should follow at once.
+
+        If the reply has a new name for the system, its commands are skipped. The next reply repeats them.
+        """
         try:
             backlog = self._inspect()
         except Exception as error:  # noqa: BLE001 - the status shows it

@@ -1,7 +1,7 @@
 """Blocking SQL for the receipts table. A receipt records that a step has committed, so that it cannot commit twice.
 
-A row without a `result` is a fence (`dida.functions.fences`), which keeps earlier attempts from committing. Any other
-row is a receipt.
+A step's row is a receipt if it has a `result`. Otherwise it is a fence (`dida.functions.fences`), which keeps earlier
+attempts from committing. A few rows belong to no step (`dida.sql.schema`).
 """
 
 from __future__ import annotations
@@ -26,7 +26,8 @@ MAX_IDLE_SECONDS = 2_000_000
 FENCE_SECONDS = 5
 """PostgreSQL's lock timeout, in seconds, for writing a fence: a row that blocks a step's earlier attempts.
 
-The write has to wait for the step's open transaction. After the timeout, the run reports that it is waiting.
+The write has to wait for the step's open transaction. After the timeout, the run reports that it is waiting. This is
+also the idle timeout of the fence's own transaction.
 """
 FENCE_TRIES = 10
 
@@ -47,9 +48,9 @@ It costs no round trip, and lasts only for the transaction, as PgBouncer require
 
 
 class Row(NamedTuple):
-    """A row of the receipts table.
+    """A step's row in the receipts table.
 
-    With a `result`, it records that a step has committed. Without one, it is a fence, which blocks the step's earlier
+    With a `result`, it records that the step has committed. Without one, it is a fence, which blocks the step's earlier
     attempts from committing.
     """
 
@@ -75,7 +76,7 @@ class Receipt:
 
         `previous` is an existing row without a result, which is overwritten. Raises Taken if another attempt has
         written the row first. To limit the others' wait, PostgreSQL and MySQL end the transaction if it is idle for
-        `idle_seconds`.
+        `idle_seconds`. If PostgreSQL already has such a timeout, that one applies instead.
         """
         sql = _INSERT if previous is None else _REPLACE_FENCE
         values = {"key": self._key, "run": self._run, "now": time_of_day(), **row._asdict()}
@@ -104,7 +105,7 @@ class Receipt:
         return connection.execute(sql, result=result, key=self._key, placeholder=placeholder) == 1
 
     def read(self) -> Row | None:
-        """Read the step's committed row in a separate transaction, or return None if there is none."""
+        """Return the step's row, or None if there is none. This opens a transaction, or a savepoint in an open one."""
         with self._db.begin_privately() as connection:
             rows = connection.rows(f"SELECT digest, result, fence FROM {RECEIPTS} WHERE step_key = :key", key=self._key)
         return Row(*rows[0]) if rows else None

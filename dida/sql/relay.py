@@ -26,7 +26,7 @@ MAX_POLL_INTERVAL = 0.5
 IDLE_FACTOR = 0.01
 """An idle relay's poll interval, as a fraction of the time since it last saw a row.
 
-The interval therefore starts to exceed `POLL_INTERVAL` after five idle seconds.
+The interval stays between `POLL_INTERVAL` and `MAX_POLL_INTERVAL`, so it starts to grow after five idle seconds.
 """
 MAX_ROUND_SECONDS = 1.0
 """The time limit of one round of sending, in seconds. After it, the round starts no further batch."""
@@ -107,7 +107,7 @@ class Relay:
         return max(0.0, POLL_INTERVAL - abs(self._clock() - began))
 
     def _check_writable(self, now: float) -> None:
-        """Raise the ORM's error if the database server is read-only. Check at most once per `WRITE_CHECK_INTERVAL`.
+        """Raise the ORM's error if the server is read-only. After a success, skip this for `WRITE_CHECK_INTERVAL`.
 
         This detects a database failover. The old primary may never get another row, so reading alone would show nothing
         wrong.
@@ -117,7 +117,7 @@ class Relay:
             self._writable_at = now
 
     def _measure(self, ids: list[int]) -> dict[int, int]:
-        """Return the request sizes of the rows in `ids` that still exist, in the order of `ids`."""
+        """Return the request sizes of the rows in `ids`, in that order. A row that is gone may be left out."""
         if new := [id for id in ids if id not in self._sizes]:
             self._sizes |= self._database.run(partial(backlog.measure, ids=new))
         self._sizes = {id: self._sizes[id] for id in ids if id in self._sizes}

@@ -1,8 +1,8 @@
-"""Runs an SQL step (a `@db.transaction` task) until it commits, or finds another attempt's record of a commit.
+"""Runs an SQL step (a `@db.transaction` task), unless it finds another attempt's record of a commit.
 
-That record is the step's receipt. A transaction has two statements besides the body's. The first inserts the receipt,
-whose unique key makes any other attempt wait. The last stores the result in it. This is blocking code, also for an
-`async def` body.
+That record is the step's receipt. A transaction writes it twice. Before the body, it inserts the receipt, whose unique
+key makes any other attempt wait. After the body, it stores the result in it. This is blocking code, also for an `async
+def` body.
 """
 
 from __future__ import annotations

@@ -10,7 +10,7 @@ from dida.sql.schema import MYSQL_COLLATION
 
 
 class KeyField(models.CharField):  # type: ignore[misc]
-    """A `CharField` that is compared exactly, even on MySQL, whose default collations ignore case."""
+    """A `CharField` that is case-sensitive even on MySQL, whose default collations ignore case."""
 
     def db_type(self, connection: Any) -> str:
         if connection.vendor == "postgresql":  # for "varchar", Django would add a second index for LIKE

@@ -36,7 +36,8 @@ class OutboxRow(models.Model):  # type: ignore[misc]
 class Receipt(models.Model):  # type: ignore[misc]
     """The stored result of a task whose SQL has committed.
 
-    A row without a result instead blocks the task's earlier attempts from committing.
+    A row without a result instead blocks the task's earlier attempts from committing. The table also holds the outbox's
+    owner, the database's identity and the relays' lease.
     """
 
     step_key = KeyField(max_length=MAX_KEY_LENGTH, primary_key=True)

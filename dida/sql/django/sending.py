@@ -76,7 +76,8 @@ def _is_testcase(block: Any) -> bool:
 def outside_event_loop(work: Callable[[], T]) -> T:
     """Call `work`, which queries the database, in another thread if this one runs an event loop.
 
-    Async views call `delay()` too, but Django refuses queries on their thread.
+    Async views call `delay()` too, but Django refuses queries on their thread. With `DJANGO_ALLOW_ASYNC_UNSAFE` it
+    allows them, so `work` stays in this thread.
     """
     if asyncio._get_running_loop() is None or os.environ.get("DJANGO_ALLOW_ASYNC_UNSAFE"):
         return work()
@@ -98,10 +99,10 @@ def outside_event_loop(work: Callable[[], T]) -> T:
 
 
 def _relay_in_test(db: Database, envelope: Envelope) -> None:
-    """In a test, start an outbox row's run when the row's transaction commits.
+    """In a test, queue an outbox row, and try to start its run when the row's `atomic` block commits.
 
-    Outside a transaction, the run starts at once. The transaction that wraps a `TestCase` never commits, so it is
-    ignored.
+    Outside a transaction, that happens at once. The transaction that wraps a `TestCase` never commits, so it is
+    ignored. Inside a step, or with autocommit off, the row may stay queued until the test's relay runs again.
     """
     connection = connections[db.name]
 

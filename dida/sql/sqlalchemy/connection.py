@@ -28,7 +28,10 @@ class SessionConnection(Connection):
         """The last connection used. It is saved because the session does not return it after a failed flush."""
 
     def open(self, isolation: str | None) -> None:
-        """Connect a new session at this isolation level. Raises UserError if its engine is in AUTOCOMMIT mode."""
+        """Connect a new session at this isolation level. Raises UserError if its engine is in AUTOCOMMIT mode.
+
+        The level is ignored on SQLite, and on a test's own connection.
+        """
         options = {}
         if isolation and isinstance(self._bind, Engine) and self.vendor != "sqlite":
             options["isolation_level"] = isolation_sql(isolation)

@@ -32,7 +32,7 @@ class Pools:
         self._background: _BackgroundLoop | None = None
 
     def leave_parent(self, engine: Engine) -> None:
-        """Give the engine a new pool if its current one was inherited through a fork."""
+        """In a forked process, replace the engine's `QueuePool` once. Other kinds of pool are left alone."""
         if self._is_forked and isinstance(engine.pool, QueuePool):
             with self._lock:
                 if engine not in self._inherited:

@@ -50,7 +50,8 @@ class SentRow:
 def _is_in_transaction(connection: Connection) -> bool:
     """Return True if the connection has an open transaction.
 
-    The driver is asked if it can tell, because SQLAlchemy does not know of the driver's own autocommit or commits.
+    The driver is asked if it can tell, because SQLAlchemy does not know of the driver's own autocommit or commits. If
+    it cannot, a transaction is assumed unless autocommit is on.
     """
     if connection.invalidated:
         return False

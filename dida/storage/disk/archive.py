@@ -234,7 +234,7 @@ def save(recovered: Recovered, owner: dict[str, Any], file: Path, is_final: bool
 
 
 def settled(folder: Path) -> tuple[Recovered, str]:
-    """Load a stopped node's state, and commit its pending updates as if all other replicas had died.
+    """Load a stopped node's state, and commit its pending updates in memory, as if all other replicas had died.
 
     Return the state, and the reason why it may be stale. The reason is empty if none is known.
     """
@@ -249,7 +249,8 @@ def settled(folder: Path) -> tuple[Recovered, str]:
 def last_served(folder: Path) -> float:
     """Return the Unix time at which a node last served clients.
 
-    For a folder of an earlier release, return the time of the last write to its log.
+    A folder has no such mark if it is from an earlier release, or if its node has never served. Then return the time of
+    the last write to its log, or 0 if it has no log.
     """
     files = list(folder.glob(SERVED)) or list(folder.glob("log-*"))
     return max((file.stat().st_mtime for file in files), default=0.0)
@@ -265,7 +266,7 @@ def _why_stale(recovered: Recovered) -> str:
 def _settle(recovered: Recovered, is_final: bool = False) -> None:
     """Detach a node's state from its replica group, as if the other replicas had died.
 
-    This commits all prepared records, and ends each replica's stream of updates.
+    This commits all prepared records. The final update counts of the replicas are kept only if `is_final` is True.
     """
     state = recovered.state
     found = sorted(state.prepared.ids())

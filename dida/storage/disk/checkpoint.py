@@ -151,8 +151,8 @@ def _for_reading(file: Path) -> sqlite3.Connection:
 class Checkpoint:
     """An open checkpoint or backup file.
 
-    While it is open, a writer in another process waits for up to `LOCK_TIMEOUT_SECONDS`. The methods block, and may
-    raise sqlite3.Error.
+    It is locked until it is saved or closed. A writer in another process waits for up to `LOCK_TIMEOUT_SECONDS`. The
+    methods block, and may raise sqlite3.Error.
     """
 
     def __init__(
@@ -178,7 +178,7 @@ class Checkpoint:
         self.recovery = Recovery(config, me, now)
         self._now = now
         self.position = 0
-        """The log position up to which the checkpoint is current. The next segment to replay starts there."""
+        """The log position up to which the file was current when it was opened. Replay starts there."""
         with _closed_on_error(self._connection):
             self._load_rest()
 
@@ -263,8 +263,8 @@ class Checkpoint:
     def advance(self, upto: int) -> bool:
         """Merge the log segments before position `upto` into the checkpoint, and save it.
 
-        Return False, without saving, if `upto` is in the middle of a snapshot from another node. The same applies if a
-        restart has removed that unfinished snapshot from the log.
+        Return False, without saving, if the log at `upto` has a snapshot from another node that is unfinished, or not
+        yet used to enter a view. The same applies if a restart has removed an unfinished snapshot from the log.
         """
         if self._ends_in_copy(upto):
             return False
@@ -404,7 +404,8 @@ class Checkpoint:
 def loaded(file: Path, config: Config, me: Member, now: float) -> Iterator[Checkpoint]:
     """Load a whole checkpoint, and block changes to it during the `with` block.
 
-    Raises Rot if it is damaged, and sqlite3.Error for other failures.
+    A missing or empty file gives an empty checkpoint, and blocks nothing. Raises Rot if the file is damaged, and
+    sqlite3.Error for other failures.
     """
     with ExitStack() as stack:
         try:
@@ -426,7 +427,8 @@ def recover(folder: Path, config: Config, me: Member, now: float, is_starting: b
     log. Otherwise such snapshots could pile up, one per restart: a node exits before a snapshot's last part if it has
     no room to back up its old state.
 
-    Raises Rot if synced data is damaged, and OSError or sqlite3.Error if it cannot be read.
+    Raises Rot if synced data is damaged, and OSError or sqlite3.Error if it cannot be read. Raises UserError if a log
+    entry cannot be decoded.
     """
     with loaded(folder / FILE, config, me, now) as checkpoint:
         log = survey(folder, checkpoint.position)
@@ -465,7 +467,8 @@ def _drop_unfinished_copy(log: Survey, since: int) -> Survey:
 def take_in(folder: Path, upto: int) -> None:
     """Merge the log segments before `upto` into the checkpoint, and delete them. Raises Rot.
 
-    It handles one segment at a time to bound its memory.
+    It handles one segment at a time to bound its memory. But the segments of a snapshot from another node are merged
+    together, and stay in the log until that snapshot is used or dropped.
     """
     with closing(_open_for_changes(folder)) as checkpoint:
         position = checkpoint.position
