@@ -15,7 +15,7 @@ LONG_DRAIN = 3600.0
 
 
 class Awaited(Enum):
-    """Which steps a stop waits for. The others get only a moment."""
+    """Which steps a stop waits for. The others get only a moment, unless they cannot be repeated."""
 
     NONE = auto()
     DURABLE = auto()
@@ -27,7 +27,10 @@ class StopSettings(NamedTuple):
 
     awaited: Awaited = Awaited.ALL
     drain: float | None = None
-    """The longest wait that the user has configured, in seconds, or None for the default."""
+    """The time limit that the user has configured, in seconds, or None for the default.
+
+    It does not apply with `finishes_all`, or to a step that cannot be repeated.
+    """
     waits_for_tasks: bool = False
     finishes_all: bool = False
     """True if the stop waits for steps without a time limit.
@@ -43,9 +46,9 @@ BY_DEFAULTS = {
     "0.7": StopSettings(Awaited.DURABLE, waits_for_tasks=True),
     "0.8": StopSettings(Awaited.DURABLE, waits_for_tasks=True),
 }
-"""The stop settings of a single machine, for each value of the project's `defaults` setting.
+"""The stop settings for each value of the project's `defaults` setting.
 
-They do not apply to a cluster or to a restart, which both wait for all steps.
+`awaited` does not apply to a cluster or to a restart, which both use `Awaited.ALL`.
 """
 
 

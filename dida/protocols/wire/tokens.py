@@ -36,7 +36,7 @@ class WorkerView(Struct, frozen=True):
     settings: ClusterSettings
     generation: tuple[int, str]
     tokens: dict[str, bool]
-    """Maps each line of the worker's token file to True, or to False if that token was revoked."""
+    """Maps token lines to True, or to False if revoked. The worker writes the valid ones to its token file."""
     revoked: list[str]
 
 

@@ -7,7 +7,10 @@ from collections.abc import Iterator, Sequence
 
 OMITTED = "(The traceback is shown above.)"
 CLASS_NOTE = "exception class: "
-"""The prefix of the last line of a Django task's stored traceback, which gives clients the exception's import path."""
+"""The prefix of the line that gives clients the import path of a Django task's exception.
+
+That line ends the stored traceback. Exception groups and frozen exceptions do not get one.
+"""
 COMPARED_WIDTH = 200
 """How many characters of an exception's line are compared. A long message may have been truncated."""
 

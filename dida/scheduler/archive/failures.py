@@ -87,7 +87,7 @@ def matching(db: sqlite3.Connection, search: Search) -> tuple[str, list[object]]
 def grouped(db: sqlite3.Connection, search: Search, open_runs: Sequence[str]) -> dict[str, Any]:
     """Return the reply to `failures`: the matching failed runs, grouped by cause.
 
-    The runs in `open_runs` are left out, because they are being retried.
+    It lists the `MAX_CAUSES` commonest causes. The runs in `open_runs` are left out, because they are being retried.
     """
     clauses, parameters = matching(db, search)
     query = f"""

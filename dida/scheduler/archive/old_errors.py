@@ -63,7 +63,7 @@ def _marked(run: dict[str, Any]) -> dict[str, Any]:
 def _exposed_messages(db: sqlite3.Connection, detail: dict[str, Any]) -> Iterator[str]:
     """Yield the error messages of a workflow's sensitive calls that were archived without being hidden.
 
-    The workflows that it has called are searched too.
+    The failed workflows that it has called are searched too, up to `MAX_WORKFLOWS`.
     """
     details = [detail]
     for each in details:

@@ -34,12 +34,13 @@ DELETE FROM runs WHERE number IN (SELECT number FROM runs WHERE run IS NULL ORDE
 _FAILED = """instr(run, '"state":"failed"') > 0"""
 """An SQL condition that selects failed runs by a text search, without parsing their JSON.
 
-A run's input or output cannot match by accident, because quotes inside JSON strings are escaped.
+A run's input or output cannot match by accident, because quotes inside JSON strings are escaped. A tag named `state`
+with the value `failed` does match.
 """
 _ENDS = f"SELECT number, length(run), {_FAILED} FROM runs WHERE ended AND run IS NOT NULL ORDER BY number DESC"  # noqa: S608
 _DAMAGED = {sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR}
 _NOT_SYNCED = {sqlite3.SQLITE_IOERR_FSYNC, sqlite3.SQLITE_IOERR_DIR_FSYNC} | _DAMAGED
-"""The SQLite errors that leave the state of the disk unknown. After any other error, it is unchanged."""
+"""The SQLite errors that leave the state of the disk unknown. After any other error, a save may be retried."""
 
 
 class Row(NamedTuple):
@@ -52,7 +53,7 @@ class Row(NamedTuple):
 
 
 class NotNow(Exception):
-    """Raised if a save has failed without changing the file, so that it may be retried. The text says why."""
+    """Raised if a save has failed, but may be retried. The text says why."""
 
 
 def _code(problem: Exception) -> int:

@@ -38,7 +38,10 @@ class Abdication:
         self._is_asking = False
 
     def tick(self, now: float) -> None:
-        """Ask the standbys whether they have workers, once this leader has had none for `WORKERLESS_SECONDS`."""
+        """Ask the standbys whether they have workers, once this leader has had none for `WORKERLESS_SECONDS`.
+
+        They are not asked if a network partition could split the storage.
+        """
         if self._is_asking or not self._is_alone():
             self._alone_since = inf
             return
@@ -49,9 +52,10 @@ class Abdication:
             self._context.tasks.start(self._look_for_successor())
 
     def _is_alone(self) -> bool:
-        """Return True if this scheduler leads, reaches no worker, and could be replaced by a standby.
+        """Return True if this scheduler leads, reaches no worker, and may hand the lead over.
 
-        Standbys never take over if a network partition could split the storage into two working halves.
+        It may not if a network partition could split the storage into two working halves. A standby that has seen it
+        commit would then not take over.
         """
         election, workers = self._election, self._context.workers
         if workers.reachable or workers.there:

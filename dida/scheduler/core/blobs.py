@@ -40,7 +40,7 @@ def named_blobs(machine: SchedulerMachine, ended_too: bool = False) -> set[str]:
 
 
 def result_blobs(machine: SchedulerMachine) -> set[str]:
-    """Return the hashes of the blobs in the inputs and results of successful runs.
+    """Return the hashes of the blobs in the inputs and results of successful runs, except the calls of flows.
 
     Only runs that clients can still read in full count. A plain run stays in memory until the space is needed, so the
     age limit of durable runs is applied to it here.
@@ -57,9 +57,10 @@ def result_blobs(machine: SchedulerMachine) -> set[str]:
 
 
 def last_uses(machine: SchedulerMachine, ids: Collection[str]) -> dict[str, float]:
-    """Map each blob that the given finished runs refer to, to the time of its last use.
+    """Map each blob that the given finished runs refer to, to the time of its last use by them.
 
-    That time is when the last of the runs that refer to the blob finished. Only runs that are still in memory count.
+    A run uses its blobs until it finishes. A flow's call uses them until the outermost flow finishes, if that has
+    happened. Only runs that are still in memory count.
     """
     uses: list[tuple[float, set[str]]] = []
     uses += ((run.start + run.ms / 1000, _of_plain(run)) for id in ids if (run := machine.runs.get(id)))

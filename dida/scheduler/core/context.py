@@ -24,7 +24,7 @@ class WorkerDirectory(Sized, Protocol):
 
     @property
     def there(self) -> Collection[str]:
-        """The workers that reply, including those that are shutting down."""
+        """The workers that reply and can send their reports, including those that are shutting down."""
 
     @property
     def silent(self) -> Collection[str]:
@@ -32,13 +32,13 @@ class WorkerDirectory(Sized, Protocol):
 
     @property
     def lost_at(self) -> Mapping[str, float]:
-        """The time at which each worker was last lost."""
+        """The time at which each worker was last lost. A silence no longer counts once the worker replies again."""
 
     @property
     def all_reported(self) -> bool:
-        """True once all workers have reported the runs that earlier schedulers gave them.
+        """True once the live workers have reported the runs that earlier schedulers gave them.
 
-        It also becomes True when the time for those reports is up.
+        It also becomes True when the time for those reports is up. An `Introduce` effect resets it.
         """
 
     @property

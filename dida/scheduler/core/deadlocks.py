@@ -30,7 +30,8 @@ MAX_NAMED = 3
 class _Shared(NamedTuple):
     """A node of the wait-for graph that stands for a resource shared by several runs.
 
-    `name` is a queue's name for `slots`, and a worker's id for `threads`. For the other kinds, it is a worker label.
+    `name` is a queue's name for `slots`, a worker's id for `threads`, and empty for `due runs`. For the other kinds, it
+    is a worker label.
     """
 
     kind: Literal["slots", "threads", "labelled threads", "processes", "due runs"]

@@ -34,7 +34,8 @@ def has_waiting_work(
 ) -> bool:
     """Return True if some work is due that none of `workers` has been given.
 
-    Delayed runs and sleeping flows are not due.
+    Delayed runs, sleeping flows and runs that a paused queue holds back do not count. Without `with_limited_queues`,
+    neither do the runs waiting in a queue with a concurrency or rate limit.
     """
     if any(run.unassigned or (run.current is not None and run.current.worker not in workers) for run in runs.open):
         return True

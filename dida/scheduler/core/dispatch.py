@@ -65,7 +65,11 @@ class Dispatcher:
         return placement.current_request(self._runs, run, it.url, self._storage, it.storage.number, it.now())
 
     def send(self, run: RunRecord) -> None:
-        """Send a run's current step to its worker, unless an earlier send still awaits its reply."""
+        """Try to send a run's current step to its worker.
+
+        The step waits if an earlier send still awaits its reply, or if it needs a pool process and none is free. If its
+        worker is gone or lacks the run's label, that counts as a refusal.
+        """
         step = run.current
         if step is None:
             return
@@ -88,9 +92,9 @@ class Dispatcher:
             self._context.tasks.start(self._offer(run, step, self.request(run)))
 
     def fill_pools(self, leading: bool) -> None:
-        """Send the steps that were waiting for a free process in a worker's pool.
+        """Send the steps that were waiting for a process in a worker's pool, as far as processes are free.
 
-        A step that this call skips is sent on the next tick.
+        Unless `leading`, it stops at the first durable step. Each tick tries the remaining steps again.
         """
         pools = self._runs.pools
         while (run := pools.next_to_start(self._workers.reachable)) and (run.parent is None or leading):
@@ -163,7 +167,11 @@ class Dispatcher:
         return self._is_awaited(run.current, run) or self.patience.is_spared(run)
 
     def resume_saved(self, now: float) -> None:
-        """Restart the saved runs that this scheduler accepted before its own restart, and that no worker has."""
+        """Restart the saved runs that this scheduler accepted before its own restart, and that no worker has.
+
+        Nothing starts until the workers have reported. One call starts at most `BATCH_SIZE` runs, and skips those whose
+        operators no worker has.
+        """
         runs, workers, begun = self._runs, self._workers, 0
 
         def begin(run: RunRecord) -> None:

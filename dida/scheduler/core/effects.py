@@ -142,7 +142,7 @@ class RunEnded(Struct):
 
 
 class NewRole(Struct):
-    """Announce that the leader has changed. `deposed` is True if this scheduler has lost the lead."""
+    """Announce that the leader or this scheduler's role may have changed. `deposed` means that it has lost the lead."""
 
     deposed: bool
 

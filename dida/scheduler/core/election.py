@@ -1,7 +1,7 @@
 """Runs a scheduler's part in the leader election. The leader writes the ledger, which stores the durable runs.
 
-The rules are in `dida.scheduler.ledger.leading.leadership`. The election is dormant, and sends nothing, until a durable
-feature is used or a storage node mentions that it holds a ledger.
+The rules are in `dida.scheduler.ledger.leading.leadership`. Unless it is `eager`, a scheduler joins the election only
+when a durable feature is used or declared, or a storage node mentions that it holds a ledger.
 """
 
 from __future__ import annotations
@@ -58,12 +58,12 @@ PROBE_TIMEOUT = 0.5
 STORAGE_TIMEOUT = 3.0
 """How long a new scheduler waits for the storage to say whether it holds a ledger, in seconds.
 
-Plain (not durable) runs are held back during this wait.
+Plain (not durable) runs are held back during this wait. It has no limit if a known run uses deployed code.
 """
 CHECK_INTERVAL = 2.0
 """Seconds between two polls of another scheduler for the ledger format that it supports."""
 MAX_NAMED = 20
-"""The most nodes that the status lists as too old for a newer ledger format."""
+"""The most nodes that one list in the status names, such as those that are too old for a ledger format."""
 RESTART_DELAY = 1.0
 """The default seconds for which a scheduler stays out of the election after resigning.
 
@@ -129,7 +129,7 @@ class Election:
         self._removed: Collection[str] = ()
         """The hosts of the cluster's former servers."""
         self._formats: dict[NodeAddress, tuple[int | None, float]] = {}
-        """For each possible successor, its newest ledger format (None if unknown), and when it was last asked."""
+        """For each possible successor, its newest ledger format (or None), and the time of the last poll or reply."""
         self._detours = count()
         self._sharing: set[int] = set()
         self._refusal = ""
@@ -184,9 +184,9 @@ class Election:
 
     @property
     def _least_format(self) -> int:
-        """The ledger format that a scheduler must support to become the leader, or 0 if there is no minimum.
+        """The ledger format that a scheduler must support to become the leader, or 0 if no minimum is known.
 
-        The number never decreases (`dida.scheduler.ledger.store.formats`).
+        A ledger's minimum never decreases (`dida.scheduler.ledger.store.formats`).
         """
         leader = self.state.leader
         return leader.format if leader is not None and leader.format >= PACKS_FORMAT else 0
@@ -296,7 +296,10 @@ class Election:
 
     @property
     def has_no_ledger(self) -> bool:
-        """True if the storage has said that it holds no ledger, or there is no storage."""
+        """True if the storage has said that it holds no ledger, or there is no storage.
+
+        It is False while this scheduler takes part in the election, which creates a ledger.
+        """
         return not self.active and (self._ledger_exists is False or self._context.storage.unknown)
 
     def check_code(self) -> None:
@@ -314,7 +317,7 @@ class Election:
         yield from self._probe()
 
     def _probe(self) -> Work[DidaError | None]:
-        """Ask the storage whether it holds a ledger. Return the error if the storage does not answer.
+        """Ask the storage whether it holds a ledger. Return a transient error; any other error counts as a no.
 
         Any ledger row counts as a yes. The row that names the leader is no test, because a recovery removes it.
         """

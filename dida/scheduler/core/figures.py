@@ -30,7 +30,8 @@ Scan = Generator[None, None, dict[str, Any]]
 def failures(ended: Ended, request: ListRuns, steps: dict[str, list[FailedStep]] | None = None) -> Scan:
     """Group the matching failed runs by cause. Raises BadRequest if the request's cause is ambiguous.
 
-    If `steps` is given, it is filled with the failed steps of each cause's newest runs.
+    It lists the `MAX_CAUSES` commonest causes. If `steps` is given, it is filled with the failed steps of each listed
+    cause's newest runs.
     """
     failed_steps: dict[str, FailedStep] = {}
     found: dict[Cause, list[tuple[int, str, RunFailure]]] = {}

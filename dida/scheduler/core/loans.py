@@ -43,7 +43,7 @@ class Loans:
 
     def __init__(self, waits: Waits, stopping: StoppingWorkers) -> None:
         self.offers: dict[RunRecord, None] = {}
-        """The waiting steps that await a queued run, and will lend it their slot once that is free."""
+        """The waiting steps that await a queued run, and offer it their slot for when it can start."""
         self.active: set[RunRecord] = set()
         """The waiters that have made a loan since the last search for deadlocks."""
         self._waits = waits
@@ -93,9 +93,9 @@ class Loans:
         )
 
     def _holders(self, queued: list[Job], slot_holders: Callable[[str], list[Job]]) -> Iterator[OpenRun]:
-        """Yield the runs that block the `queued` runs by holding a queue key or a slot that they need.
+        """Yield runs that block the `queued` runs: holders of their queue keys, and slot holders that lack a thread.
 
-        A workflow holds its queue key until its calls have finished, so those calls are yielded too.
+        A workflow holds its queue key until its calls have finished, so those calls are yielded too, up to a limit.
         """
         for job in queued:
             yield from islice(self._waits.with_calls(self._key_holders(job)), MAX_EXAMINED_RUNS)
