@@ -70,7 +70,7 @@ def owner_id(path: Path, role: str) -> str | None:
 
 
 def storage_folders(root: Path) -> list[Path]:
-    """Return the storage nodes' directories in `root`, except those that `put_aside` has renamed."""
+    """Return the storage nodes' directories in `root`, except those named `NODE_ID.*`, such as `s1.old-1`."""
     found = (path.parent for path in root.glob(f"*/{IDENTITY}"))
     return sorted(path for path in found if (id := storage_id(path)) and not path.name.startswith(f"{id}."))
 

@@ -132,7 +132,7 @@ def _newest(folder: Path) -> int:
 
 
 def backlog(folder: Path) -> int:
-    """Return the total bytes of the full segments, which have yet to be merged into the checkpoint."""
+    """Return the total bytes of the segments before the newest, which a checkpoint has not removed yet."""
     starts = segments(folder)
     return starts[-1] - starts[0] if starts else 0
 

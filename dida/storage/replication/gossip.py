@@ -32,9 +32,10 @@ from dida.storage.replication.base.streams import incarnation_of
 from dida.storage.replication.records.log import Log
 
 COMMIT_GOSSIP_DELAY_SECONDS = 0.25
-"""How long gossip waits, at least, before it resends an unconfirmed commit of the scheduler's own data.
+"""How long gossip normally waits before it resends an unconfirmed commit of the scheduler's own data.
 
-The wait avoids needless messages: a busy member confirms late, but already has the record.
+The wait avoids needless messages: a busy member confirms late, but already has the record. A message that is sent for
+other updates may include the commit sooner.
 """
 FETCH_RETRY_SECONDS = 0.3
 """The seconds after which updates that a client waits for are fetched again."""
@@ -43,9 +44,9 @@ FETCH_RETRY_SECONDS = 0.3
 class TimestampTable:
     """The vector timestamps of the updates that this replica and each other member have logged.
 
-    Invariant: an entry never exceeds what its member really has, because it grows only from that member's own reports.
-    A membership change resets the table. A timestamp is replaced instead of mutated, so an `is` test tells whether it
-    has grown.
+    Invariant: an entry never exceeds what its member really has, because it grows only from that member's reports. In a
+    large group, another member may relay them. A membership change resets the table. A timestamp is replaced instead of
+    mutated, so an `is` test tells whether it has grown.
     """
 
     def __init__(self, context: ReplicaContext, log: Log) -> None:
@@ -80,7 +81,10 @@ class TimestampTable:
     # --- the others -----------------------------------------------------------------------------
 
     def confirm(self, peer: str, have: Mapping[str, int]) -> bool:
-        """Record that a peer has the updates in `have`. Return True if that was not known before."""
+        """Record that a peer has the updates in `have`. Return True if that was not known before.
+
+        A peer that is not in the table is ignored, and the result is False.
+        """
         known = self._known.get(peer)
         if known is None or covers(known, have):
             return False
@@ -254,9 +258,10 @@ class GossipSender:
         self.urgent_commit = seq
 
     def hasten(self, ts: Mapping[str, int]) -> None:
-        """Send the updates in `ts` to the other members at once, and request a sync of the local log.
+        """Send the updates in `ts` to the other members without the gossip delay, and request a sync of the local log.
 
-        Call this when a client's reply has to wait until the members have these updates.
+        Call this when a client's reply has to wait until the members have these updates. A member with a message in
+        flight gets them after that message.
         """
         if self.context.disk is not None:
             self.context.disk.wanted = self.context.disk.last
@@ -291,9 +296,9 @@ class GossipSender:
                 self.push(peer, hurry=True)
 
     def push(self, peer: str, hurry: bool = False) -> None:
-        """Send a peer the updates that it lacks, unless a message to it is in flight.
+        """Send a peer one message with updates that it lacks, unless a message to it is in flight.
 
-        These are this node's own updates, and any that `hasten` was called for.
+        These are this node's own updates, and any that `hasten` was called for, as far as they fit.
         """
         if peer in self._in_flight:
             return

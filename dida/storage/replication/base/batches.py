@@ -10,7 +10,7 @@ _T = TypeVar("_T")
 MAX_BATCH_CHARACTERS = 256 * 1024
 """The approximate limit on the characters of keys, values and the like in one message. A single item may be larger."""
 MAX_BATCH_ITEMS = 2000
-"""The maximum number of items in one message."""
+"""The maximum number of items in one list that `batches` yields."""
 
 
 def batches(things: Iterable[_T], size: Callable[[_T], int]) -> Iterator[list[_T]]:

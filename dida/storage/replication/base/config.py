@@ -14,7 +14,10 @@ class Config:
     cluster: str = "dida"
     gossip_delay: float = 0.0
     replication_factor: int | None = None
-    """The number of replicas that hold each key, or None for all of them."""
+    """The number of replicas in each group that holds a share of the keys, or None if all form one group.
+
+    The last group also takes the replicas that are left over.
+    """
     max_versions: int = 10
     write_concern: int = 1
     majority: bool = False
@@ -39,21 +42,27 @@ class Config:
     older_deadline: float = 600.0
     """How long nodes with outdated data wait for the members that kept running without them.
 
-    After that, they start a group with the data that they have.
+    After that, they may start a group with the data that they have. With `majority`, they still need a quorum.
     """
     day: float = 0.0
     """The Unix time at which the node's clock read 0."""
     session_ttl: float = 3600.0
     max_log: int = 100_000
-    """The limit on log records that not all members have confirmed. At this limit, writes are refused."""
+    """The limit on log records that not all members have confirmed.
+
+    At this limit, plain writes are refused. Conditional updates and commits are not.
+    """
     max_log_bytes: int = 2**28
     """The approximate size limit for log records that not all members have confirmed.
 
-    At this limit, writes are refused.
+    At this limit, plain writes are refused. Conditional updates and commits are not.
     """
     max_waiting: int = 10_000
     max_memory: int | None = None
-    """The node's memory limit, beyond which writes that need more are refused. None means no limit."""
+    """The node's memory limit, beyond which writes that need more are refused. None means no limit.
+
+    The scheduler's own data may exceed it somewhat, and updates from other members are not limited.
+    """
     own_memory: int = 0
     """The memory that the node uses apart from its data. It counts towards `max_memory`."""
 

@@ -63,7 +63,7 @@ class ReplicaContext:
     log_corrupt: bool = False
     """True if the log on disk cannot be read back."""
     refused_for_room: bool = False
-    """True if a write was refused for lack of memory, and no log message has reported that yet."""
+    """True if a check has found no memory for a write since the last call of `Gauge.look`."""
     outdated: set[str] = Factory(set)
     """The members that run a software release too old for transactions.
 
@@ -74,14 +74,14 @@ class ReplicaContext:
     ring: Ring = Ring(())
     view_name: str = ""
     recovered_view: str = ""
-    """The name of the view that this node was in before it restarted.
+    """The name of this node's last view, if it has retained that view's state across a restart or a removal.
 
-    The node uses this name in its messages until it joins a view.
+    The node uses this name in its messages until it joins a view or loads a snapshot.
     """
     lineage: str = ""
     """The id of this node's group, which distinguishes it from groups that were started separately.
 
-    It comes from the current view, or from the view that was recovered from disk.
+    It comes from the current view. Outside a view, it comes from the recovered view or from a loaded snapshot.
     """
     machine_servers: ServerList | None = None
     """In a cluster, the list of servers as this node's machine knows it."""

@@ -107,7 +107,8 @@ class Entered(Struct, frozen=True, tag="view"):
     copied: str
     """The name of the view that this replica's snapshot came from, if it enters with a snapshot.
 
-    It is empty if the replica continues with its own state.
+    Otherwise it is empty, or names the replica's own recovered view. A replay uses a logged snapshot only if this is
+    the name of that snapshot's view.
     """
     keep: bool
     """True if this replica retains the prepared records that this view does not commit.
@@ -129,7 +130,10 @@ class Complete(Struct, frozen=True, tag="complete"):
 
 
 class Copied(Struct, frozen=True, tag="copy"):
-    """Records one part of a snapshot from another member. The complete snapshot replaces this replica's state."""
+    """Records one part of a snapshot from another member.
+
+    A replay adopts the snapshot only if it is complete and the replica has entered a view with it.
+    """
 
     part: dict[str, Any]
     held: tuple[Record, ...]

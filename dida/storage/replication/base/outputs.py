@@ -75,8 +75,8 @@ class FlushRequested(Struct, frozen=True):
 class Persist(Struct, frozen=True):
     """Tells the node to append `entries` atomically to the on-disk log.
 
-    Once they are synced, the node calls `on_synced` with `mark`. If `soon` is False, nothing waits for them yet. The
-    sync may then be delayed by some milliseconds, to include later entries.
+    Once they are synced, the node calls `on_synced` with `mark`. With lazy syncing, it does so once they are written.
+    If `soon` is False, the write may be delayed by some milliseconds, to include later entries.
     """
 
     mark: int

@@ -22,7 +22,10 @@ MEDIAN_SYNC_SAMPLES = 5
 REPORTED_SYNC_SAMPLES = 3
 """How many of its latest syncs a member considers when it reports its longest sync time to the others."""
 HARMLESS_SYNC_SECONDS = 0.1
-"""The sync time in seconds up to which a disk never counts as slow, however quick the others are."""
+"""The sync time in seconds up to which a disk does not make its member leave, however quick the others are.
+
+A member that has already left may need quicker syncs than this to return.
+"""
 STEP_OUT_FACTOR = 10
 """How many times slower than a majority of the members a disk must sync before its member leaves."""
 RETURN_FACTOR = 3

@@ -1,12 +1,12 @@
 """Names for a replica's incarnations (one for each start or rejoin), and for their numbered streams of updates.
 
 An **incarnation** is named `REPLICA:EPOCH`. A process draws its epoch when it starts, and appends `~N` when it rejoins
-for the N-th time after the others have removed it. No name is used twice, so an earlier incarnation's messages are
+for the N-th time, as after the others have removed it. No name is used twice, so an earlier incarnation's messages are
 never mistaken for new ones. On the wire and in `status`, an incarnation is called `component`.
 
 An incarnation numbers its updates in two **streams**: plain writes (named like the incarnation), and the commits that
-it coordinates (with `!` appended). A timestamp counts each stream separately, so a plain write never waits for a commit
-that is still being acknowledged, and "all members hold the commits up to n" is one comparison.
+it coordinates (with `!` appended). A timestamp counts each stream separately. So a plain write need not wait for
+commits of other keys, and "all members hold the commits up to n" is one comparison.
 """
 
 from __future__ import annotations

@@ -77,7 +77,8 @@ def page_of(store: Store, unseen: Sequence[Change], current: Timestamp) -> Page:
 def _page_up_to(store: Store, unseen: Sequence[Change], position: Timestamp) -> Page:
     """Return a page of the changes that the client has not seen, up to `position`.
 
-    A change is omitted if its version is no longer stored, or if the client already has a newer version.
+    A change is omitted if the client already has a newer version. It is also omitted if its version is no longer
+    stored, unless it is the deletion that ended its key.
     """
     unseen_versions = {(change.key, change.number, change.replica) for change in unseen}
 
@@ -134,7 +135,7 @@ def changes_in(page: Page) -> dict[str, Any]:
 
 
 def records_from(store: Store, request: WatchKey, start: str) -> dict[str, Any]:
-    """Return the reply fields that list the newest versions of the watched records, from key `start` on."""
+    """Return the reply fields that list one page of the watched records' newest versions, from key `start` on."""
     following = None
     if request.key.endswith("*"):
         page, following = store.page(start, MAX_REPLY_ITEMS, request.key[:-1])

@@ -109,9 +109,9 @@ class Coordinator:
     _running: dict[int, OpenTransaction] = Factory(dict)
     """The transactions that have started, by number."""
     _blocked: dict[int, OpenTransaction] = Factory(dict)
-    """The transactions that have all their votes but cannot finish yet.
+    """The transactions that need no more votes but cannot finish yet.
 
-    Each waits for updates to reach this node, another member, or the disk.
+    Each waits for the gossip delay to end, or for updates to reach this node, another member, or the disk.
     """
     _gathered: list[OpenTransaction] = Factory(list)
     """The transactions whose `prepare` requests go out at the next flush."""
@@ -182,8 +182,8 @@ class Coordinator:
     def _begin_rounds(self, txn: OpenTransaction, now: float) -> None:
         """Start a transaction's first round of messages.
 
-        If its condition holds at this node, the round proposes the update, once the gossip delay is over. Otherwise,
-        the round only locks the keys.
+        If `_seems_to_apply` expects it to succeed, the round proposes the update, once the gossip delay is over.
+        Otherwise, the round only locks the keys.
         """
         if not self._seems_to_apply(txn):
             txn.become(LOCKING)
@@ -195,7 +195,10 @@ class Coordinator:
         return now >= txn.start_at or self.context.leaves
 
     def _seems_to_apply(self, txn: OpenTransaction) -> bool:
-        """Return True if a conditional update would succeed, judging only by this node's state."""
+        """Return True if a conditional update would succeed, judging only by this node's state.
+
+        Return False if it may be a retry, or if this node has yet to apply updates that it needs.
+        """
         op, state = txn.op, self.state
         if not (op.compares and self._applies(op) and self._is_new(op)) or update_refusal(state, op):
             return False
@@ -498,7 +501,7 @@ class Coordinator:
         """End a duplicate transaction with the reply that its update got the first time.
 
         If it is a write whose write concern needs other members, the reply first waits until all members have the
-        write.
+        write. It does not wait for that if this transaction has already sent its own record.
         """
         if (
             txn.op.verb != "write"
@@ -572,10 +575,11 @@ class Coordinator:
     def _answer_next(
         self, ready: list[OpenTransaction], locked: set[str], after: Timestamp, mark: int | None, now: float
     ) -> list[OpenTransaction]:
-        """Answer the waiting transactions that need no round of messages, and return the rest of `ready`.
+        """Answer the waiting transactions that need no round of messages, and return those that must start.
 
-        A transaction needs no round if it changes nothing, and uses only the keys in `locked`. So if many clients race
-        to update one record, the winner's commit refuses all the losers at once.
+        A transaction needs no round if it changes nothing, passes `_is_new`, and uses only the keys in `locked`. So if
+        many clients race to update one record, the winner's commit refuses the losers at once, up to
+        `MAX_REPLY_BATCH_CHARACTERS`.
         """
         left = []
         room = MAX_REPLY_BATCH_CHARACTERS

@@ -108,7 +108,7 @@ class Fences:
     def _known(self, run: str) -> tuple[Timestamp, int]:
         """Return a timestamp that covers the run's updates at this replica, and their highest update number.
 
-        Updates that are logged but not applied yet are included.
+        Updates that are logged but not applied yet are included. The timestamp leaves out former members.
         """
         after, highest = self.state.executed.known_of(run)
         for record in self.state.held.records.values():

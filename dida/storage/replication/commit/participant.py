@@ -63,7 +63,10 @@ class Locks:
     """
 
     def lock(self, home: str, txn: int, round: int, keys: Sequence[str]) -> None:
-        """Lock `keys` for a transaction of `home`, replacing earlier transactions' locks and prepared records."""
+        """Lock `keys` for a transaction of `home`, replacing earlier transactions' locks and prepared records.
+
+        Do nothing if this round or a later one already holds the lock of the first key.
+        """
         held = self.keys.get(keys[0])
         if held is not None and (held.txn, held.round) >= (txn, round):
             return
@@ -178,7 +181,7 @@ class Locks:
     def on_release(self, message: Release, now: float) -> Reply:
         """Unlock the keys of transactions that ended without a commit.
 
-        Cache each `no`, so that a retry here gets it too.
+        Try to cache each `no`, so that a retry here gets it too.
         """
         for ended in message.keys:
             if ended.answer is not None and ended.id is not None:

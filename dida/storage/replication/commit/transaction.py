@@ -57,7 +57,10 @@ class OpenTransaction:
     waiters: list[PendingRequest]
     """The requests that wait for its outcome. A retry with the same id joins them."""
     start_at: float
-    """The earliest time at which the update may be proposed to the members. The gossip delay can postpone it."""
+    """The time from which the update may be proposed to the members. The gossip delay can postpone it.
+
+    A node that is shutting down does not wait for this time.
+    """
     keys: tuple[str, ...]
     number: int = 0
     """The transaction's number, which is assigned when it starts. A coordinator's numbers only grow."""
