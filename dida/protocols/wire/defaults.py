@@ -91,7 +91,7 @@ def defaults_of(app: Settings | None) -> Defaults:
 
 
 def what_would_change(app: Settings, has_schedules: bool, drains_alone: bool) -> list[str]:
-    """Return what switching to the latest `defaults` would change for a project.
+    """Return some of the changes that switching to the latest `defaults` would bring to a project.
 
     Each item is a clause that can follow the words "so that" in a message. `drains_alone` is True if the project runs
     on one machine, and has durable runs that a stop would wait for.

@@ -77,7 +77,7 @@ class Manifest(SpecTables, frozen=True, dict=True):
     aliases: dict[str, str] = {}
     """Maps a task's `CallInfo.full_name` to its operator's name, where the two differ."""
     defaults: str = ""
-    """The application's `defaults` setting. It is empty if the worker is too old to know it."""
+    """The application's `defaults` setting. It is empty if that is not set, or the worker is too old to know it."""
     suits_forking: bool = False
     """True if `dida check` should recommend the setting `fork = true`. It is computed only for that command."""
     periodic: Periodic | None = None

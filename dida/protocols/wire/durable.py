@@ -72,7 +72,7 @@ class ChangeQueue(RepeatableChange, frozen=True):
     declared: bool = False
     """True if the change comes from `dida up` or `dida deploy`.
 
-    `dida worker` processes then leave the queue's settings alone.
+    `dida worker` processes then leave the queue's settings alone, unless it has never had limits.
     """
     fair: bool | None = None
     """True if the queue starts runs round-robin across their `queue_key` values."""
@@ -132,7 +132,7 @@ class ChangeSchedule(RepeatableChange, frozen=True):
     catch_up: Literal["none", "last", "all"] = "last"
     add_fields(vars(), ScheduleOptions)
     declared: bool = False
-    """True if the schedule comes from a project's `dida.toml`."""
+    """True if a project declares the schedule, in its `dida.toml` or as a periodic task of its framework."""
     declared_by: Annotated[str, Meta(max_length=5000)] = ""
     """What has declared the schedule, such as a `dida.toml` in the form HOST:PATH."""
     shape: Annotated[str, Meta(max_length=MAX_SHAPE)] = ""
@@ -165,7 +165,10 @@ class Retry(Request, frozen=True):
     permission: ClassVar[Permission] = Permission.RUNNER
     run: Name
     fresh: bool = False
-    """True to ignore the results that the failed run has recorded."""
+    """True to run the failed step from its start, ignoring what its earlier attempts have recorded.
+
+    Finished steps are not repeated. A flow still reuses the results of its calls, unless it has to start over.
+    """
     id: ClientId = ""
     """A client-chosen id that makes the request safe to repeat."""
     continue_: bool = False

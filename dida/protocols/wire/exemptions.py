@@ -5,8 +5,8 @@ There are two kinds: an *ending* records how a task has ended, and a *sending* s
 The leader and the workers both follow these rules. Such steps go first in their queue, and its pause, its label and the
 reservations of workers do not apply to them.
 
-A sending must also be on time, so it has no limit or rate either, and does not wait for a worker's threads. Endings
-come in floods and call the application's handlers, so they obey the limits of their queue.
+A sending must also be on time, so it ignores the limits and the rate of its queue, and may use a worker's extra
+threads. Endings come in floods and call the application's handlers, so they obey the limits of their queue.
 """
 
 from __future__ import annotations

@@ -126,9 +126,9 @@ class Command(Struct, frozen=True, omit_defaults=True):
     That point is just before the event that made the flow fail.
     """
     cleanup: tuple[tuple[int, int], ...] | None = None
-    """The calls that a failed flow made after the event that caused its failure, as ranges of command numbers.
+    """The calls that a failed flow may have made in reaction to its failure, as ranges of command numbers.
 
-    It is None if the worker does not report them.
+    A retry does not reuse their results. It is None if the worker does not report them.
     """
     planned: tuple[tuple[int, int], ...] = ()
     """The calls that a flow made after its failure but that are not cleanup, as ranges of command numbers.
@@ -268,7 +268,7 @@ class AtomicStep(Struct, frozen=True, array_like=True, gc=False):
     printed: str = ""
     reads: tuple[Access, ...] = ()
     written: tuple[str, ...] = ()
-    """The keys to which the step has given a value. Their versions are not known until the commit."""
+    """The keys that the step has written or deleted. Their versions are not known until the commit."""
 
 
 class AtomicSteps(Struct, frozen=True, array_like=True, gc=False):
@@ -291,7 +291,7 @@ class Turned(Struct, frozen=True, omit_defaults=True):
 
     commands: Sequence[Command] = ()
     more: bool = False
-    """True if the flow has more commands than fit in this reply."""
+    """True if more commands or outputs follow, because they did not fit in this reply or are in `atomic`."""
     problem: str = ""
     """Why the flow's code cannot be loaded."""
     fatal: str = ""
@@ -308,20 +308,20 @@ class Turned(Struct, frozen=True, omit_defaults=True):
     needs_upgrade: bool = False
     """True if `problem` says that the flow needs newer schedulers.
 
-    The worker concludes this if the first turn had no `Turn.progress`.
+    That happens if the flow uses a feature such as `flow.emit`, and its first turn had no `Turn.progress`.
     """
     time: float = 0.0
     """The time of the result event that the worker has given to the flow.
 
-    It is set only if the leader sent the turn in advance, together with the call (see `turn_after`).
+    It is set if the turn was prepared in advance, together with the call (see `turn_after`).
     """
 
 
 def turn_after(turn: Turn, output: str, seconds: float) -> Turn:
-    """Complete a turn that the leader sent in advance with a call, now that the call's step has finished.
+    """Complete a turn that was prepared in advance with a call, now that the call's step has finished.
 
     The turn's result event gets the step's `output`. Its time is the leader's time plus the step's duration in
-    `seconds`, so a wrong clock on the worker never affects the flow's history.
+    `seconds`, so a wrong clock on the worker does not affect the flow's history.
     """
     (event,) = turn.events
     return replace(turn, events=(replace(event, time=round(event.time + seconds, 6), value=output),))

@@ -37,7 +37,7 @@ MAX_LINE = 2**20
 HIGHEST_LIMIT = 2**30
 """The highest line length limit that can be configured, in bytes."""
 LONGEST_LINE = HIGHEST_LIMIT + 2**26
-"""The length limit for lines that come from a node, in bytes.
+"""The length limit for a node's replies, and for lines between storage nodes, in bytes.
 
 Such a line may hold a record of the maximum size with its metadata, or a page of a listing.
 """
@@ -76,7 +76,7 @@ _NOT_IN_STRINGS = re.compile(r"[\x00-\x1f]")
 """Characters that JSON requires to be escaped."""
 _BARE = re.compile(r'[^#\s"\{\[\x00-\x1f\x7f-\x9f][^\s"\{\[\x00-\x1f\x7f-\x9f]*')
 _ESCAPED_CHARACTERS = "".join(map(chr, (*range(0x7F, 0xA0), 0x2028, 0x2029)))
-"""The characters that JSON allows unescaped, but that are escaped in a line."""
+"""The characters that JSON allows unescaped, but that `quote` escapes in a word."""
 _NEEDS_ESCAPE = re.compile(f"[{_ESCAPED_CHARACTERS}]")
 _SHORT_WORD = 500
 """The word length above which `quote` first checks whether a word needs any extra escaping.
@@ -350,8 +350,8 @@ def decode(
 
     Raises BadRequest or UnknownVerb. The caller can then still get the tag from `tag_of`.
 
-    Unknown fields in the JSON object are ignored, unless the verb is `strict`. For a client's line, their names are
-    appended to `ignored`, so that the reply can list them (`with_ignored`).
+    Unknown fields in the JSON object are ignored, unless the verb is a `strict` one for clients. If the verb is for
+    clients, their names are appended to `ignored`, so that the reply can list them (`with_ignored`).
     """
     match = _WORDLESS.match(line)
     if match is not None:

@@ -71,7 +71,7 @@ CALLS = {
 }
 """The name of the storage call for each one-letter verb."""
 SWAPS = "cvad"
-"""The verbs of the conditional updates, which the storage may refuse."""
+"""The verbs of the conditional updates of a single record, which the storage may refuse."""
 ACCESS_BY_VERB = {"w": "written", "d": "deleted"}
 """The `Access.how` of each update verb, where it is not `updated`."""
 

@@ -152,13 +152,16 @@ class Request(Struct, frozen=True, kw_only=True, omit_defaults=True, rename=_on_
     of_connection: ClassVar[bool] = False
     """True if the reply depends on who is at the other end of the connection."""
     is_repeatable_change: ClassVar[bool] = False
-    """True for a request that changes something and has no `id`, but that clients still resend if the reply is lost."""
+    """True for a request that changes something, and that clients resend if the reply is lost, even without an `id`."""
     speaks_for: ClassVar[str] = ""
     """The name of the field that holds the sending node's id, which must match its certificate."""
     only_from: ClassVar[str] = ""
     """The only kind of node that may send the request. A certificate that allows everything overrides this."""
     strict: ClassVar[bool] = False
-    """True if unknown fields are refused, because ignoring a misspelt one could lose data."""
+    """True if unknown fields are refused, because ignoring a misspelt one could lose data.
+
+    A request that needs the `node` permission still ignores them.
+    """
     held: ClassVar[bool] = False
     """True if the request is cancelled when the client closes its side of the connection."""
     permission: ClassVar[Permission]

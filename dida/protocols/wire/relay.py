@@ -41,7 +41,10 @@ class Relayed(Struct, frozen=True, omit_defaults=True):
     """
 
     refused: dict[str, str] = {}
-    """The error for each run that was refused because of a problem with that particular run."""
+    """The error for each run that was refused, such as one whose queue does not exist.
+
+    The keys in `recheck` are also refused if the run history is unavailable.
+    """
     postponed: dict[str, str] = {}
     """The error of each run that was not stored because the system accepts no runs at the moment."""
     deleted: list[str] = []

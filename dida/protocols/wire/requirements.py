@@ -39,7 +39,7 @@ class Line(Struct, frozen=True):
     file: str
     number: int
     text: str
-    """The line as it is passed to the installer.
+    """The line as it is passed to the installer. A `links` line is rebuilt from `path` instead.
 
     The installer runs in a directory that has the project's file or folder named by `path`.
     """

@@ -25,7 +25,10 @@ ResultKey = Annotated[str, Meta(max_length=MAX_KEY)]
 MAX_CHARACTERS_WITH_OUTCOME = 8192
 """The most characters of a result that is sent along with its step's outcome."""
 Finality = Literal["interim", "finished", "sealed"]
-"""How final a result is. Finished and sealed ones are evicted first, and a sealed one is never replaced."""
+"""How final a result is.
+
+Finished and sealed ones are evicted first. A sealed one can be deleted, but is not overwritten until it expires.
+"""
 
 
 class AttemptId(Struct, frozen=True, gc=False):
@@ -43,7 +46,11 @@ class PutResult(Request, frozen=True):
     key: ResultKey
     value: str | None = None
     ttl: Delay = 0.0
-    """The seconds for which the result is stored. With 0, it stays until its space is needed."""
+    """The seconds after which the result expires, or 0 for never.
+
+    It may be evicted earlier if its space is needed. The results of an open group expire together with the last of
+    them.
+    """
     finality: Finality = "finished"
     group: ResultKey = ""
     weight: Annotated[int, Meta(ge=-(2**40), le=2**40)] = 0

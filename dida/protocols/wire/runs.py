@@ -113,13 +113,13 @@ class CallInfo(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     ending: tuple[str, str] | None = None
     """How the task has failed or was cancelled, as a kind and a description.
 
-    It is set for a run that reacts to another run's end (see `epilogue`). It is also set for a step that is executed to
-    find out its true outcome, before a failure or a cancellation takes effect.
+    It is set for a run of another run's `epilogue` operator, but not for a failure hook. It is also set for a step that
+    is executed to find out its true outcome, before a failure or a cancellation takes effect.
     """
     arguments: Annotated[str, msgspec.Meta(max_length=MAX_ARGUMENTS_LENGTH)] = ""
     """The task's arguments for display, written as in a call, without the values that the sender has hidden."""
     sent_by: ClientId = ""
-    """The id of the run whose step has submitted this run."""
+    """The id of the run whose step has submitted this run. For an epilogue, it is the run that has ended."""
     full_name: Annotated[str, msgspec.Meta(max_length=1000)] = ""
     """A stable name for the run's operator, by which it is still found after being renamed.
 
@@ -141,7 +141,7 @@ class CallInfo(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     map: ClientId = ""
     """Identifies the `task.map` that this run is an item of: the map's key, or else a generated id.
 
-    The reply to such a request has the field `EARLIER`. Releases up to 0.9 ignore `map`.
+    The reply to a durable or repeated request then has the field `EARLIER`. Releases up to 0.9 ignore `map`.
     """
     map_start: ClientId = ""
     """Tells apart the invocations of a `task.map` that is started several times with the same key."""
@@ -215,7 +215,10 @@ class Run(Request, frozen=True):
     id: Name | None = None
     """The client's idempotency key for the run."""
     retry: bool = True
-    """False if the client promises that it sends this id for the first time, which saves asking other nodes."""
+    """False if the client promises that it sends this id for the first time, which saves asking other nodes.
+
+    A durable run's id then guards only against resending, and is not kept as a lasting idempotency key.
+    """
     application: ClientId = ""
     mark: bool = False
     """True if the reply should have `"repeated": true` when the `id` is already known.
@@ -223,13 +226,16 @@ class Run(Request, frozen=True):
     Otherwise a repeated request gets the same reply as the first.
     """
     wait: Seconds = 0.0
-    """How many seconds to wait for the run to finish. If this is set, the reply is the same as for `result`."""
+    """How many seconds to wait for the run to finish.
+
+    If it finishes in time, the reply is as for `result`. Otherwise the reply is the usual `ok RUN`.
+    """
     traceparent: TraceParent = ""
     """The W3C `traceparent` of the client's trace. Operators find it in their meta record."""
     run_deadline: Deadline | None = None
     """Seconds in which the whole run must end, waiting included; None: the scheduler's default applies."""
     client: ClientId = ""
-    """The id of the sender's session.
+    """The id of the sender's session. Durable runs ignore it.
 
     If the storage has lost updates that `after` refers to, the loss fails only one run of each session.
     """
@@ -298,7 +304,7 @@ class ListRuns(Request, frozen=True):
     phase: Phase | None = None
     queue: Name | None = None
     key: Name | None = None
-    """Lists only the run that has this idempotency key."""
+    """Lists only runs with this idempotency key. There may be several if the key was used again."""
     age: Annotated[float, msgspec.Meta(ge=0)] | None = None
     """Lists only runs that began at most this many seconds ago."""
     until: Annotated[float, msgspec.Meta(ge=0)] | None = None
@@ -324,7 +330,10 @@ class ListRuns(Request, frozen=True):
 
     @property
     def lists_calls(self) -> bool:
-        """True if the search includes the runs that flows have called."""
+        """True if the search includes the runs that flows have called.
+
+        Some of those, such as waiting or parked ones, are listed even if it is False.
+        """
         return bool(self.queue or self.operator or self.tags)
 
     @property
@@ -400,7 +409,10 @@ class Drain(Request, frozen=True):
 
     @property
     def seconds(self) -> float:
-        """The minimum seconds that each running step gets to finish."""
+        """The seconds for which running steps may go on, counted from the start of the drain.
+
+        The worker may wait longer for some steps. A later stop signal may shorten the time.
+        """
         return 120.0 if self.within is None else self.within
 
 

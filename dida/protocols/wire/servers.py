@@ -67,7 +67,7 @@ class ServerList(Struct, frozen=True):
 class ChangeServers(Request, frozen=True, kw_only=True):
     """Asks the storage for the cluster's list of servers, or to add or remove one.
 
-    It is sent to all storage nodes repeatedly, until the list in a reply shows the change.
+    A change is sent to all storage nodes repeatedly, until a reply shows it, it is refused, or `CHANGE_TIMEOUT` passes.
     """
 
     usage: ClassVar[str] = "servers"
@@ -77,7 +77,7 @@ class ChangeServers(Request, frozen=True, kw_only=True):
     add: _Name = ""
     remove: _Name = ""
     absent: tuple[_Name, ...] = ()
-    """The servers that were named when the cluster was created, and have not joined."""
+    """The listed servers that have no valid key, such as founding servers that have not joined yet."""
 
     def is_done_in(self, servers: ServerList) -> bool:
         """Return True if the given list already shows the requested change."""

@@ -18,9 +18,9 @@ class TaskSpec(Struct, frozen=True, omit_defaults=True):
     """The options of one task, operator or flow. A durable run starts only once its spec is complete."""
 
     is_complete: bool = True
-    """False until a worker has imported the task and found it valid.
+    """False if the task is invalid, or must still be imported to learn all its options.
 
-    Until then, the spec has only what the source text shows.
+    The spec then has only what the source text shows. For some tasks, that text is enough for a complete spec.
     """
     problem: str = ""
     """Why the spec stays incomplete, if a worker has tried to import the task."""
@@ -61,7 +61,8 @@ def _merged(older: TaskSpec, newer: TaskSpec) -> TaskSpec:
     """Merge two specs of one task.
 
     If only one of them is complete, that one wins. Otherwise the result has the options that either spec sets. Where
-    both set an option, the newer value wins, except that the lower `rate` does.
+    both set an option, the newer value wins, except that the lower `rate` does. The queue and the priority count as one
+    option.
     """
     if older.is_complete != newer.is_complete:
         return older if older.is_complete else newer
