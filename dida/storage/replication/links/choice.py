@@ -18,7 +18,8 @@ The remaining links are handled after the next membership change.
 def left_out(links: frozenset[Link], hub: int | None = None) -> frozenset[int]:
     """Return the fewest nodes whose removal leaves no broken link.
 
-    The node `hub` is never removed. Among equally small choices, lower-numbered nodes stay.
+    The node `hub` is never removed. Among equally small choices, lower-numbered nodes stay. Some broken links may
+    remain if more than `MAX_SEARCHED_NODES` nodes have any.
     """
     out = frozenset[int]() if hub is None else _partners(hub, links)
     return out | alternatives(_without(out, links))[0]

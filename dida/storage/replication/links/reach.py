@@ -2,8 +2,8 @@
 
 An address is **unreached** once it has answered nothing for several timeouts. That alone does not tell a broken link
 from a node that has stopped. A link is **broken** if the node has also shown signs of life for a while: its own
-requests arrive here, or a third node reaches it. Decisions use the first kind of evidence, and only the second is
-reported to people.
+requests arrive here, or a third node reaches it. Members report their unreached addresses to each other, but log only
+the broken links.
 
 This state outlives views and incarnations. Otherwise a node that has left for a broken link would be readmitted.
 """
@@ -23,7 +23,10 @@ UNREACHED_TIMEOUTS = 3
 A member that is completely silent is removed sooner than that.
 """
 RETRY_INTERVAL = 1.0
-"""The maximum seconds between two probes of a node outside the group, or between two attempts to connect."""
+"""The assumed maximum seconds between two probes of a node outside the group, or two attempts to connect.
+
+The real intervals are set elsewhere.
+"""
 
 
 @define

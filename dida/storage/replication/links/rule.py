@@ -56,7 +56,8 @@ class LinkRule:
     def report(self) -> Report:
         """Return the URLs that this node cannot reach, or None if no member is known to have such URLs.
 
-        An empty tuple tells the other members that this node supports these reports too.
+        Members that serve in a different view are omitted (see `on_apart`). An empty tuple tells the other members that
+        this node supports these reports too.
         """
         if not self.reach.unreached and not any(self._reports.values()):
             return None
@@ -123,6 +124,8 @@ class LinkRule:
 
         In a large view, `hub` is the only member that receives all reports. It stays so that it can act on them, unless
         that would cost the quorum.
+
+        The result is empty if another member would lead the rest, and this node has no report from it.
         """
         links = self._links_among(members)
         ends = frozenset(frozenset((one.replica, other.replica)) for one, other in links if one is not other)
@@ -153,8 +156,9 @@ class LinkRule:
     def _is_choice_stable(self, spoken_at: Iterable[float], now: float) -> bool:
         """Return True once the choice of who must leave has been stable for a ping timeout.
 
-        That gives members time to retract their reports. Every member must also have sent a message at least half a
-        timeout after the choice was made. This shows that the member is not merely paused.
+        That gives members time to retract their reports. `spoken_at` has the time of the last message from each member
+        that is still heard. Each must be at least half a timeout after the choice was made. This shows that the member
+        is not merely paused.
         """
         timeout = self.context.config.ping_timeout
         return now - self._chosen_at >= timeout and all(at - self._chosen_at >= timeout / 2 for at in spoken_at)
@@ -174,7 +178,8 @@ class LinkRule:
     def shuns(self, member: Member) -> bool:
         """Return True if a member must leave, but this node cannot reach it to say so.
 
-        This node then stops renewing that member's lease, and counts it as silent.
+        This node then stops renewing that member's lease, and counts it as silent. The result is False if a broken link
+        forces this node to leave too.
         """
         cut_off = self.context.cut_off
         if member.component not in cut_off or self.context.incarnation in cut_off:

@@ -1,9 +1,9 @@
 """Caches the replies to updates by their ids, so that a retried update is not executed twice. An id is usually
-`SESSION:N`, and a run's updates form one session.
+`SESSION:N`, and a run's updates form one session. An id of another form gets a session of its own.
 
-A session's ids below its lowest unanswered N are forgotten at once. A session expires when it has been idle for the
-TTL, or when its client closes it (`forget`). Its further updates are then refused, never executed. An id of another
-form is remembered for the TTL. The names of the newest expired sessions are retained.
+A session's ids below its lowest unanswered N are forgotten at once. A session expires when its client closes it
+(`forget`), or when it has been idle for too long, normally for the TTL. Its further updates are then refused, for as
+long as its name is retained (`MAX_EXPIRED_SESSIONS`).
 
 Source: the client table of Viewstamped Replication (Liskov and Cowling, 2012).
 """
@@ -38,9 +38,10 @@ No other id gets the same session name.
 MAX_EXPIRED_SESSIONS = 100_000
 """The maximum number of expired sessions whose names are retained."""
 MAX_IDS = 200_000
-"""The limit on cached replies, over all sessions. At this limit, clients' new updates with ids are refused.
+"""The limit on cached replies and fenced runs together. At this limit, clients' new updates with ids are refused.
 
-No reply is evicted to make room, but idle sessions expire sooner (`CROWDED_TTL`).
+The scheduler's commits are still accepted. No reply is evicted to make room, but idle sessions expire sooner
+(`CROWDED_TTL`).
 """
 TOO_MANY_ANSWERS = "too many update ids are remembered: end sessions (forget), or try again later"
 MAX_BYTES = 2**28
@@ -50,7 +51,10 @@ A reply can be large, because a refused conditional update returns the record's 
 """
 
 CROWDED_TTL = 300.0
-"""The seconds after which an idle session expires once the cache is half full."""
+"""The seconds after which an idle session expires once the cache is half full, unless the normal TTL is shorter.
+
+The session of a durable run's step may stay longer, until the cache is three quarters full.
+"""
 
 
 def whole(session: str, number: int) -> str:
@@ -131,9 +135,10 @@ class ReplyCache:
     ttl: float = 3600.0
     _sessions: dict[str, _Session] = field(factory=dict)
     _expired: OrderedDict[str, bool] = field(factory=OrderedDict)
-    """The names of the expired sessions, oldest first. The value is True if the client closed the session.
+    """The names of the expired sessions, oldest first. The value is True if the client is known to have closed it.
 
-    It is an `OrderedDict` because a plain dict would have to scan deleted entries to find the oldest.
+    `load` sets the value to False. It is an `OrderedDict` because a plain dict would have to scan deleted entries to
+    find the oldest.
     """
     _last_epochs: dict[str, int] = field(factory=dict)
     """Maps each expired session to its run's last epoch (execution number). Epoch 0 is omitted."""
@@ -195,7 +200,8 @@ class ReplyCache:
     ) -> None:
         """Cache an update's reply, together with its run's `journal` data, if any.
 
-        The session's replies with numbers below `lowest` are dropped.
+        The session's replies with numbers below `lowest` are dropped. Nothing is cached if the update already has a
+        reply, if its number is below an earlier `lowest`, or if its client is known to have closed the session.
         """
         name, number = split(id)
         if self._expired.get(name):
@@ -211,7 +217,10 @@ class ReplyCache:
                 self._drop_reply(session, heappop(session.numbers))
 
     def retain(self, names: tuple[str, ...], now: float) -> float:
-        """Reset the idle time of the named sessions. Return the seconds for which they are certain to be retained."""
+        """Reset the idle time of the named sessions. Return the seconds for which they cannot expire for being idle.
+
+        Sessions that are unknown or have expired are ignored.
+        """
         for name in names:
             if (session := self._sessions.pop(name, None)) is not None:
                 self._sessions[name] = session
@@ -294,7 +303,7 @@ class ReplyCache:
     def known_of(self, run: str) -> tuple[Timestamp, int]:
         """Return a timestamp that covers a run's executed updates, and the run's highest update number.
 
-        Refused updates count too.
+        Refused updates count for the number, but not for the timestamp.
         """
         session = self._sessions.get(run)
         after: Timestamp = {}

@@ -53,10 +53,13 @@ class ReplicaRequest(Struct, frozen=True, kw_only=True, gc=False):
     key: str
     """The request's key in its stored form. For a commit, it is the first key."""
     version: Version | None = None
-    """The version to read, replace or delete, or None for the newest."""
+    """The version to read, or the one that a `replace` or `delete` expects to be the newest.
+
+    None stands for whichever is the newest.
+    """
     latest: bool = False
     value: str | None = ""
-    """The value to write, or None to delete the record."""
+    """The value to write, or None to delete the record. A commit has its values in `transaction` instead."""
     old: str = ""
     id: str | None = None
     lowest: int = 0
@@ -93,7 +96,7 @@ class ReplicaRequest(Struct, frozen=True, kw_only=True, gc=False):
         return self.verb in CONDITIONAL_VERBS
 
     def applies_to(self, newest: Entry | None) -> bool:
-        """Return True if this update's condition holds for the key's `newest` version, which may be None."""
+        """Return True if a single-key update's condition holds for the key's `newest` version, which may be None."""
         value = newest.value if newest is not None else None
         if self.verb == "create":
             return value is None
@@ -116,7 +119,7 @@ class Obstacle(Enum):
     TOO_FEW_MEMBERS = auto()
     """The group has fewer members than the write concern requires."""
     NO_ROOM = auto()
-    """The node has no room to store another version."""
+    """The node cannot store another version, because its memory or disk is full, or its on-disk log is corrupt."""
 
 
 @define(eq=False)
@@ -138,7 +141,11 @@ class PendingRequest:
 
 
 def operation(request: Request) -> ReplicaRequest | None:
-    """Convert a client's message into a `ReplicaRequest`, or return None if it reads or changes no record."""
+    """Convert a client's message into a `ReplicaRequest`.
+
+    Return None for a request that `Replica` handles separately, such as a watch. Raises BadRequest if a commit has too
+    many keys, or a journal has the wrong verb.
+    """
     match request:
         case Read():
             return ReplicaRequest(

@@ -1,7 +1,8 @@
 """The records that one replica has prepared in the first phase of a two-phase commit, and that are not committed yet.
 
-A prepared record is in no stream, and no client can see it. It ends when its own commit is logged, when a newer version
-of one of its keys is logged, or when its transaction is released.
+A prepared record is in no stream, and no client can see it. It normally ends when its own commit is logged, when a
+newer version of one of its keys is logged, or when its transaction is released. A membership change or a later
+transaction on one of its keys can end it too.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """A replica's in-memory key-value store, which holds the newest versions of each key.
 
-Its contents are a pure function of the set of updates seen (the newest `max_versions` in the one total order), so `put`
-is associative, commutative and idempotent.
+Until a key is removed, its contents are a pure function of the set of updates seen (the newest `max_versions` in the
+one total order). So `put` is associative, commutative and idempotent.
 """
 
 from __future__ import annotations
@@ -32,14 +32,14 @@ KEY = 110
 """The memory overhead of a key beyond its characters and versions, in bytes."""
 
 MAX_TUPLE_VERSIONS = 64
-"""The most versions of a key that are stored in a tuple. More are stored in a list, which is updated in place."""
+"""The number of versions from which `put` updates a key's versions in place in a list, instead of copying a tuple."""
 
 
 class Entry(Struct, gc=False):
     """One version of a record. A `value` of None is a tombstone, which marks the record as deleted.
 
-    `ts` is the timestamp of the update that wrote it, or None once every member has that update. `encoded` caches the
-    entry as it appears in a reply.
+    `ts` is the timestamp of the update that wrote it. It is None once every member has that update, and in an entry
+    that was loaded from a snapshot or a checkpoint. `encoded` caches the entry as it appears in a reply.
 
     The garbage collector does not track entries, since they form no cycles. Scanning a million would take seconds.
     """
@@ -80,10 +80,10 @@ class Store:
     """Maps each key to its versions, newest first.
 
     A user's key retains up to `max_versions` versions. A key in the ledger, the scheduler's own data, retains only one.
-    `len` counts only users' records.
+    `len` counts only users' records that are not deleted.
 
-    The versions are stored in a tuple, which a dump can share. If there are more than `MAX_TUPLE_VERSIONS`, they are
-    stored in a list, which is updated in place.
+    The versions are stored in a tuple, which a dump can share. Once there are `MAX_TUPLE_VERSIONS`, the next `put`
+    moves them to a list, which is updated in place.
     """
 
     def __init__(self, max_versions: int = 10) -> None:

@@ -1,7 +1,7 @@
 """Records how each *stream*, one member's numbered sequence of updates, ends. After a partition, the two sides compare
 these facts (`dida.storage.replication.views.sides`).
 
-A new view removes the streams of dead incarnations from all timestamps, so that those stay short. Only their final
+A new view removes the streams of dead incarnations from the replica's timestamps, so that those stay short. Their final
 lengths are kept here. They also tell a client whether an update that it has seen was lost.
 """
 
@@ -23,7 +23,7 @@ KEPT_FINAL_COUNTS = 4096
 
 @define
 class StreamEnds:
-    """The final length of each stream that has ended, and facts about each stream's last commits.
+    """The final lengths of the streams that have ended most recently, and facts about each stream's last commits.
 
     All of this survives membership changes, but checkpoints store only `final_counts`.
     """

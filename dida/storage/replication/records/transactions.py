@@ -1,6 +1,6 @@
 """Evaluates a `commit` request against the store: which checks fail, which rows it writes, and what its reply is.
 
-`dida.storage.replication.commit.coordinator` calls these while it holds the locks of all the keys.
+These functions take no locks. `dida.storage.replication.commit.coordinator` locks the keys.
 """
 
 from __future__ import annotations

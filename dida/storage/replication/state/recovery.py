@@ -2,7 +2,7 @@
 
 The entries are replayed by the same state machine that made them. A restarted node is a new incarnation, which asks to
 join. Until it is in a view, it uses the recovered state to vote in changes of its last view. So a group that has
-stopped as a whole resumes from its disks, and a member that was away gets only what it missed.
+stopped as a whole resumes from its disks, and a member that was away often needs only what it missed.
 """
 
 from __future__ import annotations
@@ -43,7 +43,10 @@ from dida.storage.replication.state.snapshot import Snapshot
 
 @define
 class Recovered:
-    """The state and membership that a restarted node has recovered from its disk."""
+    """The state and membership that a restarted node has recovered from its disk.
+
+    A node that rejoins without a restart builds one from its memory.
+    """
 
     state: ReplicaState
     component: str = ""
@@ -58,7 +61,8 @@ class Recovered:
     noted: View | None = None
     """The view in which the other members continued without this node, if known.
 
-    It is recorded when this node shuts down gracefully, or when a broken link prevents it from joining.
+    It may be recorded when this node shuts down gracefully. Under `--membership available`, it is also recorded when a
+    broken link prevents the node from joining.
     """
     copy: ReplicaState | None = None
     """A snapshot that this node received from another member, but has not used to enter a view yet.
@@ -70,7 +74,10 @@ class Recovered:
 
 
 class Recovery:
-    """Replays log entries one by one into a `Recovered`. Ages, such as those of sessions, restart at 0."""
+    """Replays log entries one by one into a `Recovered`.
+
+    All are replayed at the time `now`, so sessions do not age while the node is down.
+    """
 
     def __init__(self, config: Config, me: Member, now: float) -> None:
         self._config = config

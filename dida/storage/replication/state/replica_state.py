@@ -1,11 +1,11 @@
-"""The replicated state of one replica: it logs, persists and applies every update, always in that order. A *view* is
-the group's agreed member list, and a *stream* is a numbered sequence of one member's updates.
+"""The replicated state of one replica: it logs updates, queues them for the disk, and applies them. A *view* is the
+group's agreed member list, and a *stream* is a numbered sequence of one member's updates.
 
-An update's `prev` says what it depends on. It is applied once `value_ts` covers `prev`, and is held back until then.
-Once every member has it on disk, it is truncated from the log. A new view is a barrier: all its members begin with
-exactly the same updates applied.
+An update's `prev` says what it depends on. It is held back until `value_ts` covers `prev`, or a new view begins. Once
+every member has it on disk, it is truncated from the log. A new view is a barrier: all its members begin with exactly
+the same updates applied.
 
-This class owns that order, and the entries on disk that record it. Its parts each keep one invariant, and never call
+This class owns these steps, and the entries on disk that record them. Its parts each keep one invariant, and never call
 back: `records` has the store, the log and the tables, and `gossip` decides what is sent.
 """
 
@@ -80,7 +80,10 @@ class ReplicaState:
     fetcher: Fetcher = field(init=False)
 
     value_ts: Timestamp = field(factory=dict)
-    """The vector timestamp of the updates that are applied to the store."""
+    """The vector timestamp of the updates that are applied to the store.
+
+    It has each stream's highest applied sequence number. Earlier updates of that stream may still be held back.
+    """
     unsettled: dict[Place, Sequence[Entry]] = field(factory=dict)
     """The stored versions that some member may still lack, by the stream and sequence number of their update."""
     checked: dict[str, Timestamp] = field(factory=dict)
@@ -89,9 +92,10 @@ class ReplicaState:
     Later writes of the key depend on that commit. The entry is removed once all members have the commit.
     """
     away: dict[str, tuple[str, set[str]]] = field(factory=dict)
-    """What each former member has missed, so that it can catch up if it returns with its disk.
+    """What former members have missed, so that they can catch up if they return with their disks.
 
-    It maps the id of the member's data folder to the name of its last view, and the keys that have changed since.
+    It maps the id of a member's data folder to the name of its last view, and the keys that may have changed since. A
+    member is dropped once there are more than `MAX_CHANGED` such keys.
     """
     transactions: bool = False
     """True once this state has been in a view with transactions enabled.
@@ -157,7 +161,7 @@ class ReplicaState:
     def accept(self, ranges: Iterable[Range], now: float) -> None:
         """Log the records received from other replicas, and apply each one whose dependencies are applied.
 
-        Records that would leave a gap in their stream are ignored.
+        A record is ignored if it would leave a gap in its stream, or depends on a commit that is not logged here.
         """
         places: list[Place] = []
         waiting = list(ranges)
@@ -366,7 +370,8 @@ class ReplicaState:
     def confirm(self, peer: str, have: Mapping[str, int]) -> bool:
         """Record that a peer has the updates in `have`. Return True if that was not known before.
 
-        In that case `changed` is set, since a request may be waiting for the peer.
+        In that case `changed` is set, since a request may be waiting for the peer. A peer that is not in `table` is
+        ignored.
         """
         has_grown = self.table.confirm(peer, have)
         self.changed |= has_grown
@@ -492,9 +497,10 @@ class ReplicaState:
         return {**have, **cut} == base
 
     def track_absent(self, old: View | None, view: View) -> None:
-        """Start tracking which keys change, for each member of `old` that is missing from the new `view`.
+        """Start tracking which keys change, for each member of `old` that has a disk and is not in the new `view`.
 
-        If such a member returns with its disk, it needs only these keys. Tracking stops for members that are back.
+        If such a member returns with its disk, it may not need a whole snapshot. Tracking stops for members that are
+        back.
         """
         present = {member.folder for member in view.members}
         for folder in present.intersection(self.away):
@@ -519,7 +525,7 @@ class ReplicaState:
         other prepared records are dropped, unless `keep` is True because this node has reported them to a view change
         with a higher ballot.
 
-        Afterwards the log is empty, and no timestamp names a removed member.
+        Afterwards the log is empty, and neither `log.have` nor `value_ts` names a removed member.
         """
         assert self.stands_at(base, found), "a view was installed on a replica that was not levelled"
         self._apply_all_held(base, now)

@@ -1,9 +1,8 @@
 """Estimates the memory that a replica uses, and decides whether there is room for a write.
 
 The estimate comes from the counts and sizes of records, log entries and cached replies, and from the size of their
-objects in this Python. That costs nothing, and the same writes are refused wherever they come from. The service
-measures what an empty node uses (`Config.own_memory`). Replication ignores the limit, since every member must accept
-the updates that the others have.
+objects in this Python. So it is cheap to compute. The service measures what an empty node uses (`Config.own_memory`).
+Replication ignores the limit, since every member must accept the updates that the others have.
 """
 
 from __future__ import annotations
@@ -21,12 +20,12 @@ WARN_AT = 0.8
 RESET_WARNING_AT = 0.7
 """The fraction of `--max-memory` below which usage must fall before the node repeats a warning."""
 OVERWRITE_LIMIT_FACTOR = 1.05
-"""The memory limit for writes that only replace a version, as a multiple of `--max-memory`.
+"""The memory limit for writes that evict an old version of at least their size, as a multiple of `--max-memory`.
 
 It is above 1 because the log holds both versions for a while.
 """
 LEDGER_RESERVE = 1.15
-"""The memory limit for writes to the scheduler's own data (its ledger), as a multiple of `--max-memory`.
+"""The memory limit for commits that grow the scheduler's own data (its ledger), as a multiple of `--max-memory`.
 
 It is above 1 so that accepted runs can finish even if the store is full.
 """
@@ -46,7 +45,7 @@ LOG_RECORD_OVERHEAD_BYTES = 500
 That estimate covers the key, the value and 100 bytes.
 """
 REPLY_OVERHEAD_BYTES = 600
-"""The overhead in bytes of one cached reply to an update, beyond the reply's text."""
+"""The memory in bytes that each cached reply uses on top of the reply cache's own size estimate."""
 SESSION = 450
 """The overhead in bytes of a client session in the reply cache. The name of an expired session uses at most as much."""
 
@@ -118,7 +117,10 @@ def _out_of_memory(state: ReplicaState, taken: int, most: int) -> str:
 
 @define
 class Gauge:
-    """Produces log warnings as memory fills up, once for each level that is reached."""
+    """Produces log warnings as memory fills up, once for each level that is reached.
+
+    It starts over when usage falls below `RESET_WARNING_AT`.
+    """
 
     _level: float = 0.0
 

@@ -107,7 +107,8 @@ class Snapshot:
     def lacks(self, state: ReplicaState) -> Iterator[dict[str, str | None]]:
         """Yield the record versions in `state` that would be lost if this snapshot replaced it.
 
-        This includes old versions that newer ones have replaced anyway.
+        This includes old versions that newer ones have replaced anyway, and versions that the snapshot has only in its
+        held-back records.
         """
         keys = state.store if self.changed is None else sorted(self.changed)
         stored = ((key, entry) for key in keys for entry in reversed(state.store.versions(key)))
@@ -143,7 +144,10 @@ class Snapshot:
         state.apply_held(now)
 
     def install_beside(self, state: ReplicaState, now: float) -> ReplicaState:
-        """Return a new state with this snapshot installed, and leave the records of `state` unchanged."""
+        """Return a new state with this snapshot installed. `state` retains its record versions.
+
+        If the snapshot has only the changed keys, the two states share `Entry` objects, whose `ts` is cleared.
+        """
         new = ReplicaState(state.context, self.store, self.executed)
         if self.changed is not None:
             new.store = state.store.copy()
