@@ -1,8 +1,8 @@
 """The supervisor's periodic task that makes the backups scheduled in the `[backup]` table of `dida.toml`.
 
-Backups are due at the multiples of `every`. The server with the leading scheduler makes the backup, and the destination
-itself shows whether the current one exists. Every server watches the destination, and records what it sees in a file.
-The PCS (process creation service) reports the problems in that file, so they outlast a restart.
+Backups are due at the multiples of `every`. Normally, the server with the leading scheduler makes the backup. The
+destination itself shows whether the current one exists. Every server watches the destination, and records what it sees
+in a file. The PCS (process creation service) reports the problems in that file, so they outlast a restart.
 """
 
 from __future__ import annotations
@@ -42,7 +42,10 @@ from dida.supervisor.reporter import Reporter
 
 MAX_RETRY_PAUSE = 60.0
 MAX_WATCH_PAUSE = 5.0
-"""The maximum seconds between checks of the backup destination, while a backup is still missing or has a defect."""
+"""The maximum seconds between checks of the backup destination, while a backup is still missing or has a defect.
+
+After a failure, `MAX_RETRY_PAUSE` applies instead.
+"""
 REMEMBERED_BACKUPS = 10
 MIN_LATENESS = 10.0
 """The minimum grace period, in seconds, before a backup counts as overdue. It is long enough for a failover."""
@@ -129,7 +132,7 @@ class Schedule(Duty):
         self._retry: tuple[Plan | None, float] = None, 0.0
         self._retry_pause = 0.0
         self._inspected: tuple[Plan, list[str]] | None = None
-        """The plan and the backup names at the last inspection. While they are unchanged, no manifest is read again."""
+        """The plan and the backup names at the last inspection. While they are unchanged, `_inspect` skips its work."""
 
     def run_once(self, now: float) -> None:
         """Make a backup if one is due. Raises an error if `[backup]` is invalid, or the outcome cannot be recorded."""

@@ -25,7 +25,7 @@ RETRY_PERIOD = 30.0
 SLOW_ATTEMPT = 1.0
 """The seconds that a failed attempt to join must have taken to count as a timeout, and not as a refusal."""
 UNFINISHED_PERIOD = 120.0
-"""Seconds for which `dida join` keeps retrying when the server has begun the join, but not finished it."""
+"""Seconds for which `dida join` retries slow attempts, when the server may have begun the join without finishing it."""
 
 
 @contextmanager
@@ -80,8 +80,8 @@ def _is_unfinished(problem: DidaError) -> bool:
 def retry_until_reached(join: Callable[[bool], None], reporter: Reporter) -> None:
     """Call `join`, and retry while the server cannot connect back to this machine. Raises DidaError.
 
-    The argument of `join` says whether the server should try that connection. After `RETRY_PERIOD`, the machine joins
-    without it, and a warning is printed.
+    The argument of `join` says whether that connection is required. After `RETRY_PERIOD`, `join` is called with False,
+    and a warning is printed if that succeeds. A new server cannot join without the connection.
     """
     notice = WaitingNotice(reporter)
     deadline = None

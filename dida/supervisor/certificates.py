@@ -16,7 +16,7 @@ from dida.supervisor.duties import Duty, describe
 class RenewCertificates(Duty):
     """A periodic task that keeps the machine's certificates valid, for at least `workers` workers.
 
-    `renew` is the function that asks the servers for new ones.
+    `renew` is the function that gets new ones.
     """
 
     name = "renew its certificates"
@@ -40,7 +40,7 @@ class RenewCertificates(Duty):
         """Renew the certificates before the nodes start, if that is due.
 
         Return the error's text if the renewal fails and the old certificates are not enough for a start. Otherwise
-        return "".
+        return "". If the cluster has removed the machine, call `on_removed` and return "".
         """
         machine = self._folder.dated_machine()
         try:

@@ -19,9 +19,9 @@ from dida.supervisor.settings import own_blobs
 
 
 def enforceable_rules(project: Project, reporter: Reporter) -> str | None:
-    """Return the rules for which local accounts may access the nodes, or None if no rules can be applied.
+    """Return the rules for which local accounts may access the nodes, or "" if access is not by account.
 
-    None means that the system stays open whatever `[access]` says. That happens with DIDA_INSECURE_NETWORK, or if
+    Return None if no rules can be applied, whatever `[access]` says. That happens with DIDA_INSECURE_NETWORK, or if
     accounts cannot be identified. In the latter case, UserError is raised instead if the project requires the rules.
     """
     if os.environ.get("DIDA_INSECURE_NETWORK"):
@@ -36,7 +36,7 @@ def enforceable_rules(project: Project, reporter: Reporter) -> str | None:
 
 
 def close_blobs(project: Project, root: Path, reporter: Reporter) -> None:
-    """Keep other accounts out of the project's default blob directory.
+    """Try to keep other accounts out of the default blob directory, if the project restricts local accounts.
 
     A directory that the `blobs` setting names may be shared on purpose, so it only gets a warning.
     """
@@ -47,7 +47,10 @@ def close_blobs(project: Project, root: Path, reporter: Reporter) -> None:
 
 
 def close_directory(path: Path, reporter: Reporter, *, is_own: bool) -> None:
-    """Create a blob directory. If other accounts have access, revoke it if `is_own`, and otherwise warn."""
+    """Try to create a blob directory. If other accounts have access, try to revoke it if `is_own`, or else warn.
+
+    The directory's group keeps its access.
+    """
     try:
         make_directory(path, PRIVATE_DIRECTORY if is_own else 0o777, parents=True)
         mode = stat.S_IMODE(path.stat().st_mode)

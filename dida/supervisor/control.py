@@ -49,7 +49,7 @@ LONG_DRAIN_SECONDS = 1.0
 GRACE = 2.0
 """Seconds for a reply to arrive after its request's deadline."""
 BUSY_TIMEOUT = 45.0
-"""Seconds to wait for a busy PCS to reply. It applies where a timeout would make a start or a restart fail."""
+"""Seconds to wait for a busy PCS to reply to a request that starts nodes, lists them, or shuts them all down."""
 LEDGER_TIMEOUT = 30.0
 """Seconds without progress after which a start stops waiting for the leading scheduler to load its runs."""
 DEPLOYMENT_TIMEOUT = 3.0
@@ -157,10 +157,10 @@ class Control:
         """Wait for newly started nodes, and report each as it becomes ready. Return the nodes that are still not ready.
 
         Raises Unavailable if a node fails. `app` is the application that the workers import. Nodes of the `optional`
-        roles get only `patience` seconds more than the others.
+        roles are awaited for `patience` seconds after the others are ready, and it is no error if they are late.
 
-        With `strict`, a late node is awaited while it makes progress, and is then an error. Without `strict`, it only
-        causes a warning, and continues to start.
+        With `strict`, any other late node gets a limited extension while it makes progress, and is then an error.
+        Without `strict`, it only causes a warning, and continues to start.
         """
         waiting = {node.id: node for node in nodes}
         if not any(node.role == "worker" for node in nodes):
@@ -297,10 +297,10 @@ class Control:
         return isinstance(reply, Ok)
 
     def require_import(self, node: Node) -> None:
-        """Raise Unavailable if a worker that was just started cannot import its application.
+        """Raise Unavailable if a worker that was just started reports that it cannot import its application.
 
-        The check waits briefly first. A scheduler may tell the worker of deployed code, which makes the failure
-        irrelevant.
+        A worker that does not answer passes. The report must last for `DEPLOYMENT_TIMEOUT`, since a scheduler may tell
+        the worker of deployed code, which makes the failure irrelevant.
         """
         give_up = monotonic() + stretched(DEPLOYMENT_TIMEOUT)
         while problem := (self.status_of(node) or {}).get("app_problem"):
@@ -340,10 +340,12 @@ class Control:
     ) -> str:
         """Stop a node, and return an error text or "".
 
-        It is an error if the node keeps running, or if a storage node or scheduler exits uncleanly.
+        It is an error if the node keeps running. Without `forget`, so is the unclean exit of a storage node or
+        scheduler.
 
-        A worker's drain is never cut short. `awaited` selects which of its running steps are reported and extend the
-        wait. `on_long_drain` is called once if the worker is slow to finish them.
+        This does not hurry a worker, but the worker's own drain time still applies. `awaited` selects which of its
+        running steps are reported and extend the wait. `on_long_drain` is called once if the worker is slow to finish
+        them.
         """
         if entry.state != "ended" or entry.restarting or forget:
             try:
@@ -427,7 +429,8 @@ class Control:
     def interrupt(self) -> bool:
         """Make a running `stop_all` hurry the workers, because another stop signal has arrived.
 
-        Return False if this cannot speed up the stop.
+        Workers whose steps the stop is already waiting for exit at once, even if those steps cannot be repeated. Return
+        False if this cannot speed up the stop.
         """
         is_first = not self._is_interrupted
         self._is_interrupted = True

@@ -108,8 +108,8 @@ def address_of(name: str) -> str | None:
 def listening_address(name: str, servers: tuple[str, ...]) -> str:
     """Return the IP address that this machine's nodes should bind. Raises UserError if `name` does not resolve.
 
-    The result is `0.0.0.0` in two cases. The name resolves to loopback only on this machine, as on Debian. Or it
-    belongs to a NAT router.
+    The result is `0.0.0.0` if the name's address cannot be bound here, as behind a NAT router. It is also `0.0.0.0` if
+    the name resolves to loopback, as on Debian, unless the cluster appears to be meant for this machine alone.
     """
     if (address := address_of(name)) is None:
         raise UserError(f"the name {name} does not resolve: add it to DNS or /etc/hosts, or give --host an IP address")

@@ -77,7 +77,9 @@ class Exchange:
     def shared_generation(self, server: Address) -> Generation | None:
         """Return the generation of `server` if it is safe to copy that server's roster of keys, or else None.
 
-        The server must belong to the latest known recovery, since different generations revoke each other's keys.
+        That server must belong to the latest known recovery, since different generations revoke each other's keys. So
+        must this machine, if it is a server. Any other machine deletes its roster and tokens here, if they are from an
+        earlier generation.
         """
         theirs, is_own = self.ask(server)
         if not is_own or not self.is_highest(theirs):

@@ -51,9 +51,9 @@ def join_with_nodes(
 ) -> None:
     """Join a cluster as a server or a worker machine, unless this machine is a member already. Raises DidaError.
 
-    `folder` is the project's `.dida`. No node is started. Without a `token`, an existing member only updates its list
-    of servers, and only if `server` is new to it. If `must_be_reached` is False, the machine may join before the server
-    can connect to it.
+    `folder` is the project's `.dida`. No node is started. Without a `token`, an existing member tries to renew its
+    certificates and update its list of servers, if `server` is new to it. If `must_be_reached` is False, the machine
+    may join before the server can connect to it, unless it is a new server.
     """
     known = facts.require(folder, Action.JOIN if token else Action.JOIN_WITHOUT_TOKEN)
     refuse_second_system(folder)
@@ -197,7 +197,8 @@ def _replacing(folder: MachineFolder) -> Iterator[MachineFolder]:
 def _must_rejoin(folder: MachineFolder, server: Address) -> bool:
     """Return True if the cluster was recovered without this machine, which must therefore join again.
 
-    That applies to a former server, and to a machine that joined after the backup was made.
+    That applies to a former server, and to a machine that joined after the backup was made. The result is False if
+    `server` cannot be asked.
     """
     with suppress(DidaError):
         access = Access.by((folder.path / "ca.pem").read_text(), "")  # its own certificate may have expired

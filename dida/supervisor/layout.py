@@ -17,7 +17,7 @@ from dida.machine.project.config import Project
 from dida.protocols.wire.cluster import ClusterSettings, Role
 
 PORTS = {"storage": 5001, "worker": 4001, "scheduler": 2000, "http": 8080, "pcs": 10_000}
-"""The first port that is tried for each role, when free ports are assigned."""
+"""The first port that is tried for each role, unless the project sets `ports`."""
 
 
 class Node(NamedTuple):

@@ -1,7 +1,7 @@
 """Removes this machine, or another one, from the cluster.
 
-The steps that the cluster may refuse come first, and keys are revoked last. So a refusal changes nothing, and an
-interrupted command can be repeated.
+The steps that the cluster is likely to refuse come first, and keys are revoked last. So a refusal normally changes
+nothing, and an interrupted command can be repeated.
 """
 
 from __future__ import annotations

@@ -61,7 +61,7 @@ def kept_apart(folder: Path, project: Project, layout: Layout, reporter: Reporte
 
 
 def _check_frameworks(root: Path, project: Project, reporter: Reporter) -> None:
-    """Import the application, and raise UserError if it would send tasks outside the local system.
+    """Import an application that uses a framework adapter. Raise UserError if it would send tasks to another system.
 
     Other import errors are ignored here. The workers repeat the check, and report those.
     """

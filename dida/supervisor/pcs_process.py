@@ -41,7 +41,10 @@ from dida.supervisor.reporter import Reporter
 PCS_START_TIMEOUT = 30.0
 """Seconds for a PCS to start, unless it is making progress."""
 PCS_STOP_TIMEOUT = DRAIN + 8.0
-"""Seconds for a PCS to stop its nodes and exit, unless they are making progress."""
+"""Seconds to wait for a PCS to exit. It does not limit the orderly stop of the nodes (`Control.stop_all`).
+
+`PcsProcess.stop` extends it while the processes make progress, but `end_leftovers` does not.
+"""
 RETRY_AFTER = 2.0
 """Seconds between two attempts to replace a PCS."""
 MAX_PROBLEM_LENGTH = 2000
@@ -157,7 +160,10 @@ class PcsProcess:
                 on_data_loss()
 
     def replace_dead_pcs(self) -> None:
-        """Start another PCS if this one has died. Raises SystemExit if it has been shut down cleanly."""
+        """Try to start another PCS if this one has died. Raises SystemExit if it has been shut down cleanly.
+
+        A failed start only causes a warning.
+        """
         if self._process is None or (status := self._process.poll()) is None:
             return
         self._close_input()

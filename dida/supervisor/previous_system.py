@@ -32,7 +32,10 @@ STATUS_TIMEOUT = 2.0
 
 
 def await_previous_system(folder: Path, reporter: Reporter) -> None:
-    """Wait until the previous system has stopped, and report the runs that it is finishing. Raises Unavailable."""
+    """Wait until the previous system has stopped, and report the runs that it is finishing.
+
+    Raises Unavailable if its stop makes no progress, and UserError if another supervisor still runs in the directory.
+    """
     if not has_pcs(folder):
         return
     with take_lock(folder) as lock:

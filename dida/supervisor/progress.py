@@ -14,7 +14,7 @@ from dida.protocols.wire.app import App
 from dida.supervisor.reporter import Reporter
 
 INTERVAL = 15.0
-"""Seconds between two progress messages."""
+"""The usual seconds between two progress messages."""
 FIRST_PROGRESS_SECONDS = 2.0
 """Seconds before the first progress message in a project that sets `import-timeout`, and so expects a slow import."""
 

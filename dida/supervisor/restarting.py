@@ -196,7 +196,7 @@ class Replacer:
     _must_import: bool = False
     """If True, a worker that cannot import the application is an error, and not only a warning."""
     _is_exclusive: bool = False
-    """True if importing the application acquires a port or a lock, so that only one worker can import it."""
+    """True if a trial import has failed on a busy port or lock, so that presumably only one worker can import."""
 
     def replace(self, node: Node, guard: Guard = nullcontext) -> None:
         """Stop a node if it runs, start it, and wait until it is ready. Raises DidaError."""

@@ -33,7 +33,10 @@ class CopyRoster(Duty):
     ) -> None:
         self.name = f"copy the roster from {server.host}"
         self.server_error = ""
-        """The error with which the last attempt to copy the server's roster failed, or empty."""
+        """The last error in getting the roster from the server, or empty once an attempt has had none.
+
+        An error in this machine's own files, or its removal from the cluster, leaves this unchanged.
+        """
         self._own_name = folder.machine.name
         self._is_foreign = False
         self._server = server

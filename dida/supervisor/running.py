@@ -71,7 +71,7 @@ class WorkDisplay(Protocol):
         """Start collecting the workers' activity. The nodes have just started, and may work on a backlog at once."""
 
     def show(self) -> None:
-        """Print the activity collected so far, and all further activity as it happens."""
+        """Print the activity collected so far, and further activity as it happens."""
 
 
 class Supervisor:
@@ -388,7 +388,10 @@ class Supervisor:
         return Declared(load(config, Project), config)
 
     def _announce(self, state: SystemState, browser: bool, absent: Sequence[str] | None = None) -> None:
-        """Print what to do next, and record the system as started. `absent` are the cluster's servers yet to join."""
+        """Print what to do next, begin any scheduled backups, and record the system as started.
+
+        `absent` are the cluster's servers that have yet to join.
+        """
         if "local" not in self._flags or not self._project.data:
             _report_data(self._project.data, self._folder, self._reporter)
         if SERVERS_FLAG in self._flags:

@@ -22,7 +22,7 @@ from dida.supervisor.node_options import ROLES, node_options, reserved_projects
 SINGLE_MACHINE_SETTINGS = ("storage_nodes", "scheduler_nodes")
 """The settings that apply only to a single-machine system. In a cluster, the list of servers replaces them."""
 STORAGE_HANDOVER_SECONDS = 5
-"""Seconds for which a server's storage node waits at shutdown for other nodes to take over.
+"""The default limit, in seconds, on how long a server's storage node waits at shutdown for others to take over.
 
 The wait is short, since the node has a disk, and too few other nodes may be running.
 """
@@ -91,7 +91,8 @@ def settings(flags: Mapping[str, Any], machine: Machine | None = None, defaults:
 def for_local(project: Project) -> Project:
     """Return the settings for `--local`, which keep the project's code, queues and limits.
 
-    The system gets its own data and blobs, and none of the project's cluster, network or backup settings.
+    The system gets its own data and blobs. The cluster, backup, TLS and `http` settings are dropped, and so are the
+    node options in `NOT_FOR_LOCAL`. `ports` and `[access]` still apply.
     """
     tables = {role: _local_options(getattr(project, role)) for role in ROLES}
     tables["workers"] = {name: _local_options(table) for name, table in project.workers.items()}
@@ -107,9 +108,10 @@ def _local_options(table: Any) -> Any:
 
 
 def _without_application(project: Project) -> Project:
-    """Return the settings without the application and its queues and schedules.
+    """Return the settings without the application or operators.
 
-    Those are left to the workers that share this `dida.toml`.
+    If there is an `[app]` table, the queues and schedules are dropped too. They are left to the workers that share this
+    `dida.toml`.
     """
     if project.app is None:
         return structs.replace(project, operators=None)

@@ -36,7 +36,10 @@ Turn = Callable[[Callable[[], list[Output]]], None]
 """A function that runs one call into the replica's state machines, and acts on the outputs that the call returns."""
 
 NOT_VOUCHED = "{} does not vouch for this connection"
-"""The error text with which a node refuses a peer that it cannot connect back to. It is the same in all releases."""
+"""The error text for a peer that does not confirm that a connection is its own, or that cannot be asked.
+
+Peers recognize the error by this exact text, so it must not change between releases.
+"""
 
 _log = Logger("dida.storage.node")
 
@@ -63,7 +66,7 @@ class Peers:
         """A random secret in this node's greetings, by which it recognizes its own connections in `vouch`."""
         self._links: dict[str, ReconnectingClient] = {}
         self._accepted: dict[str, LineClient | None] = {}
-        """For each peer's URL, the connection on which that peer last accepted a request."""
+        """For each peer's URL, the connection that brought its last reply. A `NOT_VOUCHED` error does not count."""
         self._vouchers = ConnectionPool(reactor, barrier=recorder.barrier)
         self._incoming: Collection[LineServer] = ()
         """All connections to this node's port, including those of clients, once a peer has connected to it."""

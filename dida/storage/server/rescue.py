@@ -56,7 +56,7 @@ class StateCopy:
 
 
 def usual_directories() -> list[Path]:
-    """Return where a node without a data directory tries to save a backup.
+    """Return where a node tries to save a backup if it has no better place.
 
     The current directory comes first, and then a temporary one.
     """
