@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from dida.storage.server.disk_log import DiskLog
 
 RETRY_INTERVAL = 5.0
-"""The minimum seconds between two attempts at a backup. After a slow attempt, the wait is ten times its duration."""
+"""The minimum seconds before a timed retry of a backup. After a slow retry, the wait is ten times its duration."""
 WHY = "this node gives up updates that its group lacks"
 
 _log = Logger("dida.storage.discarded")

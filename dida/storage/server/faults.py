@@ -39,7 +39,7 @@ class Faults:
 
     def __init__(self, failpoints: Failpoints, recorder: Recorder) -> None:
         self.is_armed = bool(failpoints)
-        """True if any failpoint or crash is armed. Otherwise callers may skip `at`."""
+        """True if a failpoint or crash may be armed. Otherwise callers may skip `at`."""
         self.before_halt: Callable[[], None] = lambda: None
         """Called before a kill or a pause, to flush the messages that the node has already sent."""
         self._failpoints = failpoints

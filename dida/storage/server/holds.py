@@ -35,7 +35,7 @@ _log = Logger("dida.monitor")
 
 
 class _Held(NamedTuple):
-    """The updates and requests that are waiting for their dependencies at one moment."""
+    """The oldest updates and user requests that are waiting for their dependencies at one moment."""
 
     updates: Mapping[Place, Record]
     requests: Mapping[Any, ReplicaRequest]

@@ -109,11 +109,11 @@ class StorageNode(NodeCommands):
         disk: tuple[DiskLog, Recovered] | None = None,
         served: ServedMark | None = None,
     ) -> None:
-        """Set up the node, with `named` as the members of the first view.
+        """Set up the node. `named` are the storage nodes that `--storage` lists.
 
-        `drain` is the seconds that a graceful shutdown may take; with None, the process exits at once. `die` exits the
-        process, as when an invariant is broken. `disk` is the log and the state recovered from it, or None for a
-        memory-only node.
+        `drain` is the seconds that a graceful shutdown may wait for other nodes; with None, it does not wait. `die`
+        exits the process, as when an invariant is broken. `disk` is the log and the state recovered from it, or None
+        for a memory-only node.
         """
         self._reactor = reactor
         self._die = die
@@ -165,7 +165,7 @@ class StorageNode(NodeCommands):
     def _on_corrupt(self, problem: str) -> None:
         """Handle a corrupt log by exiting, so that the next start gets the state from another member.
 
-        While there is no other member, save a backup and stay read-only.
+        Until this node is in a complete view with another member, save a backup and stay read-only instead.
         """
         assert self._disk is not None
         context = self.replica.context
@@ -223,9 +223,10 @@ class StorageNode(NodeCommands):
         self._peers.disconnect(servers.former)
 
     def leave(self) -> Deferred[Any] | None:
-        """Shut down gracefully. The Deferred fires when the node may exit, which takes at most `drain` seconds.
+        """Shut down gracefully. The Deferred fires when the node may exit, normally once another node has the state.
 
-        That is normally when another node has the state. Without a `drain` time, return None.
+        The node waits up to `drain` seconds for that. A last sync or an emergency backup may add to this time. Without
+        a `drain` time, return None.
         """
         if self._drain is None:
             return None

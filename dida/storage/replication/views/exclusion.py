@@ -4,7 +4,8 @@ Invariant: **a node that a link has kept out begins no view, unless a member of 
 Its own state may be days old. A view that began from that would have a higher era, and its first update would discard
 all that the others have committed since.
 
-A node that has recovered a view under `majority` needs no such rule, since it waits for a quorum of that view.
+A node with a disk does not use this rule under `majority`. Once it has recovered a view, it waits for a quorum of that
+view anyway.
 """
 
 from __future__ import annotations
@@ -41,7 +42,8 @@ class Exclusion:
     def on_kept_out(self, reply: Heard, recovered: Recovered | None) -> None:
         """Remember the view that excludes this node, as named in a probe or a reply to `join`.
 
-        A node with a disk remembers it across a restart.
+        Under `majority`, a node with a disk ignores it. In `available` mode, a node with a disk and a recovered view
+        also remembers it across a restart.
         """
         number, _, leader = reply.view.partition("@")
         if not number.isdecimal() or (self.view is not None and self.view.name == reply.view):

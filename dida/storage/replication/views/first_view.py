@@ -1,9 +1,11 @@
 """Chooses the members of a view (the agreed set of storage nodes) for nodes that are in none, as after a start.
 
-A new group waits for all named nodes until the start deadline. A group that has stopped resumes from the last view that
-its nodes have recovered, which is an ordinary change of that view. In a cluster, witnesses can break a tie
-(`dida.protocols.replication.quorums`). They get a snapshot first and become members of the new view, which serves only
-once they have entered it. Like other joiners, they have no say in which prepared records are committed.
+A new group waits for all named nodes. Nodes without a disk, or with `--begin`, give that up at the start deadline.
+
+A group that has stopped normally resumes from the last view that its nodes have recovered, which is an ordinary change
+of that view. In a cluster, witnesses can break a tie (`dida.protocols.replication.quorums`). They get a snapshot first
+and become members of the new view, which serves only once they have entered it. Like other joiners, they have no say in
+which prepared records are committed.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ from dida.storage.replication.views.sides import gives_way
 WAIT_REPORT_DELAY_SECONDS = 2.0
 """Seconds after which a node reports which others it waits for."""
 ABSENT_NODE_WAIT_SECONDS = 1.0
-"""Seconds for which a node waits to hear from absent configured nodes before it resumes without them."""
+"""Seconds for which a resuming node listens for other nodes, when it awaits no member of its last view."""
 MISSING_FOLDERS_REASON = (
     "the folders that they had in the last view are missing (lost for good: dida data force on {newest})"
 )
@@ -53,9 +55,9 @@ class FirstView:
     awaited: tuple[str, ...] = ()
     """The ids of the nodes that this node is waiting for before it begins a view."""
     endless_wait: str = ""
-    """The status message while a broken link keeps this node out of the group, or else empty.
+    """The status message while this node waits for a view that a broken link has kept it out of, or else empty.
 
-    It says which nodes this node waits for, and how to proceed without them.
+    It names the awaited members, and gives a reason or a remedy. It stays empty while this node still hears of a view.
     """
     _holders: tuple[Member, ...] = ()
     """The chosen members that have recovered the state of the previous view."""
@@ -158,8 +160,10 @@ class FirstView:
         """Return the members of a new group, or None if this node must wait or does not lead.
 
         The members are all configured nodes, or those present at the start deadline. `fenced` means that this node has
-        had to rejoin, and makes it wait for the deadline. A node with a disk waits for all nodes whose disks may have a
-        state.
+        had to rejoin, and makes it wait for the deadline.
+
+        A node with a disk has no start deadline unless it runs with `--begin`. A cluster's server begins no new group,
+        nor does a node that has lost its state to a damaged folder.
         """
         context, joining = self.context, self.joining
         present = {request.member.replica: request.member for request in others}
@@ -315,7 +319,7 @@ class FirstView:
     def _has_waited(
         self, view: View, requests: Sequence[Join], waited: float, wait: float, why: str, now: float
     ) -> bool:
-        """Return True if this node has waited long enough for a view's absent members. If not, log who is missing."""
+        """Return True if this node has waited long enough for a view's absent members. If not, note who is missing."""
         lacking = _members_without_state(view, requests)
         gone = [member.id for member in lacking if self._cannot_return(member, view, requests)]
         awaited = [id for id in _missing(view, requests) if id not in gone]
@@ -403,7 +407,10 @@ def _views_of(requests: Sequence[Join]) -> list[View]:
 
 
 def _contenders(requests: Sequence[Join]) -> list[Join]:
-    """Return the JOIN requests of the nodes that have recovered a view, except the losers of a partition."""
+    """Return the JOIN requests of the nodes that have recovered a view, except the losers of a partition.
+
+    If each of them loses to another, none is left out.
+    """
     recovered = [each for each in requests if each.recovered is not None]
     return [each for each in recovered if not gives_way(each, recovered)] or recovered
 

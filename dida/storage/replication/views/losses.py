@@ -27,13 +27,13 @@ class Losses:
     discarded: int = 0
     """An upper bound on the number of updates that this process has discarded."""
     discarded_at: float = -inf
-    """When this node last discarded updates, which may have been before its restart."""
+    """When this node last discarded updates or saved their backup, which may have been before its restart."""
     backup: str = ""
     """The path of the backup of the state that was discarded last, or empty if there is no complete one."""
     backups: int = 0
-    """The number of backups of discarded states since the status began to report the loss."""
+    """The number of backups of discarded states that this process has saved since it began to report the loss."""
     alone: int = 0
-    """The number of updates in the current view that may be missing on replicas removed as unresponsive."""
+    """The number of updates from before the current view that replicas removed as unresponsive may lack."""
     _silent: set[int] = Factory(set)
     """The replicas that were removed as unresponsive and have not returned. They may be alive in another view."""
 
@@ -53,7 +53,10 @@ class Losses:
         self._silent -= {m.replica for m in view.members}
 
     def lacking_elsewhere(self, is_view_complete: bool) -> int:
-        """Return how many updates may be missing on removed replicas. That is 0 once all are known to be back."""
+        """Return how many updates from before the current view may be missing on removed replicas.
+
+        That is 0 once all are known to be back.
+        """
         return self.alone if self._silent or not is_view_complete else 0
 
     def discard(self, updates: int, now: float) -> None:

@@ -10,8 +10,9 @@ from dida.storage.replication.base.entries import Promised
 class Promise:
     """A node's promise to follow no ballot lower than `ballot`.
 
-    Invariant: `ballot` never falls while this node has a vote. It survives every new view, and with a disk every
-    restart. The class also tracks which leaders have the node's vote, but only for the current view.
+    Invariant: while this node has a vote, `ballot` never falls below one that it has promised with `make`. That promise
+    survives every new view, and with a disk every restart. The class also tracks which leaders have the node's vote,
+    but only for the current view.
     """
 
     def __init__(self, context: ReplicaContext) -> None:
@@ -23,7 +24,7 @@ class Promise:
     def make(self, ballot: Ballot) -> None:
         """Promise to follow `ballot`.
 
-        A node with a disk logs the promise. Messages that reveal the promise wait until the log is synced.
+        A node with a disk logs the promise. A FLUSH, and a reply that agrees to one, wait until the log is synced.
         """
         self.ballot = ballot
         if self._context.disk is not None:

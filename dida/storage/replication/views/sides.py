@@ -22,7 +22,7 @@ from dida.storage.replication.views.losses import beyond
 NOTHING, DOUBTFUL, CERTAIN = range(3)
 """What one side has that the other lacks: nothing, only doubtful commits, or updates that certainly happened.
 
-A commit is doubtful if only its coordinator knows the outcome, and that node is absent.
+A commit is doubtful if it is only prepared, or if a view change has decided it without its coordinator.
 """
 
 
@@ -83,7 +83,10 @@ def side_counts(state: ReplicaState) -> Counts:
 
 
 def missing_from(other: Counts, mine: Counts) -> int:
-    """Return an upper bound on the number of updates in `mine` that `other` lacks."""
+    """Return how many updates in `mine` go beyond the counts of `other`.
+
+    Scheduler heartbeats at the end of a stream are ignored. The doubtful commits of `other` count as updates it has.
+    """
     return beyond(_updates(mine), other.total)
 
 

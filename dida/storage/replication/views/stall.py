@@ -18,7 +18,7 @@ class Stall:
         self._context = context
         self._since = inf
         self._outsider_met = -inf
-        """When this node last heard from a node outside its view."""
+        """When this node last got a JOIN, or a reply from a node that is not in its view."""
         self.lacking: tuple[str, ...] = ()
         """The ids of the silent members without which the view cannot be changed."""
 

@@ -1,6 +1,6 @@
 """The leader's side of one view change, which moves the storage nodes to a new membership with the same updates.
 
-The leader is the lowest member that is not suspected.
+The leader is normally the lowest member that is not suspected (see `Detection.leads`).
 
 1. FLUSH stops the old view at all nodes that stay or leave gracefully. Each reports what it has logged and prepared.
 2. The union of what they have logged becomes the *base* of the new view. The streams of dead incarnations end there.
