@@ -115,6 +115,9 @@ class Receipt:
 
         Return the committed result, or None if there is none. `rank` is an attempt's position among the step's
         attempts, and all lower ranks are blocked. Raises Taken if other attempts keep changing the row.
+
+        This waits for an attempt whose transaction is still open. If the wait times out, the database's error is raised
+        and nothing is blocked.
         """
         is_outermost = not self._db.in_transaction
         for _ in range(FENCE_TRIES):

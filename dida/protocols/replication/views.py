@@ -222,7 +222,11 @@ class Flush(PeerMessage, frozen=True):
     number: Counter
     members: tuple[Member, ...]
     leaving: tuple[Member, ...] = ()
-    """The members of the old view that are leaving gracefully. They still report their state."""
+    """The nodes outside the new view that must still answer.
+
+    They are the members of the old view that are leaving gracefully, and the receiver itself if it may have formed a
+    view without the sender.
+    """
     promises: dict[UpdateId, Epoch] = {}
     """For a joining receiver: the runs that were fenced after its snapshot was made, each with its new epoch.
 

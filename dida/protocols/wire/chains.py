@@ -521,7 +521,10 @@ class Failed(Request, frozen=True, kw_only=True):
     unresumable: bool = False
     """True if the step cannot be resumed from its journal, so that only a retry from scratch can help."""
     settled: bool = False
-    """True if every storage call of the step got a reply. Only then is the update count in `mark` surely complete."""
+    """True if the worker knows the outcome of all the step's updates, so that the update count in `mark` is complete.
+
+    It is False while a storage call may still take effect, and after a non-deterministic replay or a lost update.
+    """
     awaited: dict[str, Version | None] = {}
     """The keys, with their versions, that an atomic step waits for after it raised `Wait` or met a conflict.
 

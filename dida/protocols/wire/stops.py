@@ -29,7 +29,8 @@ class StopSettings(NamedTuple):
     drain: float | None = None
     """The time limit that the user has configured, in seconds, or None for the default.
 
-    It does not apply with `finishes_all`, or to a step that cannot be repeated.
+    A step that `awaited` excludes gets only `HURRIED` instead. The limit also does not apply with `finishes_all`, or to
+    a step that cannot be repeated.
     """
     waits_for_tasks: bool = False
     finishes_all: bool = False

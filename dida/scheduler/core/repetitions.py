@@ -1,4 +1,4 @@
-"""Deduplicates requests: a repeated request gets the reply to its first copy, and changes nothing.
+"""Deduplicates requests that have an id: while the first reply is stored, a repeat gets it and changes nothing.
 
 The reply to a change of the ledger is stored in the ledger, as a receipt. Plain runs can be cancelled and deleted
 without a ledger, so those replies are cached in the scheduler's memory.

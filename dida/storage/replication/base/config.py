@@ -40,9 +40,11 @@ class Config:
     The group therefore had data before, so this node does not start a new, empty group.
     """
     older_deadline: float = 600.0
-    """How long nodes with outdated data wait for the members that kept running without them.
+    """In `available` mode, how long nodes with outdated data wait for the members that kept running without them.
 
-    After that, they may start a group with the data that they have. With `majority`, they still need a quorum.
+    After that, they may start a group with the data that they have. A node that a broken link has kept out first waits,
+    without a deadline, for one of those members to return. In either mode, this is also how long a node with a disk
+    waits to start a group from a snapshot whose sender is gone.
     """
     day: float = 0.0
     """The Unix time at which the node's clock read 0."""
