@@ -53,43 +53,42 @@ class Durable(Struct, frozen=True, omit_defaults=True):
     schedule: str = ""
     waiting_for: str = ""
     turn_holder: str = ""
-    """The id of the run that currently has a contended record to itself, if this run is waiting behind it."""
+    """The id of the run that this run is waiting behind, which has exclusive use of a contended storage record."""
     flow: bool = False
     parent: str = ""
     failed_compensations: list[str] = []
     signals: list[object] = []
     reason: str = ""
-    """Why it is parked or compensating."""
+    """Why the workflow is parked (unable to replay) or compensating (undoing its calls)."""
     reason_parts: ReasonParts | None = None
     warnings: tuple[str, ...] = ()
     unique: str = ""
     compensated: bool = False
-    """True if it has ended and all its compensations have succeeded, so that it can never be retried."""
+    """True if the run has ended and all its undo calls have succeeded. It can then never be retried."""
     stage: str = ""
-    """A more precise form of the phase, if there is one.
+    """A more precise status than `phase`, or an empty string.
 
-    It is `scheduled` for a queued run that is not due yet. It is `waiting` for a running run in which nothing is
-    executing.
+    `scheduled` means that the run is queued but not due yet. `waiting` means that its phase is running, but nothing in
+    it is executing.
     """
     in_backoff: bool = False
-    """True while it waits in the ledger for one of its `retries`."""
+    """True while the run waits in the scheduler for the backoff delay before a retry."""
     build: str = ""
     """The build (worker image version) that last advanced the run's flow."""
     ignored: bool = False
     """True if it is done because its task has raised Celery's `Ignore`."""
     own_failure: bool = False
-    """True for a failed compensation whose outermost flow has not failed.
+    """True if this run is a failed undo call (compensation), but its outermost workflow has not failed.
 
-    Such a compensation is listed and retried separately from the flow.
+    Such a run is listed and retried separately from the workflow.
     """
     purpose: str = ""
-    """Marks an open run that cleans up after another run, or that descends from such a cleanup.
+    """The kind of cleanup that this unfinished run performs or is a part of, or an empty string.
 
-    It is `COMPENSATION` for undoing a call, and `EPILOGUE` for reacting to a failure or cancellation. Otherwise it is
-    empty.
+    `COMPENSATION` undoes a workflow's call. `EPILOGUE` reacts to another run's failure or cancellation.
     """
     cancel_pending: bool = False
-    """True if its flow has been cancelled, but no worker has run its code since."""
+    """True if the workflow has been cancelled, but its code has not yet run on a worker to see that."""
 
 
 class StepContext(Struct, frozen=True, omit_defaults=True):
@@ -143,15 +142,15 @@ class RunView(Struct, frozen=True):
     lineage: Lineage | None = None
     tags: Mapping[str, str] = {}
     retry_problem: str = ""
-    """Why even a fresh retry of a failed durable run would be refused now."""
+    """Why this failed durable run cannot be retried now, even from scratch."""
     last_error: str = ""
-    """How the last attempt has ended, while a durable step waits in the ledger for its next one."""
+    """The error of a durable step's last attempt, while the step waits in the scheduler for its next attempt."""
     call: CallInfo = NO_CALL
     step_context: StepContext | None = None
     ended: float = 0.0
     """When it ended, in seconds since 1970; 0 if it has not."""
     has_sensitive_error: bool = False
-    """True if its error may quote the error of a sensitive call."""
+    """True if the run's error message may quote an error from a call that is marked as sensitive."""
     READS: ClassVar[tuple[str, ...]] = ("read", "refused", "stale")
     """The kinds of access that do not change a record."""
 
@@ -205,9 +204,10 @@ class RunView(Struct, frozen=True):
 
     @property
     def is_part_of_flow(self) -> bool:
-        """True for a call or compensation of a flow, unless it is a failure of its own (`Durable.own_failure`).
+        """True if a workflow has started this run, as a call or to undo a call.
 
-        Listings usually leave such a run out, unless they search by queue, operator or tags.
+        Listings usually leave such a run out, unless they search by queue, operator or tags. The result is False for a
+        failed undo call that is listed separately (`Durable.own_failure`).
         """
         return self.durable is not None and bool(self.durable.parent) and not self.durable.own_failure
 
@@ -327,7 +327,10 @@ def summary(run: RunView) -> dict[str, object]:
 
 
 def brief(run: RunView) -> dict[str, object]:
-    """Return a run as `changes` lists it: its summary, its last steps, and the one that is running or has failed."""
+    """Return a run's entry in the reply to a `changes` request.
+
+    The entry has the run's summary, its last steps, and the step that is running or has failed.
+    """
     steps = [[it.worker, it.start, it.ms, cut(it.operator, MAX_SHOWN)] for it in run.steps[-MAX_OPERATORS_SHOWN:]]
     at = run.failed_step or run.current
     return summary(run) | {"steps": steps, **({"at": [at.position, at.worker]} if at else {})}

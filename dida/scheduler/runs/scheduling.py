@@ -24,11 +24,11 @@ class Load(Struct, order=True, kw_only=True, gc=False):
     """The assignment counts of one worker. Loads are ordered, with the least busy worker first."""
 
     executing: int = 0
-    """The number of its assignments that are the current step of their run."""
+    """How many runs have their current step on this worker."""
     active: int = 0
-    """The number of its unconfirmed assignments, including the executing ones."""
+    """How many steps are assigned to this worker and not known to have finished, including executing ones."""
     last: int = 0
-    """The sequence number of the latest assignment that the policy chose it for, among those of all workers."""
+    """When the policy last chose this worker, as a count of its assignments to all workers."""
     number: int
     """The worker's sequence number, in the order in which workers joined."""
     worker: str
@@ -37,15 +37,15 @@ class Load(Struct, order=True, kw_only=True, gc=False):
 
 
 class LeastActive:
-    """The policy that gives a due step to the worker which is executing the fewest steps.
+    """The policy that gives a step to the worker that is executing the fewest steps.
 
-    Ties go to the worker with the fewest planned steps, and then to the one that was least recently assigned any. A
-    later step is planned for the worker with the fewest unconfirmed assignments.
+    Ties go to the worker with the fewest planned steps, and then to the least recently chosen one. A step that cannot
+    start yet is planned for the worker with the fewest unfinished steps.
     """
 
     name = "least-active"
     due_anew = True
-    """True if a step may go to another worker than planned, once it is due."""
+    """True if a step's worker is chosen again when the step is ready to start, so that the plan may change."""
 
     def __init__(self) -> None:
         self.loads: dict[str, Load] = {}
@@ -62,9 +62,10 @@ class LeastActive:
         self.loads.pop(worker, None)
 
     def on_assign(self, reachable: Collection[str], due: bool = True, before: str = "") -> str:
-        """Choose and return the worker for a step that is `due` now, or else planned for later.
+        """Choose and return the worker for a step. Raises Unavailable if there is no worker.
 
-        `before` is the planned worker of the previous step. Raises Unavailable if there is no worker.
+        `due` is True if the step is to start now, and False if it is only being planned. `before` is the planned worker
+        of the previous step.
         """
         load = self._choose(self._loads_of(reachable), due)
         if load is None:
@@ -73,10 +74,10 @@ class LeastActive:
         return load.worker
 
     def on_due(self, planned: str, reachable: Collection[str], before: str = "") -> str:
-        """Choose the worker for a step that is now due.
+        """Choose the worker for a step that is now ready to start.
 
-        With `due_anew`, the step moves if its `planned` worker is unreachable or another is less busy. Otherwise it
-        stays. `before` is the worker that executed the previous step.
+        The step stays with its `planned` worker by default. If `due_anew` is True, it moves when that worker is
+        unreachable or another is less busy. `before` is the worker that executed the previous step.
         """
         plan = self.loads.get(planned)
         if plan is None or not self.due_anew:
@@ -97,19 +98,22 @@ class LeastActive:
         self._give(load)
 
     def on_turn(self, before: str, now: str) -> None:
-        """Move a run's executing step from the load of the worker `before` to that of `now`. Either may be empty."""
+        """Record that a run is now executing on the worker `now` instead of `before`. Either id may be empty."""
         for worker, change in ((before, -1), (now, 1)):
             if worker in self.loads:
                 self.loads[worker].executing += change
 
     def on_confirm(self, worker: str) -> None:
-        """End one assignment of a worker, done or failed."""
+        """Remove one step from a worker's load, because the step is done or has failed."""
         load = self.loads.get(worker)
         if load is not None and load.active:
             load.active -= 1
 
     def on_move(self, worker: str) -> None:
-        """Add an assignment to a worker that the policy did not choose, and may not know yet."""
+        """Add one step to a worker's load, when the policy itself did not choose that worker.
+
+        An unknown worker is added first.
+        """
         self.on_worker(worker)
         load = self.loads[worker]
         load.active += 1

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from dida.protocols.wire.runs import DONE, FAILED
 
 RANGES = {"hour": (60, 60), "day": (900, 96), "week": (3600, 168)}
-"""The seconds per point and the number of points of each range."""
+"""Maps each time range of a report to (seconds per data point, number of data points)."""
 MAX_BUCKETS = {interval: 5 * points for interval, points in RANGES.values()}
 """The most buckets that are retained for each interval. Every restart or failover uses an extra bucket."""
 MAX_QUEUES = 100
@@ -84,9 +84,9 @@ class Trends:
         self._done = self._failed = 0
 
     def merge(self, copies: Iterable[Bucket], now: float) -> None:
-        """Store the copies of buckets that are new, or have a higher revision.
+        """Store each bucket in `copies` that is new, or has a higher revision than the stored one.
 
-        Buckets are dropped only when there are too many, never by age alone, so a jump of the clock erases nothing.
+        Buckets are dropped only when there are too many, never by age alone. So a jump of the clock erases nothing.
         """
         for bucket in copies:
             buckets = self._buckets.get(bucket.interval)
@@ -100,10 +100,7 @@ class Trends:
                 del buckets[max(buckets, key=lambda each: (abs(each[0] - now), each))]
 
     def changes(self, after: int) -> Iterator[tuple[int, Bucket]]:
-        """Yield the buckets that have changed since change number `after`.
-
-        Each comes in a pair, after the number of its last change.
-        """
+        """Yield (number of the last change, bucket) for each bucket that has changed since change number `after`."""
         for buckets in self._buckets.values():
             yield from takewhile(lambda each: each[0] > after, reversed(buckets.values()))
 

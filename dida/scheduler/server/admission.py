@@ -85,10 +85,10 @@ class Admission:
         return Deferred.fromCoroutine(self._start_later(request, self._now() + request.deadline * WAIT_FRACTION))
 
     def is_ready(self, request: Run) -> bool:
-        """Return True if a durable run can be passed to the ledger without going through `admit`.
+        """Return True if a request for a durable run can skip the checks in `admit`, and be stored at once.
 
-        It cannot if it would have to wait, may be invalid or too long, or repeats the request of a plain run. Raises
-        id-in-use if a different plain run already has this request's id.
+        Return False if the request would have to wait, may be invalid or too long, or repeats that of a plain run.
+        Raises the error `id-in-use` if a different plain run already has the request's id.
         """
         if self._may_be_too_long(request) or not all(map(is_operator_name, request.operator)):
             return False
@@ -109,7 +109,10 @@ class Admission:
         self._for_reports.call(run)
 
     def on_workers(self) -> None:
-        """Wake the waiting requests that can go on, after the reachable workers have changed or all have reported."""
+        """Wake the waiting requests that can now proceed.
+
+        This is called when the reachable workers change, and when all workers have reported their runs.
+        """
         if self._workers.all_reported:
             self._for_reports.call_all()
         if self._has_worker:
@@ -131,9 +134,10 @@ class Admission:
         return not self._runs.catalog.declared.current and self._expects_images()
 
     def _may_await_import(self, request: Run) -> bool:
-        """Return True if a run may be accepted while workers are still importing, which can outlast any request.
+        """Return True if a run may be accepted while the workers are still importing the application.
 
-        The run must be durable, and workers must have listed its tasks before.
+        That import can outlast any request's deadline. The run must be durable, and workers must have listed its tasks
+        at some earlier time.
         """
         catalog = self._runs.catalog
         is_durable = request.durable or catalog.declared.needs_ledger(request.operator, catalog.declared.current)
@@ -151,7 +155,10 @@ class Admission:
         return bool(self._workers.reachable) and self._workers.ready
 
     def _has_worker_for(self, request: Run) -> bool:
-        """Return True if a worker is ready for the request. Reserved workers do not count for a plain run."""
+        """Return True if a worker is ready for the request.
+
+        A plain run cannot use workers that are reserved for particular queues.
+        """
         catalog = self._runs.catalog
         if not self._has_worker or catalog.with_label(UNRESERVED, self._workers.reachable):
             return self._has_worker
@@ -189,10 +196,10 @@ class Admission:
         return self._runs.catalog.of(self._runs.catalog.declared.current)
 
     def _needed_now(self, request: Run) -> Sequence[str]:
-        """Return the operators that some worker must have before a request is accepted.
+        """Return the request's operators that some worker must have before the request is accepted.
 
-        A durable run can wait for some operators, so these are left out. They are the operators that need a label, and
-        those for which `Catalog.is_awaited` is True.
+        A durable run may wait for the others. It can wait for an operator that needs a worker with a certain label, or
+        for which `Catalog.is_awaited` is True.
         """
         catalog = self._runs.catalog
         if not (request.durable or catalog.declared.needs_ledger(request.operator, catalog.declared.current)):
@@ -208,7 +215,10 @@ class Admission:
         return self._catalog.all_found(needed, self._workers.reachable)
 
     def _awaits_specs(self, names: Sequence[str]) -> bool:
-        """Return True if a worker is about to report options that may make a plain run durable or sensitive."""
+        """Return True if a worker is about to report the still unknown options of one of these tasks.
+
+        The options may turn a plain run into a durable one, or mark it as sensitive.
+        """
         declared = self._runs.catalog.declared
         if not declared.has_incomplete:
             return False

@@ -24,7 +24,7 @@ SLOW_SWEEP_SECONDS = 1800.0
 ERASE_TIMEOUT = 2.0
 """Seconds for which `runs delete` waits for the blobs of one page of runs to be deleted."""
 FILE_TIME_SKEW_SECONDS = 0.01
-"""Seconds by which a file's time may be later than the end of the run that has stored it."""
+"""The tolerance, in seconds, when a blob file's timestamp is later than the end of the run that stored it."""
 
 _log = Logger("dida.scheduler.blobs")
 

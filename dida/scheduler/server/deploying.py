@@ -284,9 +284,9 @@ class Deploying:
         return Checked(manifest, warnings, installers)
 
     async def _let_standbys_notice(self) -> None:
-        """Wait long enough for any other scheduler to learn that a ledger now exists.
+        """Wait until any standby scheduler has had time to learn that the ledger (the shared state) now exists.
 
-        A standby scheduler finds out the next time it announces itself. Until then it starts runs on its own.
+        A standby finds out the next time it announces itself. Until then it starts runs on its own.
         """
         storage = self._storage
         for member in storage.replicas.living[:1]:
@@ -303,13 +303,16 @@ class Deploying:
 
     @property
     def notes(self) -> list[str]:
-        """A list with at most one warning: that deployed code overrides a file edited in a worker's folder."""
+        """A list of at most one warning, which says that an edit to a worker's files has no effect.
+
+        Deployed code overrides those files.
+        """
         return [text] if (text := self._newest_edit()[1]) else []
 
     def with_warning(self, started: Any) -> Any:
-        """Add the warning about the newest overridden file edit to a run's reply, at most once per edit.
+        """Add a warning to a run's reply if deployed code overrides an edit to a worker's files.
 
-        A reply that already has a warning is left unchanged.
+        Only the newest edit is reported, and at most once. A reply that already has a warning is left unchanged.
         """
         time, text = self._newest_edit()
         if time <= self._warned or "warning" in started.object:
@@ -320,8 +323,8 @@ class Deploying:
     def tick(self, now: float) -> None:
         """Do the periodic work, which includes deleting unused code bundles.
 
-        Bundles are deleted only after the workers have reported the non-durable runs that earlier leaders started, or
-        have had the time to do so.
+        Non-durable runs from earlier leaders may still use a bundle. So nothing is deleted until the workers have
+        reported those runs, or have had the time to do so.
         """
         ledger = self._election.state.ledger
         if ledger is not None:

@@ -12,7 +12,7 @@ import gc
 from dida.scheduler.ledger.leading.leadership import Leadership
 
 MIN_ROWS_TO_FREEZE = 10_000
-"""The number of loaded rows from which a ledger is frozen. A smaller one is left to the garbage collector."""
+"""How many rows of a ledger must be loaded before `gc.freeze` hides them from the garbage collector."""
 
 
 class LedgerHeap:
@@ -22,7 +22,7 @@ class LedgerHeap:
         self._frozen_term: int | None = None
 
     def tick(self, state: Leadership) -> None:
-        """Freeze what has been loaded since the last call, or free the ledger of a term that is over."""
+        """Call `gc.freeze` while a large ledger loads, and unfreeze and collect it once the leader's term is over."""
         has_rows = state.loading is not None or state.ledger is not None
         term = state.leader.term if has_rows and state.leader is not None else None
         if self._frozen_term not in (None, term):

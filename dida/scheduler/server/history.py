@@ -33,18 +33,22 @@ from dida.scheduler.server.outboxes import OutboxControl
 MAX_PAGE = 1000
 """The most runs in one reply; clients ask for the rest."""
 MAX_RECORD_SEARCH_PAGE = 50
-"""The most runs in one reply to a search of the archive by storage record, which has to read each run's steps."""
-MAX_LOOKUPS_WITHOUT_YIELD = 100
-"""The most archive entries of one listing that are looked up in memory without yielding to the reactor.
+"""The page size limit when the archive is searched for runs that accessed a storage record.
 
-Each lookup may have to unpack another batch of ended runs.
+Such a search has to read each run's steps.
+"""
+MAX_LOOKUPS_WITHOUT_YIELD = 100
+"""The most archived runs that a listing looks up in memory without yielding to the reactor.
+
+Each lookup may have to decompress another batch of ended runs.
 """
 
 
 def _entry_named(archiver: Archiver, name: str, detail: bool = True) -> Entry | None:
-    """Return the archive entry whose id or short id is `name`, or else the newest one with that task id.
+    """Return the archive entry of the run called `name`, or None. Call this only through `Archiver.read`.
 
-    A name that has the form of a run id is not tried as a task id. Call this only through `Archiver.read`.
+    `name` is first tried as a full or short run id. Unless it has the form of a run id, it is then tried as a task id,
+    and the newest match is returned.
     """
     entry = archiver.archive.get(name, detail)
     if entry is not None or is_run_id(name):
@@ -235,8 +239,8 @@ class History:
     async def _ended_earlier(self, archiver: Archiver, adopted: Sequence[str]) -> set[str]:
         """Return the ids in `adopted` whose runs have already ended, according to the archive.
 
-        `adopted` has runs that this scheduler has learned of from workers. An ended one can seem open, because a worker
-        reports the run first and its outcome later.
+        `adopted` lists runs that this scheduler has learned of from workers. Such a run can seem unfinished after it
+        has ended, because a worker reports the run first and its outcome later.
         """
         entries = await archiver.read(lambda: [archiver.archive.get(id, False) for id in adopted])
         return {entry.id for entry in entries if entry and not self._ended.is_reopened(entry.id, entry.place)}
@@ -265,8 +269,10 @@ class History:
     async def delete(self, request: DeleteRuns) -> Ok:
         """Delete one page of ended runs, together with the runs that they have called.
 
-        Runs are deleted from memory first and from the archive second, so that no retry can reopen them. If there are
-        too many called runs, only some of those are deleted. The client then asks for the same page again.
+        Runs are deleted from memory before the archive, so that no retry can restart them.
+
+        If there are too many called runs, this deletes only some of the called runs. The client then asks for the same
+        page again.
         """
         page = await self._to_delete(request)
         places = self._ended.deletable(page["runs"])
@@ -311,8 +317,8 @@ class History:
     async def _erase_from_ledger(self, calls: dict[str, int], request: DeleteRuns) -> None:
         """Delete the runs in `calls` from the ledger, the scheduler's table of durable runs.
 
-        The workflows that the request deletes remain for now. Their other calls and the archived ones are found through
-        them.
+        The workflows that called these runs are not deleted yet. They are still needed to find their remaining calls,
+        including archived ones.
         """
         await self._outboxes.erase(list(calls), request.deadline)
         self._machine.election.ledger()
@@ -341,8 +347,10 @@ class History:
     async def _archived_calls(self, flows: list[str], orphans: bool) -> tuple[dict[str, int], bool]:
         """Find the archived runs that the workflows in `flows` have called, directly or indirectly.
 
-        Return their archive positions by run id, and True if no more remain to be found. With `orphans`, also include
-        called runs whose workflow is gone. Failed runs, for example, are stored for longer than their workflow.
+        Return a map from run id to archive position, and a flag that is True if all such runs were found.
+
+        With `orphans`, also include called runs whose workflow is gone. For example, a failed run is stored for longer
+        than its workflow.
         """
         if (archiver := self.archiver) is None:
             return {}, True

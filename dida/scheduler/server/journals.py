@@ -17,7 +17,10 @@ from dida.scheduler.runs.run_record import RunRecord
 MAX_RUNS_PER_REQUEST = 500
 """The most runs in one request to a storage node."""
 FIRST_INTERVAL = 0.25
-"""Seconds between renewals of the journals, until a storage node has reported the TTL of an idle journal."""
+"""The initial seconds between renewals of the journals.
+
+It applies until a storage node has reported how long an idle journal lasts.
+"""
 MAX_INTERVAL = 10.0
 
 

@@ -171,7 +171,7 @@ class Keeping:
     def _end(self, pause: float) -> None:
         """Clean up after a save, and schedule the next one in `pause` seconds if there are unsaved changes.
 
-        During shutdown, it resumes `stop` instead of scheduling a save.
+        During shutdown, wake the waiting `stop` method instead of scheduling a save.
         """
         self._saving = None
         if self._watchdog is not None:

@@ -87,8 +87,8 @@ class LateInspections:
     def _store(self, ledger: Ledger, version: str, worker: str, found: Manifest) -> None:
         """Merge the task definitions that a worker has found into the code version's stored manifest.
 
-        A definition counts as complete only if the worker has the task's label and engine. This check is for workers of
-        release 0.8, which do not say what they have skipped.
+        A definition counts as complete only if the worker has the label and the compute engine that the task needs.
+        Workers of release 0.8 make this check necessary, because they do not say which tasks they have skipped.
         """
         stored = ledger.deployments.bundles[version].manifest
         labels, engines = (

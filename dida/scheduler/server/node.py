@@ -92,7 +92,10 @@ TICK_SECONDS = 0.25
 SAMPLE_INTERVAL = 1.0
 """Seconds between two samples of the queue lengths for the dashboard's charts."""
 LEADER_TIMEOUT = 1.0
-"""The deadline, in seconds, when a standby asks the leader whether a worker started by `dida worker` may register."""
+"""Seconds that a standby allows the leader to say whether a worker may register.
+
+The standby asks only about workers that were started by the `dida worker` command.
+"""
 NO_STORAGE = (
     "no storage node is known, so operators that use the storage fail:"
     " start the scheduler with --storage R=ID@URL, or send it: storage R ID URL"
@@ -209,7 +212,10 @@ class SchedulerNode(ClientVerbs):
         self._ticking.starttime = 0.0  # in step with whole seconds, to share a wake-up with the other timers
 
     def leave(self) -> Deferred[None] | None:
-        """On the leader, try to commit the last changes and hand over, while the storage is still connected."""
+        """On the leader, try to commit the last changes and hand over the leadership.
+
+        This must happen while the storage is still connected.
+        """
         if self.machine.term is None:
             return None
         if self._other_schedulers():
@@ -435,7 +441,11 @@ class SchedulerNode(ClientVerbs):
 
     @property
     def _notes(self) -> list[str]:
-        """Messages about an unknown storage, the errors in `_faults` and an incomplete archive."""
+        """The scheduler's current problems, as messages.
+
+        They report that no storage node is known, that a disk or bucket fails (`_faults`), or that the archive is
+        incomplete.
+        """
         notes = self.storage_client.replicas.unknown and NO_STORAGE, *self._faults.values()
         return [note for note in (*notes, *self._history.warning.values()) if note]
 

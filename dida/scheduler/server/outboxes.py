@@ -38,15 +38,15 @@ class _Pending:
 
 
 class OutboxControl:
-    """The leader's contact with the relays, which send the rows of SQL outboxes.
+    """The leader's interface to the relays, the processes that send the rows of SQL outboxes.
 
     It receives the relays' reports, and puts pending commands in its replies.
 
-    `home` is empty with `--failover`, as in a cluster. Otherwise it is the scheduler's data directory, or None without
-    a disk. `place` is the project or the URL.
+    It also gives a new DIDA system the name under which it owns outboxes. `home` is the scheduler's data directory. It
+    is empty with `--failover`, as in a cluster, and otherwise None if there is no disk.
 
-    A new system gets a random name. If `home` is None, the name is instead derived from the host name and `place`, so
-    that it survives a restart.
+    The name is normally random. If `home` is None, it is derived from the host name and `place` (the project or the
+    URL), so that it survives a restart.
     """
 
     def __init__(

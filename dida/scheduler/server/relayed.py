@@ -54,7 +54,10 @@ async def accept_batch(request: RelayRuns, admit: Callable[[Run], Any], archiver
 
 
 async def _archived_endings(archiver: Archiver, keys: Sequence[str]) -> dict[str, int]:
-    """Map the outbox key of each archived run in `keys` to how the run ended. Raises Unavailable."""
+    """Look up runs in the archive by the idempotency keys of their outbox rows. Raises Unavailable.
+
+    Return how each run that was found has ended, by key.
+    """
     await archiver.flush()
     if archiver.problem or archiver.is_copying:
         raise Unavailable(archiver.problem or archiver.incomplete)

@@ -66,9 +66,10 @@ class Results(WaitingRoom[RunView]):
         return waiting.addBoth(forget)
 
     def of(self, run: RunView, seconds: float, detail: bool = False) -> Answer:
-        """Return the run's result, or a Deferred of it, which fails with `timed-out` after `seconds`.
+        """Return the run's result, or a Deferred of it if the run has not ended.
 
-        With `detail`, that error includes the run's steps so far.
+        The wait fails with a `timed-out` error after `seconds`. With `detail`, that error includes the run's steps so
+        far.
         """
         if run.state != GOING_ON:
             return result(run, detail)

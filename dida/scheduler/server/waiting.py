@@ -16,7 +16,7 @@ class WaitingRoom(Generic[T]):
     """Waiting requests, grouped by a name. Each resumes when `call` is given its name, or when it times out."""
 
     def __init__(self, deadlines: Deadlines, limit: int, full: str) -> None:
-        """`full`: the error text when too many requests wait."""
+        """Allow up to `limit` waiting requests. `full` is the error message for any further request."""
         self._deadlines = deadlines
         self._limit = limit
         self._full = full

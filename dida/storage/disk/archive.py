@@ -182,7 +182,8 @@ def backup(folder: Path, file: Path, is_final: bool = False) -> Saved:
     """Back up a node's data folder to a new file. The node may be running.
 
     `is_final` means that the node's replica group has stopped for good, and that the node has every update. The backup
-    then includes the final update counts. Without them, open runs would conclude that updates they have seen were lost.
+    then includes each replica's final number of updates. Without these numbers, unfinished runs would wrongly conclude
+    that updates they have seen were lost.
     """
     owner = _identity(folder)
     if file.exists():
@@ -202,7 +203,7 @@ def backup_state(state: ReplicaState, owner: dict[str, Any], file: Path, now: fl
 
 
 def copy_of(state: ReplicaState, now: float) -> Recovered:
-    """Return a copy of a running node's state, to be passed to `save`, which modifies its argument."""
+    """Return a copy of a running node's state. `save` needs a copy, because it modifies its argument."""
     snapshot = Snapshot.for_state(state)
     for part in parts_of(state, now):
         snapshot.take(part, part.get("held", ()), 0.0)
@@ -266,7 +267,8 @@ def _why_stale(recovered: Recovered) -> str:
 def _settle(recovered: Recovered, is_final: bool = False) -> None:
     """Detach a node's state from its replica group, as if the other replicas had died.
 
-    This commits all prepared records. The final update counts of the replicas are kept only if `is_final` is True.
+    This commits all records that were prepared for a commit. Each replica's final number of updates is retained only if
+    `is_final` is True.
     """
     state = recovered.state
     found = sorted(state.prepared.ids())
@@ -305,7 +307,10 @@ def restore(file: Path, folder: Path, id: str | None = None, replica: int | None
 
 
 def make_folder(file: Path, folder: Path, owner: dict[str, Any]) -> None:
-    """Make the data folder of the node that `owner` describes from a backup that is known to be intact."""
+    """Create a node's data folder from the backup `file`, which must be known to be intact.
+
+    `owner` is the node's identity.
+    """
     if folder.is_dir() and any(path.name != LOST_AND_FOUND for path in folder.iterdir()):
         raise UserError(f"{folder} is not empty: name a new folder")
     made = DataFolder(str(folder), "storage", **owner)
@@ -334,7 +339,7 @@ def _begin_alone(made: DataFolder, id: str, replica: int) -> None:
 def create(folder: Path, id: str, replica: int, cluster: str) -> None:
     """Create an empty data folder for a node that starts as the only member of a new replica group.
 
-    The node thus founds a group only once, whereas the `--begin` option applies at every start.
+    The node then creates a group only at its first start. In contrast, the `--begin` option applies at every start.
     """
     make_directory(folder.parent, parents=True)
     with explained(folder), staging_directory(folder) as between:

@@ -77,7 +77,10 @@ both layouts.
 
 
 class _Rest(Struct):
-    """The part of a checkpoint other than records and cached replies, with the log position that it reflects."""
+    """Everything in a checkpoint except its records and cached replies.
+
+    `position` is the log position up to which the checkpoint is current.
+    """
 
     position: int
     sums: dict[str, int]
@@ -263,8 +266,9 @@ class Checkpoint:
     def advance(self, upto: int) -> bool:
         """Merge the log segments before position `upto` into the checkpoint, and save it.
 
-        Return False, without saving, if the log at `upto` has a snapshot from another node that is unfinished, or not
-        yet used to enter a view. The same applies if a restart has removed an unfinished snapshot from the log.
+        Return False, without saving, if a snapshot from another node is in progress at `upto`. A snapshot is in
+        progress until it is complete and the node has used it to join its group. Also return False if a restart has
+        removed an unfinished snapshot from the log.
         """
         if self._ends_in_copy(upto):
             return False
@@ -289,8 +293,8 @@ class Checkpoint:
     def _ends_in_copy(self, upto: int) -> bool:
         """Return True if the log position `upto` is in the middle of a snapshot from another node.
 
-        That is so if no view entry or restart entry follows the last snapshot part before `upto`. This runs after each
-        segment of a snapshot, so it reads backwards and stops early.
+        A snapshot ends at the next log entry for a membership change or a restart. This check runs after each segment
+        of a snapshot, so it reads backwards and stops early.
         """
         for start in reversed(segments(self._folder)):
             if self.position <= start < upto:
@@ -302,7 +306,10 @@ class Checkpoint:
         return False
 
     def replace(self, recovered: Recovered, owner: Mapping[str, Any]) -> None:
-        """Overwrite the checkpoint with the `recovered` state of the node that `owner` describes, at log position 0."""
+        """Overwrite the checkpoint with the state `recovered`, and set its log position to 0.
+
+        `owner` is the identity of the node that the state belongs to.
+        """
         self.recovery.recovered = recovered
         self._connection.execute("REPLACE INTO state (what, value) VALUES ('owner', ?)", (json.dumps(owner),))
         self._save(None, None, position=0)
@@ -368,7 +375,10 @@ class Checkpoint:
         self.save_rest(position)
 
     def save_rest(self, position: int) -> None:
-        """Save everything but records and replies, and commit. The log continues with the segment at `position`."""
+        """Save everything except the records and cached replies, and commit.
+
+        `position` is the start of the first log segment that the checkpoint does not include.
+        """
         recovered = self.recovery.recovered
         state = recovered.state
         rest = _Rest(
@@ -424,8 +434,8 @@ def recover(folder: Path, config: Config, me: Member, now: float, is_starting: b
     """Rebuild a node's state from the checkpoint and log in its folder. Return the state and the log's tail.
 
     `is_starting` means that the caller is the node itself. An unfinished snapshot is then removed from the end of the
-    log. Otherwise such snapshots could pile up, one per restart: a node exits before a snapshot's last part if it has
-    no room to back up its old state.
+    log, so that restarts do not pile them up. A node leaves such a snapshot when it exits for lack of room to back up
+    its old state.
 
     Raises Rot if synced data is damaged, and OSError or sqlite3.Error if it cannot be read. Raises UserError if a log
     entry cannot be decoded.
@@ -467,8 +477,8 @@ def _drop_unfinished_copy(log: Survey, since: int) -> Survey:
 def take_in(folder: Path, upto: int) -> None:
     """Merge the log segments before `upto` into the checkpoint, and delete them. Raises Rot.
 
-    It handles one segment at a time to bound its memory. But the segments of a snapshot from another node are merged
-    together, and stay in the log until that snapshot is used or dropped.
+    Segments are merged one at a time, to limit memory use. The exception is a snapshot from another node. Its segments
+    stay in the log until it is used or dropped, and are then merged together.
     """
     with closing(_open_for_changes(folder)) as checkpoint:
         position = checkpoint.position

@@ -21,8 +21,9 @@ def copy_file(source: Path, target: Path, mode: int) -> None:
 def move_tree(source: Path, target: Path, owner: Owner | None) -> None:
     """Move a file or directory, like `shutil.move`.
 
-    A move to another disk makes a copy. As root, try to give a copied directory to `owner`. A single file, or any copy
-    without an `owner`, gets the owner of the directory that it is put in.
+    A move to another disk makes a copy. If this process is root, it tries to make `owner` the owner of a copied
+    directory. A single file gets the owner of the destination directory instead. So does a directory if `owner` is
+    None.
     """
     if not is_for_another_account(target, owner):
         shutil.move(source, target)

@@ -41,10 +41,10 @@ FORMAT = 1
 TRANSACTIONS_FORMAT = 2
 """The format version of a storage node's directory once its group has enabled transactions."""
 REFERENCES_FORMAT = 4
-"""The format version of a directory whose log has `Committed` entries.
+"""The format version of a data directory whose log has `Committed` entries.
 
-These entries refer to earlier prepared records instead of repeating them. Format 3 changed only the rows that the
-scheduler stores.
+Such an entry refers to records that were logged earlier, when they were prepared, instead of repeating them. There is
+no constant for format 3, which changed only the scheduler's rows.
 """
 
 

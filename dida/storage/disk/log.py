@@ -32,7 +32,7 @@ from dida.storage.disk.folder import is_still_there, sync_folder
 HEADER = Struct("<IIQQ")
 """The layout of a frame's header: CRC of the rest, content length, log position, and position synced so far."""
 CRC_BYTES = 4
-"""Bytes of the header that the CRC does not cover."""
+"""The size of the CRC at the start of a frame's header. The CRC does not cover these bytes."""
 ALIGNMENT = 8
 """Frames start at multiples of this many bytes."""
 PREFIX = "log-"
@@ -132,7 +132,7 @@ def _newest(folder: Path) -> int:
 
 
 def backlog(folder: Path) -> int:
-    """Return the total bytes of the segments before the newest, which a checkpoint has not removed yet."""
+    """Return the total bytes of all segments but the newest. These are still waiting for a checkpoint."""
     starts = segments(folder)
     return starts[-1] - starts[0] if starts else 0
 
@@ -177,8 +177,8 @@ class Survey(NamedTuple):
 def survey(folder: Path, since: int = 0, upto: int | None = None) -> Survey:
     """Check the log's segments from position `since` on, and return which frames are valid.
 
-    Everything before `since` is known to be synced. `upto` is the segment that a running node writes to, and only
-    earlier ones are included. Raises Rot if synced data is missing or corrupt.
+    Everything before `since` is known to be synced. `upto` is the start of the segment that a running node is writing.
+    Only earlier segments are included in the result. Raises Rot if synced data is missing or corrupt.
     """
     ends: dict[int, int] = {}
     mark, end = since, 0
@@ -292,7 +292,10 @@ class Log:
                     raise
 
     def write(self, content: bytes) -> int:
-        """Append a frame, and return the position just past it, up to which a sync must reach. Raises OSError."""
+        """Append a frame, and return its end position. Raises OSError.
+
+        The frame is durable once the log is synced up to that position.
+        """
         frame = memoryview(encode(self.end, self.mark, content))
         self.end += len(frame)
         while frame:
@@ -302,7 +305,10 @@ class Log:
 
     @property
     def unmarked(self) -> bool:
-        """True if the last frame has content and is synced, but no later frame records that sync yet."""
+        """True if the log does not yet record that its last frame, which has content, was synced.
+
+        Only a later frame can record that. The result is False before the sync.
+        """
         return self._ends_with_content and self.mark == self.end
 
     def sync(self) -> None:

@@ -39,9 +39,10 @@ Report = Callable[[str], None]
 
 
 class _Journal(Struct, frozen=True):
-    """The on-disk record of a directory replacement in progress, from which an interrupted one is resumed.
+    """The on-disk record of an ongoing replacement of the storage nodes' directories.
 
-    Directories are recognized by the contents of their identity files.
+    It allows an interrupted replacement to be resumed. Directories are recognized by the contents of their identity
+    files.
     """
 
     source: str
@@ -120,7 +121,10 @@ def _carry_out(data: Path, plan: Plan, report: Report) -> None:
 
 
 def _stage(data: Path, plan: Plan) -> _Journal:
-    """Write the first node's new directory to the staging area, and then write and return the journal."""
+    """Build the new directory of node `s1` in a staging area.
+
+    Then write and return the journal, from which an interrupted replacement can be resumed.
+    """
     staging = _staging(data)
     shutil.rmtree(staging, ignore_errors=True)
     make_new_directory(staging, PRIVATE_DIRECTORY, owner_of((data / FIRST_NODE).resolve()))
