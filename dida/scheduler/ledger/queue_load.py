@@ -62,7 +62,7 @@ class QueueLoad:
         }
 
     def _held_up(self, backlog: Backlog) -> set[Job]:
-        """Return the started runs that wait for a slot, a worker, a process, a thread or their turn."""
+        """Return the started runs that wait for a slot, a worker, a process, a thread or a contended record."""
         launched = (job for job in backlog.running if is_waiting(self._jobs.tasks.execution_of(job)))
         name = backlog.settings.id
         stranded = self._jobs.labels.stranded_in(name)

@@ -32,7 +32,10 @@ A limit is needed because many runs have the prefix `r0`.
 """
 
 Cursor = Callable[[int, float], bool]
-"""A predicate on a run's number and start time, which is true if the run is at or after a listing's cursor."""
+"""A function that tells whether a run is at or after the position from which a paged listing continues.
+
+It takes the run's number and start time.
+"""
 
 
 class PackedRun(Struct, omit_defaults=True, gc=False):
@@ -126,9 +129,10 @@ class PackedRuns:
         return self._find(self.runs, f"task {task}")
 
     def named(self, name: str) -> Iterator[Job]:
-        """Yield the top-level runs that match an abbreviated id, then the calls, each most recently packed first.
+        """Yield the runs that match `name`, which is a short id or a prefix such as `r7`.
 
-        `name` is a short id, or a prefix such as `r7`. A prefix matches only top-level runs.
+        Top-level runs come before the calls of flows. Within each kind, the most recently packed comes first. A prefix
+        matches only top-level runs.
         """
         if " " not in name:
             yield from self._find(self.runs, name)
@@ -150,10 +154,10 @@ class PackedRuns:
         return [run.job for run in self._holder_of(pack).items(pack) if self._is_visible(run.job)]
 
     def seek(self, may_be_newer: Callable[[Pack], bool], calls: bool) -> bool:
-        """Prepare for a listing that continues at a cursor. Return False if more preparation is needed.
+        """Index the packs that a paged listing may have to skip to reach its cursor.
 
-        This indexes the packs that may hold runs before the cursor, so that the listing can skip them without reading
-        them. One call reads at most `MAX_PACKS_PER_PAGE` packs.
+        The listing can then skip them without reading them. One call reads at most `MAX_PACKS_PER_PAGE` packs, and
+        returns False if more remain.
         """
         unknown = (pack for pack in self._listed(calls) if pack not in self._order and may_be_newer(pack))
         for pack in list(islice(unknown, MAX_PACKS_PER_PAGE)):
@@ -205,7 +209,10 @@ class PackedRuns:
             self._rewrite(job.id, packs)
 
     def go_on_erasing(self) -> None:
-        """Continue deleting hidden runs from their packs, up to this batch's limit on rewrites."""
+        """Remove from their packs the runs that `erase` has only hidden so far.
+
+        Stop when the current commit has reached its limit on rewriting packs.
+        """
         while self.erasing:
             id, packs = next(iter(self.erasing.items()))
             if packs.is_busy:

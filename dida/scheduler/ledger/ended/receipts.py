@@ -30,7 +30,7 @@ MAX_BYTES = 2**25
 CROWDED_SHARE = 1 / 64
 """The largest share of the storage's memory that receipts may take while the storage is nearly full."""
 ROW_BYTES = 400
-"""The overhead that an unpacked receipt counts towards `MAX_BYTES`, besides its text."""
+"""The bytes of overhead per uncompressed receipt, which count towards `MAX_BYTES` along with its text."""
 REPORTED_SECONDS = 3600.0
 """How long the status reports that receipts were dropped before they expired."""
 
@@ -38,7 +38,7 @@ _KEYED, _GENERATED = f"{RECEIPT_PREFIX}k", f"{RECEIPT_PREFIX}g"
 
 
 def receipt_id(is_generated: bool, *parts: str) -> str:
-    """Return a receipt's id, which is a hash of the `parts` that identify its request, and so reveals none of them."""
+    """Return a receipt's id, given the `parts` that identify its request. The id is a hash, so it hides them."""
     digest = sha256("\0".join(parts).encode(errors="surrogatepass")).digest()
     return (_GENERATED if is_generated else _KEYED) + urlsafe_b64encode(digest[:15]).decode()
 

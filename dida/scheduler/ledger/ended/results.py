@@ -30,7 +30,7 @@ from dida.scheduler.ledger.store.table import Table
 
 BUDGET_BYTES = 128 * 2**20
 ROW_BYTES = 400
-"""The overhead that each unpacked result counts towards `BUDGET_BYTES`, besides its value."""
+"""The bytes of overhead per uncompressed result, which count towards `BUDGET_BYTES` along with its value."""
 GROUP_RESERVE_SHARE = 0.25
 """How far the results of unfinished groups may exceed `BUDGET_BYTES`, as a fraction of it.
 
@@ -78,9 +78,9 @@ def _until(row: StoredResult) -> float:
 
 
 def _can_be_packed(row: StoredResult) -> bool:
-    """Return True if a result is small, has a key, and refers to no blob, so that it may be compressed into a pack.
+    """Return True if a result may be compressed: it must be small, have a key, and refer to no blob.
 
-    The garbage collection of blobs reads only unpacked rows, and a pack cannot be searched for an empty key.
+    A compressed blob reference would be missed by the garbage collection of blobs. An empty key could not be looked up.
     """
     return bool(row.id) and len(row.value) <= MAX_PACKED_VALUE_CHARS and PREFIX not in row.value
 
@@ -184,18 +184,19 @@ class Results:
         return None if row is None or self._has_expired(row) else row
 
     def must_wait(self, request: PutResult) -> bool:
-        """Return True if a request must wait for the next batch.
+        """Return True if a request to store or delete a result must wait for the next commit.
 
-        That is so if it may have to rewrite a compressed pack, and this batch has reached its limit on rewrites.
+        Each commit may rewrite only a few compressed packs of results. Once that limit is reached, a request waits if
+        its key may be in a pack.
         """
         sealed, finished, key = self._sealed.packs, self._finished.packs, request.key
         return (sealed.is_busy and sealed.may_have(key)) or (finished.is_busy and finished.may_have(key))
 
     def put(self, request: PutResult, now: float, is_crowded: bool) -> int:
-        """Store or delete a result, and return the sum of the weights of all results in its open group, or 0.
+        """Store or delete a result. Return the total weight of its group if that group is unfinished, or else 0.
 
-        Callers must check `must_wait` first. A result that is marked as final (sealed) is not overwritten until it
-        expires. A part of a group that is already closed is not stored.
+        Callers must check `must_wait` first. A final (sealed) result is not overwritten until it expires. A result
+        under the key GROUP/… is ignored if its group has already finished.
 
         Older results are evicted to stay within the size limit. That limit is lower if the storage is nearly full
         (`is_crowded`).

@@ -47,9 +47,10 @@ MAX_LEASE_EXTENSION_SECONDS = 60.0
 Standbys wait that much longer before they take over.
 """
 COMMIT_DELAY = 0.005
-"""The most seconds for which effects that nobody awaits are delayed, so that their commit collects more changes.
+"""The longest time that a commit is delayed in order to collect more changes, in seconds.
 
-Changed rows without any effect may wait until the next heartbeat.
+The delay applies only if nobody is waiting for the commit's effects. Changes that have no effects at all may wait until
+the next heartbeat.
 """
 POLL_SECONDS = 0.2
 """The seconds between a standby's reads of the leader row, and between retries while the storage is unavailable."""
@@ -63,12 +64,16 @@ The workflow's new commands can then be included, and need no commit of their ow
 SLOW_COMMIT = 0.05
 """The seconds after which a commit counts as slow.
 
-Any further delay is added to the start times that rate limits count from, so that starts do not bunch up.
+A slow commit makes its runs start late. Rate limits then delay the next runs by the excess time, so that starts do not
+bunch up.
 """
 MAX_BYTES, MAX_KEYS = 450_000, 4000
 """The most bytes and keys in one commit, not counting the leader row."""
 MAX_INDEXING_SLICE_SECONDS = 0.05
-"""The seconds of indexing after which a new leader finishes its current slice of rows and yields to other work."""
+"""The seconds for which a new leader indexes rows before it pauses for other work.
+
+It finishes the current slice of rows first.
+"""
 MAX_URLS = 20
 MAX_ATTEMPTS = 3
 """The most attempts to commit a batch whose atomic steps conflict on users' keys.
@@ -87,14 +92,17 @@ class Loading(Struct):
 
 
 class Sleep(Struct, frozen=True):
-    """Tells the driver to wait for `seconds`. A `light` sleep ends early when the ledger gets an input."""
+    """Yielded by a `Leadership` coroutine to wait for `seconds`.
+
+    A `light` sleep ends early when the ledger gets an input.
+    """
 
     seconds: float
     light: bool = False
 
 
 class RoleChanged(Struct, frozen=True):
-    """Tells the driver that `Leadership.ledger` or `Leadership.leader` has changed."""
+    """Yielded by a `Leadership` coroutine when `Leadership.ledger` or `Leadership.leader` has changed."""
 
 
 T = TypeVar("T")

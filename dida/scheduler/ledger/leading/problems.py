@@ -94,7 +94,10 @@ def _lost_turns(ledger: Ledger) -> list[str]:
 
 
 def _late_sendings(ledger: Ledger) -> list[str]:
-    """Return a problem for the first periodic task found that is overdue and still unsent, whatever the cause."""
+    """Return a problem message if any periodic task is overdue and still unsent, whatever the cause.
+
+    Only the first such task is reported.
+    """
     now = ledger.environment.wall()
     for backlog in ledger.jobs.backlogs.values():
         for job in filter(sends_periodic_task, backlog.exempt):

@@ -13,9 +13,9 @@ from msgspec import Struct
 from dida.base.timestamps import Timestamp
 
 TAKEOVER = 4.0
-"""The usual seconds for which the leader row must stay unchanged before a standby takes over.
+"""The seconds without a heartbeat (a change of the leader row) after which a standby normally takes over.
 
-`Succession.is_due` has the cases in which it takes over sooner or later.
+See `Succession.is_due` for the exceptions.
 """
 HEARTBEAT = 1.0
 
@@ -33,7 +33,8 @@ class Leader(Struct, frozen=True, omit_defaults=True):
     urls: tuple[str, ...]
     """The URLs of recent leaders.
 
-    Workers redirect the reports for these to the current leader, except for plain runs that their scheduler still has.
+    Workers that were reporting to one of these URLs report to the current leader instead. The exception is a
+    non-durable run that its original scheduler still has.
     """
     beat: int = 0
     staged: int = 0
@@ -51,9 +52,9 @@ class Leader(Struct, frozen=True, omit_defaults=True):
     format: int = 0
     """The newest ledger format that all schedulers were known to understand. Releases before 0.5 leave it out."""
     rates_since: float = 0.0
-    """The wall-clock time since which every leader has stored when runs last started under low rate limits.
+    """The wall-clock time at which leaders began to store the last start times for slow rate limits.
 
-    A leader of a release that does not store those start times drops this field.
+    Every leader since then has stored them. An older release that does not store them drops this field.
     """
     workers: int = 0
     """The number of workers that the leader could reach, so that a successor knows how many to wait for."""
@@ -69,9 +70,9 @@ class Leader(Struct, frozen=True, omit_defaults=True):
 
     @property
     def known_format(self) -> int:
-        """The newest ledger format that all schedulers understand, or 0 if the row does not say, as in a new ledger.
+        """The newest ledger format that all schedulers understand, or 0 if that is unknown, as in a new ledger.
 
-        For the row of an older release, it is inferred from the flags.
+        Older releases leave out `format`, so it is then inferred from `may_postpone` and `upgraded`.
         """
         if self.format:
             return self.format

@@ -11,9 +11,9 @@ from dida.scheduler.ledger.life.tasks import task_id_of
 
 
 def run_id_for(jobs: Jobs, name: str) -> str:
-    """Return the id of the run that a name stands for, or else the name itself. The run may have left the ledger.
+    """Return the id of the run that has the alias `name`, or else `name` itself.
 
-    Several runs may share a task's id, which then means the newest one.
+    If several runs share a task id, the newest is chosen. The run may already have been deleted from the ledger.
     """
     key = key_of_handle(name)
     own = outbox_run_id(key) if key else name

@@ -101,7 +101,10 @@ class Cancellation:
         return any(each.undo or each.id in self._compensations.pending for each in near)
 
     def abandon(self, parent: Job, id: str) -> None:
-        """Cancel a flow's call whose result is not wanted. Compensate it at once if it succeeds or has succeeded."""
+        """Cancel a call whose result its flow no longer wants.
+
+        If the call has succeeded or succeeds anyway, its compensation runs at once.
+        """
         self._compensations.start_all(parent, id)
         if (child := self._jobs.all.get(id)) and child.phase not in ENDED and not child.undoing:
             child.unwanted = True

@@ -21,15 +21,15 @@ from dida.scheduler.ledger.workflows.flows import Flows
 
 MAX_RUN_BYTES = 2**16
 MAX_HISTORY_BYTES = 2**22
-"""The most bytes of history, streamed items, published values and replies that a run may have and still be packed.
+"""The size limit for a run's history, streamed items, published values and replies, if it is to be packed.
 
-`MAX_RUN_BYTES` limits the run's own row. Together they bound how long the leader is blocked by making or reading one
-pack.
+`MAX_RUN_BYTES` is the limit for the run's own row. The two limits keep a single pack from blocking the leader for long
+when it is made or read.
 """
 BATCH_RUNS, BATCH_BYTES = 500, 2**20
-"""The runs and bytes after which packing stops for one batch, whichever is reached first.
+"""The number of runs, and of bytes, to compress per commit. Packing stops when it reaches either limit.
 
-The last run may take the batch over the byte limit.
+The last run may take the total over the byte limit.
 """
 
 
@@ -61,7 +61,7 @@ class Packing:
         """The run that was packed last. Its deleted row counts as changed until its batch is written."""
 
     def offer(self, root: Job) -> None:
-        """Queue a successful outermost run and its calls for packing, unless any of them may still change."""
+        """Queue a successful top-level run and its calls for packing, unless any of them may still change."""
         jobs, family = self._jobs, [root]
         for job in family:
             if job.id in jobs.families.children or job.id in jobs.compensations.failed:

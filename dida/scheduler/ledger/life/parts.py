@@ -173,8 +173,8 @@ class JobParts(ABC):
     def add_queue(self, queue: Queue, last_start: float) -> None:
         """Create the `Backlog` that tracks a queue's runs.
 
-        An earlier leader may have started runs until `last_start`. A rate limit then waits one interval from that time,
-        but at most `MAX_FAILOVER_PAUSE_SECONDS`.
+        `last_start` is the latest time at which an earlier leader may have started a run. A rate limit waits for one
+        interval after that time, but for at most `MAX_FAILOVER_PAUSE_SECONDS`.
         """
         self.backlogs[queue.id] = Backlog(queue, last_start, self.labels, self.active)
 

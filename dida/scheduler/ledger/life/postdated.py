@@ -16,7 +16,10 @@ from dida.scheduler.ledger.store.rows import Postponed
 from dida.scheduler.ledger.workflows.flows import DEADLINE_TIMER, Flows
 
 TOLERANCE = 5.0
-"""The seconds of clock error that are ignored, when the clock goes back or differs from the last leader's."""
+"""The largest clock error that is ignored, in seconds.
+
+It applies when the clock goes back, and when it differs from the previous leader's clock.
+"""
 SEARCH_INTERVAL = 60.0
 """The seconds between two searches for postdated timers, as long as any exist.
 

@@ -68,7 +68,7 @@ class Retries:
             self._check_calls(job, continue_)
 
     def retry(self, job: Job, fresh: bool) -> None:
-        """Continue a run that has passed `check`, at its failed step and with the current code."""
+        """Retry a run from its failed step, with the currently deployed code. The run must have passed `check`."""
         if job.phase == PARKED:
             self.resume(job, fresh)
         elif self._jobs.postponed.is_waiting(job):
@@ -90,7 +90,10 @@ class Retries:
             self.requeue(job, fresh)
 
     def resume(self, job: Job, fresh: bool) -> None:
-        """Replay an open flow, such as a parked one, with the current code, and continue it with that code."""
+        """Replay and continue an open flow with the currently deployed code.
+
+        This is used, for example, for a parked flow, which has stopped because its replay failed.
+        """
         job.code, job.failure, job.fresh = self._jobs.code, None, fresh
         job.tried_builds = None
         self._flows.sessions.pop(job, None)
@@ -99,7 +102,10 @@ class Retries:
         self._flows.review(job)
 
     def requeue(self, job: Job, fresh: bool) -> None:
-        """Queue an ended run again. A flow's history is rewound to before its failure, or started over."""
+        """Queue an ended run again.
+
+        For a flow, the history is either rewound to before the failure, or started afresh.
+        """
         if fresh or self._jobs.attempts.has_begun(job) or self._jobs.attempts.has_decided(job):
             self._jobs.attempts.start_over(job)
         if self._is_undone(job):
@@ -178,7 +184,10 @@ class Retries:
         return history is not None and any(self._had_effects(each) for _, each in history.calls())
 
     def _check_calls(self, job: Job, continue_: bool) -> None:
-        """Raise BadRequest if a retry needs --fresh or --continue, since a flow's calls may have been undone."""
+        """Raise BadRequest if a retry would rely on calls of a flow that may have been undone.
+
+        The message tells the user to retry with --fresh or --continue.
+        """
         for each in self._resumed(job):
             if self._is_undone(each):
                 raise BadRequest(

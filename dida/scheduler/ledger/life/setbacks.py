@@ -25,7 +25,8 @@ class Setbacks(Transitions):
     def on_failure(self, job: Job, failure: Failure, epoch: int, updates: int) -> None:
         """Record that the job's current step has failed.
 
-        The step has been fenced to `epoch`. `updates` is the number of storage updates that it has made.
+        The storage now rejects the step's updates from executions below `epoch`. `updates` is the number of storage
+        updates that the step has made.
         """
         self._keep_journal(job, epoch, updates)
         has_decided = self.attempts.has_decided(job)
@@ -55,7 +56,8 @@ class Setbacks(Transitions):
     def on_postponed(self, job: Job, wait: Postponed, epoch: int, updates: int) -> None:
         """Record that the job's current step gets another attempt later.
 
-        The step has been fenced to `epoch`. `updates` is the number of storage updates that it has made.
+        The storage now rejects the step's updates from executions below `epoch`. `updates` is the number of storage
+        updates that the step has made.
         """
         self._keep_journal(job, epoch, updates)
         self._leave_lines(job)
@@ -92,12 +94,12 @@ class Setbacks(Transitions):
     def on_conflict(
         self, job: Job, awaited: dict[str, Version | None], attempts: tuple[int, int], seconds: float = 0.0
     ) -> None:
-        """Queue an atomic step for a contended record after a conflict, or fail it after too many conflicts.
+        """Handle a conflict on a record: queue the atomic step to try again, or fail it after too many conflicts.
 
-        The attempt has changed nothing, and took `seconds`. The step will continue with the attempt counters
-        `attempts`.
+        The attempt took `seconds`, and changed nothing. `attempts` are the attempt counters with which the step will
+        continue.
 
-        If a record's change had woken the step, other steps that wait for the same change still stay behind it.
+        If a record's change had woken the step, it stays ahead of the other steps that wait for the same change.
         """
         if self.lines.lost_turns.get(job, 0) + 1 >= MAX_CONFLICTS:
             self.abandon_journal(job)
@@ -114,6 +116,6 @@ class Setbacks(Transitions):
         self.enter(job, WAITING)
 
     def abandon_journal(self, job: Job) -> None:
-        """Release the journal of the current step, so that its next execution starts a new one."""
+        """Discard the log (journal) of the current step's storage updates, so that its next execution starts afresh."""
         self.table.effects.append(Release(job.child))
         job.generation, job.epoch, job.updates = job.generation + 1, 0, 0

@@ -70,10 +70,10 @@ class StoredStarts:
             yield
 
     def is_read_from(self, job: Job, since: float) -> bool:
-        """Return True if the next leader will need a run's row for the rate limit of its queue or queue key.
+        """Return True if a run's row is the only record of a start that still counts against a rate limit.
 
-        This applies to a run that began before `since`, when start times were not stored separately. It lasts as long
-        as that start may still count against the limit. Operators' rate limits are not considered.
+        The next leader would then need that row. This concerns only runs that began before `since`, when start times
+        were not yet stored separately. The limits of the queue and its keys are considered, but not those of operators.
         """
         if not 0 < job.began < since or (backlog := self._jobs.backlogs.get(job.queue)) is None:
             return False
@@ -81,7 +81,10 @@ class StoredStarts:
         return bool(rates) and self._environment.wall() < job.ended + CLOCK_MARGIN + 1 / min(rates)
 
     def attach(self, backlog: Backlog) -> dict[str, Starts]:
-        """Store the start times of a queue and of its keys from now on. Return both `Starts` objects, by scope name."""
+        """Begin storing the start times for the rate limits of a queue and of its keys.
+
+        Return the two `Starts` objects, by the names under which they are stored.
+        """
         name = backlog.settings.id
         return self._attach({f"queue {name}": backlog.starts, f"keys {name}": backlog.key_starts})
 

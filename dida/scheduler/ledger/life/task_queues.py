@@ -35,9 +35,9 @@ class TaskQueues:
         self._seen: tuple[str, int] | None = None
 
     def apply(self, job: Job) -> None:
-        """Fill in a run's unset queue and priority from its first task, if a worker has reported that task.
+        """Give a run the queue and priority that its first task declares, unless the run has its own.
 
-        The run must not be in a queue at the time.
+        Nothing happens until a worker has reported that task. The run must not be in a queue during this call.
         """
         declared = self._declared_for(job) if job.unset else None
         if declared is None:
@@ -60,7 +60,10 @@ class TaskQueues:
         self.undecided.pop(job, None)
 
     def tick(self) -> None:
-        """After a change of the code, create its queues and move waiting runs there. Call it before any run starts."""
+        """If the code has changed, create the queues that it declares, and move waiting runs to their tasks' queues.
+
+        Call this before starting any run.
+        """
         catalog = self._jobs.environment.catalog
         if self._seen != (catalog.declared.current, catalog.offers.label_changes):
             self._seen = catalog.declared.current, catalog.offers.label_changes
@@ -113,8 +116,8 @@ class TaskQueues:
     def provide(self, queue: str) -> str:
         """Create a queue if it is missing, with the limits that the code declares for it.
 
-        An existing queue that is `undeclared` becomes declared. Return an error message if the queue cannot be created,
-        and otherwise an empty string.
+        A queue that exists only because a run named it loses its `undeclared` flag. Return an error message if the
+        queue cannot be created, and otherwise an empty string.
         """
         backlog = self._jobs.backlogs.get(queue)
         if backlog is None or backlog.settings.undeclared:

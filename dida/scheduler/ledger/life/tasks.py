@@ -41,7 +41,8 @@ def _is_native(job: Job) -> bool:
 class Tasks:
     """Indexes the open runs by task id, and remembers which task ids are revoked.
 
-    `cancel` cancels a run, and `has_begun` returns whether its step has recorded its beginning.
+    The callback `cancel` cancels a run. The callback `has_begun` returns True if a run's step has recorded that it
+    started.
     """
 
     def __init__(self, jobs: Lifecycle, cancel: Callable[[Job], None], has_begun: Callable[[Job], bool]) -> None:

@@ -60,7 +60,7 @@ class Transitions(JobParts):
             self._launch_or_queue(job)
 
     def end(self, job: Job, phase: str) -> None:
-        """End a run. Unless it has succeeded, it first cancels its children and runs its compensations."""
+        """End a run in `phase`. An unsuccessful run first cancels its open calls and runs its compensations."""
         self._stop_work(job, phase)
         if phase != DONE and (job.id in self.families.children or job.id in self.compensations.pending):
             self._compensate(job, phase)
@@ -95,13 +95,16 @@ class Transitions(JobParts):
         self.sensitivity.mark(job)
 
     def _add_derived(self, source: Job, job: Job) -> None:
-        """Queue a call, compensation or epilogue, which inherits the trace context and sensitivity of `source`."""
+        """Queue a `job` that the run `source` has caused, such as a call, a compensation or a failure hook.
+
+        The job inherits the trace context of `source`, and whether its data is sensitive.
+        """
         job.traceparent = source.traceparent
         self.sensitivity.pass_on(source, job)
         self.add(job)
 
     def add_child(self, parent: Job, child: Job) -> None:
-        """Queue a call or a compensation, which uses the same code as its parent."""
+        """Queue a flow's call or compensation as a child run, with the same code version as `parent`."""
         child.parent, child.code = parent.id, parent.code
         child.application = child.application or parent.application
         child.id_scheme = parent.id_scheme
@@ -143,7 +146,7 @@ class Transitions(JobParts):
             self.table.put(job)
 
     def restart(self, job: Job, input: Input | None = None) -> None:
-        """Start a flow over with a new input. Without one, as for a retry, reuse the input that it last began with."""
+        """Start a flow over with a new `input`. If `input` is None, as for a retry, reuse the previous input."""
         self.flows.suspend(job)
         self.flows.start(job, input or self.flows.input_of(job), retry=input is None)
         self.cancellation.abandon_children(job)
@@ -176,8 +179,8 @@ class Transitions(JobParts):
     def _must_queue(self, job: Job) -> bool:
         """Return True if a started run must go back into its queue before its next step.
 
-        It must if the step's operator has a rate limit, or if an unmet `Need` keeps the step from starting. It normally
-        also gives way if another queue is waiting for the same kind of worker and may be next.
+        This is so if the step's operator has a rate limit, or if the step lacks a suitable free worker. The run
+        normally also gives way to another queue that is waiting for the same kind of worker.
         """
         if self.labels.rate_of(job) or self.labels.lacking(job):
             return True

@@ -16,7 +16,7 @@ JOINED_ITSELF = (
 def _takes_new_input(job: Job) -> bool:
     """Return True if a run's input can still be replaced, because the run has never started.
 
-    `began` alone does not show this, since a retry resets it. Nor does `retry_id`, since a retry may have no id.
+    Several fields are checked, since a retry resets `began` and may leave `retry_id` empty.
     """
     is_retried = job.retry_id or job.generation or job.steps or job.updates
     return job.phase == QUEUED and not job.began and not is_retried

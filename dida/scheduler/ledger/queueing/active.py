@@ -1,4 +1,4 @@
-"""Tracks the queues that have work, and lets those that cannot start a run *rest*, so that ticks skip them.
+"""Tracks the queues that have work, so that the scheduler's loop (its *tick*) can skip the blocked (*resting*) ones.
 
 A queue rests while a visit would neither start nor move any of its runs. It is woken by each change of its own runs or
 settings, by each change of the workers or their code, and by the time or the free capacity that its `Rest` names. So
@@ -20,16 +20,16 @@ from dida.scheduler.ledger.queueing.labels import LabelledSteps, Need
 from dida.scheduler.ledger.store.rows import Job
 
 MAX_QUEUES_WITHOUT_RESTS = 4
-"""The number of active queues up to which a tick simply visits them all, unless some are still resting.
+"""The number of active queues above which the scheduler begins to skip the blocked ones.
 
-For so few queues, that is cheaper than tracking and skipping the blocked ones.
+With fewer queues, visiting them all is cheaper. Once begun, skipping goes on for as long as any queue is resting.
 """
 
 
 class Rest(NamedTuple):
-    """The wake-up condition of a queue that ticks skip: the time `until`, or free capacity for `need`.
+    """What a blocked queue is waiting for: the time `until`, or free worker capacity for `need`.
 
-    Any change to the queue also wakes it.
+    The scheduler skips the queue until then, unless the queue, the workers or their code change first.
     """
 
     until: float = inf
@@ -95,7 +95,10 @@ class ActiveQueues(Generic[Q]):
         self.numbers.pop(backlog, None)
 
     def wake_due(self, conditions: object, now: float) -> None:
-        """Wake the resting queues whose time has come, or all of them if `conditions` differs from the last call's."""
+        """Wake the resting queues whose wake-up time has come.
+
+        `conditions` is a fingerprint of the workers. If it has changed since the last call, wake all resting queues.
+        """
         if conditions != self._conditions:
             self._conditions = conditions
             for backlog in list(self.resting):

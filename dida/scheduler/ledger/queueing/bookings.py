@@ -17,19 +17,19 @@ from dida.scheduler.ledger.queueing.rates import Rate
 from dida.scheduler.ledger.store.rows import Job
 
 MAX_MISSED_STARTS, MAX_STARVATION_SECONDS = 8, 30.0
-"""The number of missed starts, or the seconds since the first one, after which a run may reserve its rate limits.
+"""How long a run must starve before it may reserve its rate limits: a number of missed starts, or a time.
 
-The time counts only if the run has missed at least two starts. A run does not reserve its limits sooner, because a
-reservation leaves them unused for a moment. Most runs find all their limits free by chance before then.
+The time counts from the first miss, and applies only after a second miss. Reserving sooner would be wasteful, since a
+reservation leaves the limits briefly unused. Most runs find all their limits free by chance before then.
 """
 MIN_BOOKING_SECONDS = 0.1
 """The shortest time for which a booking stays valid, in seconds."""
 
 
 class Booking(NamedTuple):
-    """A reservation of `rates` for one run between `time` and `until`.
+    """A reservation of the rate limits `rates` for one run, valid from `time` to `until`.
 
-    It lapses if the run lacks a slot or a worker all that while.
+    It expires unused if the run gets no queue slot or no worker in that period.
     """
 
     time: float
@@ -41,7 +41,7 @@ class _Missed(NamedTuple):
     turns: int
     since: float
     last: float
-    """Identifies the run's latest missed chance to start: the time at which its slowest rate limit allowed a start."""
+    """The time of the run's latest missed chance to start, which is when its slowest rate limit allowed a start."""
 
 
 class Bookings:

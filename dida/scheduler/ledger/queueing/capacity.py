@@ -15,7 +15,7 @@ from dida.scheduler.ledger.store.rows import RUNNING, Job
 MIN_HEADROOM = 1000
 HEADROOM_SHARE = 0.1
 MAX_SENDERS = 1000
-"""How many running tasks whose submissions were refused are remembered, for the status."""
+"""The most running tasks that the status remembers as having had a submission refused."""
 REFUSAL_EXPIRY_SECONDS = 10.0
 """The seconds after which a refused sender that has not tried again no longer counts as waiting."""
 MAX_LISTED_SENDERS = 3

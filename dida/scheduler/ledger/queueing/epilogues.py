@@ -60,7 +60,7 @@ def epilogue_of(
 
 
 def _ending(job: Job, phase: str, was_interrupted: bool, has_decided: bool) -> tuple[str, str] | None:
-    """Return the outcome and the reason with which a framework should record the end of a run.
+    """Return the `(outcome, reason)` that a framework such as Celery should record for a failed or cancelled run.
 
     Return None if the step raised the error itself, since the step has then reported it already.
     """

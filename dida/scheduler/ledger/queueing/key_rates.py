@@ -63,7 +63,10 @@ class KeyRates:
         return self._timers[0][0] if self._timers else inf
 
     def due(self, now: float) -> Iterator[Entry]:
-        """Release and yield the first entries of the keys whose wait is over, and forget the keys that are idle."""
+        """For each key whose timer has fired, remove and yield the first waiting entry of each operator.
+
+        Also forget the last start times of idle keys.
+        """
         self.starts.forget_idle(self._settings.per_key_rate, now)
         while self.next_timer <= now:
             _, key = heappop(self._timers)

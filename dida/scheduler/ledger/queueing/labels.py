@@ -25,9 +25,9 @@ from dida.scheduler.runs.catalog import Places
 from dida.scheduler.runs.reservations import users_labels, worker_with
 
 LOOKAHEAD = 0.1
-"""The seconds' worth of short steps that are launched in advance for a process pool.
+"""How much work is launched in advance for a process pool that runs short steps, in seconds.
 
-With steps launched in advance, a process that becomes free need not wait for a commit.
+A process that becomes free can then take its next step without waiting for a commit.
 """
 MAX_LOOKAHEAD_STEPS = 1000
 """The most steps that are launched in advance for the process pools with one label. See `LOOKAHEAD`."""
@@ -51,7 +51,7 @@ class Need(NamedTuple):
     rate: Rate | None = None
     """The rate limit of the step's operator.
 
-    It is part of the need so that a run waits until the limit allows a start and a worker is free at the same time.
+    It is included here because the limit must allow a start at the same moment at which a worker is free.
     """
     is_sending: bool = False
     """True if the step sends a periodic task, which at most `MAX_SENDINGS` steps may do at once."""
@@ -69,8 +69,8 @@ def _joined(first: str, second: str) -> str:
 class LabelledSteps:
     """Works out what each step needs of a worker, and counts the launched steps for each `Need`.
 
-    `code` returns the current deployment, which a run gets when it starts. `queues` are the stored queue settings.
-    `operator_starts` has the last start of each operator that has a rate.
+    `code` returns the deployed code version, which a run gets when it starts. `queues` are the stored queue settings.
+    `operator_starts` has the last start time of each rate-limited operator.
     """
 
     def __init__(
@@ -96,7 +96,7 @@ class LabelledSteps:
     def conditions(self) -> object:
         """Return a fingerprint of the workers and their code.
 
-        It changes whenever `first_need` or `threads_for` may change for an unchanged queue.
+        While the fingerprint and a queue stay the same, so do the queue's results from `first_need` and `threads_for`.
         """
         environment, catalog = self._environment, self._environment.catalog
         code = self._code(), catalog.offers.revision, catalog.offers.label_changes, environment.expects_images()
@@ -181,7 +181,7 @@ class LabelledSteps:
         return True
 
     def operators_to_await(self, job: Job) -> Sequence[str]:
-        """Return the operators for which a run waits, instead of failing, while no worker has them."""
+        """Return the operators that a run will wait for if no worker has them, rather than fail."""
         if job.call is not None and job.call.awaits_operator:
             return job.operators[len(job.steps) :]
 
@@ -202,7 +202,7 @@ class LabelledSteps:
         return (operator,)
 
     def awaited_operator(self, job: Job) -> Need | None:
-        """Return a `Need` for the first operator that a run waits for and no suitable worker has, or None."""
+        """Return a `Need` for the first of `operators_to_await` that no suitable worker has, or None."""
         for operator in self.operators_to_await(job):
             need = Need(self.of_queue(job), False, operator, self.code_for(job))
             if not self._is_found(need):
@@ -244,7 +244,7 @@ class LabelledSteps:
         return has_loaded and not catalog.of(code).able(operator, workers)
 
     def need_of(self, job: Job) -> Need | None:
-        """Return the label, the pool and the rate that a run's current step needs, if any."""
+        """Return the worker label, process pool and rate limit that apply to a run's current step, if any."""
         if job.schedule and sends_periodic_task(job):
             return Need("", False, is_sending=True)
         on, known = self.of_queue(job), self._environment.catalog.declared
@@ -281,9 +281,10 @@ class LabelledSteps:
         return max(self._environment.processes(need.label), quick) - self._counts[need]
 
     def has_place(self, need: Need) -> bool:
-        """Return True if `need` asks for no pool process or labelled thread, or if another such step may be launched.
+        """Return True if the workers have capacity for another step with `need`. Rate limits are ignored.
 
-        Rate limits are ignored. A pool's steps may be launched before a process is free (`LOOKAHEAD`).
+        This is always so if the step needs neither a label nor a process pool. For a pool, it may be so shortly before
+        a process is free (`LOOKAHEAD`).
         """
         return not (need.label or need.pool) or self.free(need.place) > 0
 
@@ -311,10 +312,10 @@ class LabelledSteps:
         return need.rate is not None and need.rate.opens_at > self._environment.now()
 
     def _free_to_strand(self, queue: Queue) -> int:
-        """Return how many more runs a queue may launch whose operator no worker has.
+        """Return how many more runs a queue may launch even though no worker has their operator.
 
-        Such runs do not count against the queue's concurrency and rate limits. They have separate limits of the same
-        size.
+        Such runs have their own concurrency and rate limits. These equal the queue's limits, but are counted
+        separately.
         """
         free = (queue.concurrency or self._environment.room()) - len(self.stranded_in(queue.id))
         if not queue.rate:
@@ -368,7 +369,7 @@ class LabelledSteps:
         return self._stranded.get(queue, ())
 
     def is_counted(self, job: Job) -> bool:
-        """Return True if a run's step is recorded as having a `Need`, which lasts from `on_launch` to `on_end`."""
+        """Return True if `on_launch` has recorded a `Need` for a run's step, and `on_end` has not removed it."""
         return job in self._running
 
     def was_stranded(self, job: Job) -> bool:

@@ -16,9 +16,9 @@ Entry = tuple[float, int, int, Job]
 The lowest rank starts first. A run gets a new ticket number whenever it is queued, so stale entries can be recognized.
 """
 Place = tuple[float, int, int]
-"""The sort key that decides which of several priority queues has the next run to start.
+"""The sort key of a priority queue's first entry: (rank, round-robin position of its key, arrival number).
 
-It describes a queue's first entry: (rank, round-robin position of its key, arrival number).
+It decides which of several priority queues has the next run to start.
 """
 _Group = tuple[float, str]
 """A rank and a queue key, which identify a group of runs in a fair queue."""

@@ -22,17 +22,17 @@ from dida.scheduler.ledger.store.rows import Job, Queue
 
 NEVER = float("inf")
 MAX_SET_ASIDE_PER_TICK = 2000
-"""How many blocked runs a queue may set aside after each `Backlog.wake`.
+"""The most blocked runs that a queue skips while it looks for a run to start, per call of `Backlog.wake`.
 
-The limit keeps a long backlog from delaying the heartbeat. One tick may wake a queue more than once.
+The limit keeps a long backlog from delaying the leader's heartbeat. One tick may call `wake` more than once.
 """
 
 
 def _keys(job: Job) -> list[tuple[bool, str]]:
-    """Return the concurrency keys that a run holds once it has started.
+    """Return the keys of the concurrency limits that a run counts against once it has started.
 
-    A serial run holds `(True, series)`. The series identifies its schedule, its unique key, or the owner of a
-    compensation. A run with a queue key holds `(False, queue_key)`. A compensation may hold both.
+    `(False, queue_key)` is for the queue's per-key limit. `(True, series)` is for runs that must execute one at a time.
+    Such a series shares a schedule, a unique key, or the owner of its compensations. A compensation may have both keys.
     """
     if not (job.serial or job.queue_key):
         return []
@@ -320,9 +320,9 @@ class Backlog:
                 del self._blocked[key]
 
     def _unblock_free_keys(self, job: Job) -> None:
-        """For each of the job's keys that is below its concurrency limit, unblock the next waiting run.
+        """For each of a job's keys that is below its concurrency limit, unblock the next waiting run.
 
-        This passes on a chance that the job could not use: it may have been unblocked itself, and then failed to start.
+        The job may have been unblocked itself but be unable to start. Its chance must then pass to the next run.
         """
         for key in _keys(job):
             if not self._is_full(key):
@@ -366,7 +366,10 @@ class Backlog:
         return Rate(self.starts, "", self.settings.rate)
 
     def set_rate(self, rate: float, now: float) -> None:
-        """Change the queue's rate limit. If it rises, starts that are reserved in the future move up in proportion."""
+        """Change the queue's rate limit.
+
+        If the rate rises, the wait for starts that are already reserved shrinks in proportion.
+        """
         ahead = self.starts.last("") - now
         if ahead > 0 and not 0 < rate <= self.settings.rate:
             self.starts.set("", now + ahead * (self.settings.rate / rate if rate else 0.0))
@@ -377,8 +380,8 @@ class Backlog:
     def _consider_booking(self, job: Job, now: float) -> None:
         """Reserve all of a run's rate limits at once, if the run has missed too many chances to start.
 
-        This applies only to a run with several limits: one on its operator, and another on its queue or key. The
-        operator's limit is the only one that other queues compete for.
+        The run must have a limit on its operator, and another on its queue or key. Without an operator's limit, no
+        other queue competes with it.
         """
         if not ((self.settings.rate or self.settings.per_key_rate) and self._labels.rate_of(job)):
             return
@@ -404,9 +407,9 @@ class Backlog:
         return None
 
     def postpone(self, since: float, seconds: float) -> None:
-        """Push back the recent starts under the rate limits of the queue and its keys, by up to `seconds`.
+        """Delay the next starts under the queue's and its keys' rate limits by up to `seconds`.
 
-        The runs that were started at the time `since` are dispatched that many seconds late.
+        Call this when the runs that were started at the time `since` are sent to workers `seconds` late.
         """
         self.starts.postpone(since, seconds)
         self.key_starts.postpone(since, seconds)
@@ -444,11 +447,11 @@ class Backlog:
 
     @property
     def awaits_operators(self) -> bool:
-        """True if runs are set aside until a worker has their operator."""
+        """True if some queued runs are waiting for a worker that has their operator."""
         return any(need and need.operator for need in self._lines) and bool(self.queued)
 
     def awaits(self, need: Need) -> bool:
-        """Return True if runs are set aside until that `Need` can be met."""
+        """Return True if some queued runs are waiting for `need`, such as a free process or a labelled worker."""
         return need in self._lines
 
     def set_aside(self) -> Iterator[Job]:
@@ -462,7 +465,7 @@ class Backlog:
     # --- starting -------------------------------------------------------------------------------
 
     def wake(self, room: int, now: float) -> None:
-        """Reconsider the set-aside runs whose wait may be over. `room` is the number of threads of all workers."""
+        """Recheck the blocked runs whose wait may be over. `room` is the number of threads of all workers."""
         self._threads = self._labels.threads_for(self.settings.id, room)
         self._moves_left = MAX_SET_ASIDE_PER_TICK
         if self.key_starts or self.settings.per_key_rate:
@@ -634,7 +637,7 @@ class Backlog:
         return Rest(need=need, turn=(self.last_turn.get(need, 0), self._lines[need].first()[3].number))
 
     def _lacks_only_capacity(self, need: Need) -> bool:
-        """Return True if the first run set aside for `need` waits only for a process or a labelled thread."""
+        """Return True if the first run blocked on `need` lacks only a pool process or a labelled worker's thread."""
         if need.operator or need.rate:
             return False
         _, _, ticket, job = self._lines[need].first()

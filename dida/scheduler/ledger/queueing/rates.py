@@ -22,13 +22,13 @@ together.
 CATCH_UP_SECONDS = 0.02
 """How late a start may be without delaying the following starts, in seconds.
 
-This applies only to high rates. Runs start in batches, which would otherwise hold such a rate below its limit.
+Runs start in batches, so without this tolerance a high rate could not be reached. Lower rates do not use it.
 """
 MAX_FAILOVER_PAUSE_SECONDS = 3.0
 """The longest time that a new leader waits in case its predecessor has just started a rate-limited run.
 
-A rate limit whose starts are further apart than this is called *slow*. Its last start is stored, and may make a new
-leader wait longer.
+A rate limit with a longer interval is called *slow*. For a slow limit, the last start time is stored, so a new leader
+may wait longer.
 """
 
 
@@ -58,13 +58,13 @@ class Starts:
         return len(self._last)
 
     def last(self, name: str) -> float:
-        """Return the time of the name's last known start."""
+        """Return the time of the last known start under the rate limit `name`."""
         if name in self._last:
             return self._last[name]
         return max(self._inherited.get(name, -inf), self._inherited.get(None, -inf))
 
     def next(self, name: str, interval: float) -> float:
-        """Return the earliest time for the name's next start, given the `interval` between starts."""
+        """Return the earliest time of the next start under the rate limit `name`, given its `interval`."""
         if name in self._last:
             return self._last[name] + interval
         return max(self.last(name) + interval, self.unknown_until + min(interval, MAX_FAILOVER_PAUSE_SECONDS))
@@ -75,12 +75,15 @@ class Starts:
         self._last_inherited = max(time, self._last_inherited)
 
     def set(self, name: str, time: float) -> None:
-        """Set the time of the last start under a name."""
+        """Set the time of the last start under the rate limit `name`."""
         self._last[name] = time
         self._last.move_to_end(name)
 
     def postpone(self, since: float, seconds: float) -> None:
-        """Add `seconds` to the recent start times, because the runs started at `since` are dispatched that late."""
+        """Move the recent start times later by up to `seconds`.
+
+        Call this when the runs that were started at the time `since` are sent to workers `seconds` late.
+        """
         recent = takewhile(lambda name: self._last[name] >= since - CATCH_UP_SECONDS, reversed(self._last))
         latest = (
             since + seconds + MAX_FAILOVER_PAUSE_SECONDS

@@ -93,8 +93,8 @@ class Rotation:
     def _sort_key(self, backlog: Backlog, job: Job) -> tuple[bool, int, int]:
         """Return the sort key that decides which queue's next run starts first.
 
-        Runs that need only an ordinary thread sort first. Otherwise such a run could hold up a later run in its queue,
-        just when that queue is next in line for a process or a labelled thread.
+        Runs that need only an ordinary thread go first, so that they do not block the runs behind them. Otherwise their
+        queue could miss its chance at a pool process or a labelled worker.
         """
         need = backlog.next_place
         return need is not None, backlog.last_turn.get(need, 0), job.number

@@ -39,17 +39,17 @@ CONFLICT_COST, MAX_DEBT = 3, 30
 Each successful commit removes one point. One conflict wastes as much work as `CONFLICT_COST` commits save.
 """
 RAN_AHEAD = "it has the flow, and ran ahead"
-"""The reason that users see for the choice of worker, for a step that has run ahead."""
+"""The text that tells users why a speculatively executed step ran on its worker."""
 STEP_OVERHEAD_BYTES = 1500
 """The estimated bytes that one step adds to a batch, besides its texts."""
 
 
 @define(eq=False)
 class Proposal:
-    """The atomic steps that a worker has executed speculatively for one flow, and that await their commit.
+    """One flow's atomic steps that a worker has executed speculatively, and that are not committed yet.
 
-    They come from a single turn of the flow. Once they are in a batch, `rows` has the ledger writes for their runs and
-    their part of the history.
+    The worker executed them all in one uninterrupted stretch of the flow's code. Once they are in a batch, `rows` has
+    the ledger writes for their runs and their history entries.
     """
 
     job: Job
@@ -65,9 +65,9 @@ class Proposal:
         return self.steps.checks.keys() | self.steps.writes.keys()
 
     def note_versions(self, versions: Mapping[str, Sequence[str]]) -> None:
-        """Note in each step's run which record versions the step has created, now that they are committed.
+        """Add to each step's run the record versions that the step's commit has created.
 
-        This changes the runs only in memory. The archive gets the versions from there later.
+        The runs change only in memory. The archive copies the versions from there later.
         """
         # Deleting an absent record makes no version, and it is then unknown which step has made which.
         writes = self.steps.writes
@@ -78,18 +78,19 @@ class Proposal:
                 child.steps = (evolve(child.steps[0], records=(*step.reads, *updates)),)
 
     def conflicts(self, checks: Mapping[str, Version | None], written: set[str]) -> bool:
-        """Return True if the steps cannot share a batch with the given checks and writes.
+        """Return True if the steps conflict with a batch's version `checks` or its `written` keys.
 
-        A key may appear on both sides only if both merely read it, at the same version.
+        The steps and the batch may share a key only if both merely read it, at the same version.
         """
         differs = any(checks.get(key, version) != version for key, version in self.steps.checks.items())
         return differs or not (written.isdisjoint(self.keys) and checks.keys().isdisjoint(self.steps.writes))
 
 
 class Proposals:
-    """Collects the steps that workers have run ahead, adds them to a batch, and applies the outcome of its commit.
+    """Collects the steps that workers have executed speculatively, and gets them committed or discarded.
 
-    `resume` is called with the commands that a flow gave after its committed steps. `after` is the ledger's timestamp.
+    After a commit, `resume` is called with the commands that the flow gave after those steps. `after` is the ledger's
+    causal timestamp.
     """
 
     def __init__(
@@ -107,7 +108,7 @@ class Proposals:
         self._conflict_debt: Counter[str] = Counter()
 
     def permit(self, job: Job, session: Session) -> RunAhead | None:
-        """Return a worker's permission to execute atomic steps speculatively in the flow's next turn, or None."""
+        """Return a permit for a worker to execute atomic steps speculatively when it next runs a flow, or None."""
         jobs, history = self._jobs, self._flows.histories[job.id]
         environment = jobs.environment
         if not environment.shared_commits or session.worker in environment.catalog.offers.outdated_workers:
@@ -131,7 +132,7 @@ class Proposals:
         )
 
     def _is_allowed(self, job: Job) -> bool:
-        """Return True if a flow meets the conditions for speculation that both `permit` and the commit check.
+        """Return True if a flow's steps may be executed speculatively. Both `permit` and the commit check this.
 
         The default queue must have no limits, label or pause. The storage must have room, and the other schedulers must
         be upgraded. The flow must not be in the middle of a cancellation.
@@ -146,10 +147,10 @@ class Proposals:
         self.open[job] = Proposal(job, session, steps)
 
     def take(self, bytes: int, keys: int) -> list[Proposal]:
-        """Choose the proposals for the next batch, add them to their flows' histories, and return them.
+        """Choose the proposed steps for the next commit, add them to their flows' histories, and return them.
 
-        A proposal is dropped if it conflicts, is no longer valid, or exceeds what is left of the budgets `bytes` and
-        `keys`. Call this right after a flush of the table.
+        `bytes` and `keys` are the room that the commit has left. A proposal is dropped if it does not fit, conflicts,
+        or is no longer valid. Call this right after a flush of the table.
         """
         taken: list[Proposal] = []
         dropped: dict[Proposal, bool] = {}
@@ -182,7 +183,10 @@ class Proposals:
         return bool(it.steps.checks and self._jobs.lines.contended(it.steps.writes))
 
     def _holds(self, it: Proposal) -> bool:
-        """Return True if a proposal is still valid: its flow is unchanged since, and waits for nothing else."""
+        """Return True if proposed steps may still be committed.
+
+        Their flow must not have changed since they were executed, and must be waiting for nothing else.
+        """
         job, session = it.job, it.session
         if self._flows.sessions.get(job) is not session or not self._is_allowed(job):
             return False
@@ -205,7 +209,7 @@ class Proposals:
         self._depend(it.steps.after)
 
     def settle(self, taken: list[Proposal], committed: Collection[Proposal]) -> list[LedgerEffect]:
-        """Apply a batch's outcome: confirm the `committed` proposals, and withdraw the rest of those `taken`.
+        """Confirm the proposals that were `committed`, and discard the others that were `taken` for that commit.
 
         Return the effects of the committed steps.
         """
@@ -235,9 +239,9 @@ class Proposals:
         return effects
 
     def _restore_order(self, lowest: int) -> None:
-        """Sort the runs numbered `lowest` or higher by number, as listings require.
+        """Sort the runs by number, from the number `lowest` upwards. Listings rely on that order.
 
-        A step that ran ahead is inserted only at its commit, behind runs that have arrived meanwhile.
+        A speculative step's run is inserted only when it commits, so it may land behind runs with higher numbers.
         """
         jobs = self._jobs.all
         newest = takewhile(lambda job: job.number >= lowest, reversed(jobs.values()))
