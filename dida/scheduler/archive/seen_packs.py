@@ -26,12 +26,12 @@ def prepare(db: sqlite3.Connection) -> None:
 
 
 def last_number(db: sqlite3.Connection) -> int:
-    """Return the highest number that an entry or a mark has had."""
+    """Return the highest row number assigned so far. Archived runs and packs share one sequence of numbers."""
     return int(db.execute("SELECT coalesce(max(seq), 0) FROM sqlite_sequence").fetchone()[0])
 
 
 def unseen(db: sqlite3.Connection, marks: Sequence[int]) -> list[int]:
-    """Return those of the given marks that are not stored."""
+    """Return the pack hashes in `marks` that are not recorded as archived."""
     (text,) = db.execute(_UNSEEN, (msgspec.json.encode(marks).decode(),)).fetchone()
     return msgspec.json.decode(text, type=list[int])
 
@@ -49,7 +49,7 @@ def add(db: sqlite3.Connection, marks: Sequence[int], most: int) -> None:
 
 
 def after(db: sqlite3.Connection, number: int, most: int) -> list[tuple[int, int]]:
-    """Return up to `most` marks whose row numbers follow `number`, as pairs of row number and mark."""
+    """Return up to `most` archived packs that were recorded after row `number`, each as (row number, hash)."""
     query = """
     SELECT json_group_array(json_array(number, mark))
     FROM (SELECT * FROM packs WHERE number > ? ORDER BY number LIMIT ?)

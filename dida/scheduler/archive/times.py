@@ -17,7 +17,7 @@ Cursor = tuple[int, int]
 """A position in the archive: an entry's finish time and row number."""
 END: Cursor = (2**62, 0)
 BYTES_PER_ENTRY = 200
-"""The assumed size in bytes of an entry that has a `times` value, for limiting the size of a page."""
+"""The bytes that each entry with precomputed `times` counts towards the size limit of a page."""
 
 _AFTER = "FROM runs WHERE ending = :ending AND (ended, number) > (:ended, :number)"
 _COUNTED = f"""
@@ -53,10 +53,10 @@ def column(detail: str) -> list[str]:
 def count(
     db: sqlite3.Connection, page: TimesPage, ending: int, after: Cursor, place: int, skipped: Sequence[str], size: int
 ) -> Cursor:
-    """Add the timings of the entries that follow the cursor `after` to `page`.
+    """Read the next entries after the cursor `after`, and add their timings to `page`.
 
-    It reads about `size` bytes of entries, and returns the cursor of the last one, or END. Entries whose sort key is
-    below `place` are not counted.
+    About `size` bytes of entries are read. Entries whose sort key is below `place` are not counted. Returns the cursor
+    of the last entry read, or END.
     """
     values = {"ending": ending, "place": place, "skipped": msgspec.json.encode(skipped).decode()}
 

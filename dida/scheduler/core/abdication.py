@@ -52,10 +52,10 @@ class Abdication:
             self._context.tasks.start(self._look_for_successor())
 
     def _is_alone(self) -> bool:
-        """Return True if this scheduler leads, reaches no worker, and may hand the lead over.
+        """Return True if this scheduler leads, reaches no worker, and may let a standby take over.
 
-        It may not if a network partition could split the storage into two working halves. A standby that has seen it
-        commit would then not take over.
+        A handover is ruled out if a network partition could split the storage into two working halves. In that case, a
+        standby that has seen this leader commit would not take over.
         """
         election, workers = self._election, self._context.workers
         if workers.reachable or workers.there:

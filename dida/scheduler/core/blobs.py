@@ -40,10 +40,10 @@ def named_blobs(machine: SchedulerMachine, ended_too: bool = False) -> set[str]:
 
 
 def result_blobs(machine: SchedulerMachine) -> set[str]:
-    """Return the hashes of the blobs in the inputs and results of successful runs, except the calls of flows.
+    """Return the hashes of the blobs in the inputs and results of successful top-level runs.
 
-    Only runs that clients can still read in full count. A plain run stays in memory until the space is needed, so the
-    age limit of durable runs is applied to it here.
+    A run counts only while clients can still read it in full. Non-durable runs stay in memory until the space is
+    needed, so this function skips those older than `MAX_AGE`, the age limit of durable runs.
     """
     oldest, texts = machine.context.wall() - MAX_AGE, []
     for run in machine.runs.newest_first():
@@ -57,10 +57,10 @@ def result_blobs(machine: SchedulerMachine) -> set[str]:
 
 
 def last_uses(machine: SchedulerMachine, ids: Collection[str]) -> dict[str, float]:
-    """Map each blob that the given finished runs refer to, to the time of its last use by them.
+    """Return when the given finished runs last used each of their blobs, by the blob's hash.
 
-    A run uses its blobs until it finishes. A flow's call uses them until the outermost flow finishes, if that has
-    happened. Only runs that are still in memory count.
+    A run uses its blobs until it finishes. For a run that a flow has called, the end of the outermost flow counts
+    instead, if that flow has finished. Runs that are no longer in memory are ignored.
     """
     uses: list[tuple[float, set[str]]] = []
     uses += ((run.start + run.ms / 1000, _of_plain(run)) for id in ids if (run := machine.runs.get(id)))

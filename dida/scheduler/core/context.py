@@ -32,7 +32,10 @@ class WorkerDirectory(Sized, Protocol):
 
     @property
     def lost_at(self) -> Mapping[str, float]:
-        """The time at which each worker was last lost. A silence no longer counts once the worker replies again."""
+        """The time at which each worker was last lost.
+
+        If a worker had only stopped replying, that loss no longer counts once it replies again.
+        """
 
     @property
     def all_reported(self) -> bool:

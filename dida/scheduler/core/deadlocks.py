@@ -23,15 +23,15 @@ SEARCH_INTERVAL_SECONDS = 1.0
 REPORT_AFTER = 3.0
 """The seconds for which a deadlock must last before it is reported, since the workers' reports lag."""
 REPORT_BOUNDED_AFTER = 20.0
-"""The seconds for which a deadlock must last before it is reported, if the step's wait can time out."""
+"""The seconds before a deadlock is reported, if the blocked step may stop waiting by itself."""
 MAX_NAMED = 3
 
 
 class _Shared(NamedTuple):
     """A node of the wait-for graph that stands for a resource shared by several runs.
 
-    `name` is a queue's name for `slots`, a worker's id for `threads`, and empty for `due runs`. For the other kinds, it
-    is a worker label.
+    The meaning of `name` depends on `kind`. It is a queue for "slots", and a worker's id for "threads". It is a worker
+    label for "labelled threads" and "processes", and empty for "due runs".
     """
 
     kind: Literal["slots", "threads", "labelled threads", "processes", "due runs"]
@@ -52,8 +52,8 @@ class Deadlocks:
         self._confirmed_at = -inf
         """The time of the last search that counts towards a deadlock's duration.
 
-        A search counts only if the ledger has had a chance to lend slots since the previous search. The ledger cannot
-        lend during a commit.
+        Lending a waiting step's slot to another run may resolve a deadlock, but cannot happen during a ledger commit.
+        So a search counts only if there has been a chance to lend since the previous search.
         """
         self._ledger_ticks = 0
         self._stuck_since: dict[RunRecord, float] = {}

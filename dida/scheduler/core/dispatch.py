@@ -23,7 +23,7 @@ from dida.scheduler.runs.reservations import worker_with
 from dida.scheduler.runs.run_record import FOREVER, RunRecord
 
 BATCH_SIZE = 500
-"""The most runs saved on disk that a restarted scheduler resumes in one tick."""
+"""After a restart, the most runs that the scheduler resumes from its disk in one tick."""
 
 
 class Dispatcher:
@@ -92,9 +92,9 @@ class Dispatcher:
             self._context.tasks.start(self._offer(run, step, self.request(run)))
 
     def fill_pools(self, leading: bool) -> None:
-        """Send the steps that were waiting for a process in a worker's pool, as far as processes are free.
+        """Send out the steps that are waiting for a worker's pool process, while free processes remain.
 
-        Unless `leading`, it stops at the first durable step. Each tick tries the remaining steps again.
+        If `leading` is false, it stops at the first durable step. Each tick tries the remaining steps again.
         """
         pools = self._runs.pools
         while (run := pools.next_to_start(self._workers.reachable)) and (run.parent is None or leading):
@@ -167,10 +167,10 @@ class Dispatcher:
         return self._is_awaited(run.current, run) or self.patience.is_spared(run)
 
     def resume_saved(self, now: float) -> None:
-        """Restart the saved runs that this scheduler accepted before its own restart, and that no worker has.
+        """After a scheduler restart, resume the runs from disk that no worker is executing.
 
-        Nothing starts until the workers have reported. One call starts at most `BATCH_SIZE` runs, and skips those whose
-        operators no worker has.
+        Nothing starts until the workers have reported their steps. One call starts at most `BATCH_SIZE` runs. A run is
+        skipped if no worker has its operators.
         """
         runs, workers, begun = self._runs, self._workers, 0
 

@@ -38,13 +38,16 @@ class AskScheduler(Query, eq=False):
 
 
 class AskLedger(Query, eq=False):
-    """Send a request to the storage group that holds the ledger. The result is its `ok` or `no`."""
+    """Send a request to the storage group that holds the ledger. The result is its reply, `Ok` or `No`."""
 
     request: Request
 
 
 class FenceRun(Query, eq=False):
-    """Have the storage refuse the updates of a run's lower epochs. The result is a `Fenced` for each group."""
+    """Make the storage reject updates from a run's executions before `epoch` (an execution number).
+
+    The result is a list with each storage group's `Fenced` reply.
+    """
 
     run: str
     epoch: Epoch
@@ -61,8 +64,8 @@ class ConfirmUpdates(Query, eq=False):
 class WatchRecords(Query, eq=False):
     """Wait for changes to the records under `prefix` in one storage group.
 
-    The result has the changed keys, the `after` for the next wait, and a flag that is set if changes may be missing. If
-    `after` is None, the result comes at once.
+    The result has three parts: the changed keys, the timestamp to pass as `after` next time, and whether changes may
+    have been missed. If `after` is None, the result comes at once.
     """
 
     group: int
@@ -117,12 +120,12 @@ class TellWorkers(Struct):
 class Introduce(Struct):
     """Announce this scheduler's new role to the workers.
 
-    `WorkerDirectory.all_reported` is then false until they have reported their steps, or have had the time to.
+    This resets `WorkerDirectory.all_reported` until the workers have reported their steps, or the time for that is up.
     """
 
     report: ReportTo
     expected: int = 0
-    """The number of workers that may have steps of the last leader. Some may not have registered here yet."""
+    """How many workers may still have steps from the previous leader. Some may not have registered here yet."""
 
 
 class RefreshCatalog(Struct):
@@ -148,7 +151,7 @@ class NewRole(Struct):
 
 
 class Log(Struct):
-    """Write to the log. A `bug` is the exception of a fault in DIDA."""
+    """Write a message to the log. If it reports a bug in DIDA, `bug` is the exception."""
 
     level: Literal["info", "warn", "error"]
     text: str

@@ -70,9 +70,15 @@ RESTART_DELAY = 1.0
 It resigns, for example, if the storage refuses to hold the ledger.
 """
 RELEASE_TIMEOUT = 2.0
-"""The seconds for which a stopping leader tries to hand over. After that, its standbys treat it as dead."""
+"""How long a stopping leader tries to hand over to a standby, in seconds.
+
+After that, its standbys treat it as dead.
+"""
 LAST_COMMIT_TIMEOUT = 8.0
-"""The seconds for which a stopping leader without a standby tries to commit. The whole stop must take at most 10."""
+"""How long a stopping leader tries to commit its last changes if it has no standby, in seconds.
+
+The whole shutdown must take at most 10 seconds.
+"""
 UNCOMMITTED = "stopping before the storage has taken the last changes: tasks that have just ended may run again"
 NO_STORAGE = "durable runs need a storage node: start the scheduler with --storage R=ID@URL"
 NEEDS_MAJORITY = "a standby needs storage with --membership majority: across machines it will not take over without"
@@ -174,7 +180,7 @@ class Election:
 
     @property
     def older_nodes(self) -> list[str]:
-        """The first few schedulers and workers that are known to be too old to hide what is sensitive."""
+        """The first few schedulers and workers whose release is known to be too old to hide sensitive values."""
         return sorted([*self._older_schedulers(SENSITIVE_FORMAT), *self.environment.catalog.offers.older_formats])[
             :MAX_NAMED
         ]
@@ -236,7 +242,10 @@ class Election:
         raise NotLeading(text, object={LEADERLESS: True})
 
     def check_no_earlier_lease(self) -> None:
-        """Raise NotLeading while an earlier leader may still answer reads, and so contradict a change."""
+        """Raise NotLeading if this scheduler leads, but the previous leader's lease may still be valid.
+
+        The previous leader could still answer reads, and its answers would miss any change made here.
+        """
         if self.state.ledger is not None and self.state.earlier_lease is not None:
             raise NotLeading("the new leader is waiting for the lease of the last one to end: try again")
 
@@ -305,7 +314,7 @@ class Election:
     def check_code(self) -> None:
         """Raise NotLeading if this scheduler may not know which code is currently deployed.
 
-        Only another leader could deploy code without this scheduler knowing.
+        Its knowledge can only be outdated if another scheduler has deployed code as the leader.
         """
         if self.unsure:
             raise NotLeading("the storage has not said yet whether code is deployed: check that it is running")
@@ -317,9 +326,11 @@ class Election:
         yield from self._probe()
 
     def _probe(self) -> Work[DidaError | None]:
-        """Ask the storage whether it holds a ledger. Return a transient error; any other error counts as a no.
+        """Ask the storage whether it holds a ledger, and remember the answer.
 
-        Any ledger row counts as a yes. The row that names the leader is no test, because a recovery removes it.
+        A transient error is returned. Any other error is taken to mean that there is no ledger.
+
+        Any row proves that a ledger exists. Checking only the leader's row would be wrong, since a recovery removes it.
         """
         reply = yield AskLedger(LedgerList(limit=1, deadline=PROBE_TIMEOUT))
         if isinstance(reply, DidaError) and reply.code in TRANSIENT_ERRORS:
@@ -328,7 +339,10 @@ class Election:
         return None
 
     def has_ledger(self) -> Work[bool]:
-        """Return True if the storage holds a ledger. Raises Unavailable if it has never said."""
+        """Return True if the storage holds a ledger.
+
+        Raises Unavailable if the storage cannot answer now, and has never answered this question before.
+        """
         if self.active or self._context.storage.unknown:
             return self.active
         problem = yield from self._probe()
@@ -360,7 +374,7 @@ class Election:
             self._check_others()
 
     def _check_storage(self, replica: int | None) -> None:
-        """Record whether a storage node can commit users' records together with the ledger.
+        """Record whether a storage node can write user data and ledger rows in a single commit.
 
         Such commits are enabled once every living storage node supports them. `replica` is the number of the node that
         has replied, or None if that node is too old.
@@ -375,7 +389,7 @@ class Election:
         return self._lacks(LIVE_FORMAT)
 
     def _lacks(self, needed: int) -> bool:
-        """Return True if another scheduler has said that it does not understand a format."""
+        """Return True if another scheduler has reported that it does not support the ledger format `needed`."""
         return any(format is not None and format < needed for format, _ in self._formats.values())
 
     def check_upgraded(self, feature: str) -> None:
@@ -398,7 +412,7 @@ class Election:
             raise NotLeading(f"{feature} waits until the other schedulers have said which release they are: try again")
 
     def check_limit(self, limit: str) -> None:
-        """Check that all schedulers support a kind of limit that needs ledger format 6.
+        """Check that all schedulers support the queue setting named `limit`, which needs ledger format 6.
 
         Raises BadRequest if a scheduler is too old, since it would silently ignore the limit. Raises NotLeading while
         their formats are unknown.
@@ -432,8 +446,7 @@ class Election:
     def _forget_old_answers(self) -> None:
         """On a standby, forget outdated answers about which ledger formats the other schedulers support.
 
-        An answer is outdated if the leader has recorded a higher format. The scheduler that gave it has been upgraded
-        since.
+        If the leader has recorded a higher format than a scheduler's answer, that scheduler has since been upgraded.
         """
         leader = self.state.leader
         if leader is None or self.state.ledger is not None:
@@ -490,7 +503,7 @@ class Election:
             self._check_others()
 
     def wake(self) -> None:
-        """Wake the commit loop after an input to the ledger. Inputs that come at the same moment share a batch."""
+        """Wake the loop that commits the ledger's changes. Changes made at the same moment share one commit."""
         self._tasks.notify(self)
 
     def hold(self, request: Request, reply: T) -> Work[T]:
@@ -509,7 +522,10 @@ class Election:
         raise UnknownOutcome(LEADER_CHANGED)
 
     def acknowledged(self, effect: Acknowledge) -> Work[bool]:
-        """Return True once the batch with `effect` is committed, or False if the lead is lost first."""
+        """Wait for the ledger commit that includes `effect`, and return True.
+
+        Return False if this scheduler stops being the leader first.
+        """
         self._unacknowledged[effect] = None
         committed: bool = yield Wait(effect)
         del self._unacknowledged[effect]

@@ -28,10 +28,10 @@ Scan = Generator[None, None, dict[str, Any]]
 
 
 def failures(ended: Ended, request: ListRuns, steps: dict[str, list[FailedStep]] | None = None) -> Scan:
-    """Group the matching failed runs by cause. Raises BadRequest if the request's cause is ambiguous.
+    """Group the matching failed runs by cause, and return the `MAX_CAUSES` commonest causes.
 
-    It lists the `MAX_CAUSES` commonest causes. If `steps` is given, it is filled with the failed steps of each listed
-    cause's newest runs.
+    If `steps` is given, it is filled with the steps at which each cause's newest runs failed. Raises BadRequest if the
+    request's cause is ambiguous.
     """
     failed_steps: dict[str, FailedStep] = {}
     found: dict[Cause, list[tuple[int, str, RunFailure]]] = {}

@@ -24,11 +24,14 @@ from dida.scheduler.runs import placement
 from dida.scheduler.runs.run_record import RunRecord
 
 MAX_DEPTH = 8
-"""The longest chain of loans of one slot, in which each borrower lends it to another run."""
+"""The limit on nested loans of one slot. Loans nest when a borrower lends the slot to yet another run."""
 
 
 class Loan(NamedTuple):
-    """A slot that a waiting step has lent to another run. `depth` is 1 if the lender has a slot of its own."""
+    """A slot that a waiting step has lent to another run.
+
+    `depth` counts the nested loans of this slot. It is 1 if the lender has not borrowed the slot itself.
+    """
 
     lender: RunRecord
     borrower: OpenRun
@@ -43,7 +46,7 @@ class Loans:
 
     def __init__(self, waits: Waits, stopping: StoppingWorkers) -> None:
         self.offers: dict[RunRecord, None] = {}
-        """The waiting steps that await a queued run, and offer it their slot for when it can start."""
+        """The steps that are waiting for a queued run, and will lend it their slot once it can start."""
         self.active: set[RunRecord] = set()
         """The waiters that have made a loan since the last search for deadlocks."""
         self._waits = waits
@@ -93,9 +96,10 @@ class Loans:
         )
 
     def _holders(self, queued: list[Job], slot_holders: Callable[[str], list[Job]]) -> Iterator[OpenRun]:
-        """Yield runs that block the `queued` runs: holders of their queue keys, and slot holders that lack a thread.
+        """Yield the runs that keep the `queued` runs from starting.
 
-        A workflow holds its queue key until its calls have finished, so those calls are yielded too, up to a limit.
+        A run blocks a queued run if it holds the same queue key, or holds a slot of its queue but has no thread yet. A
+        workflow holds its key until its calls have finished, so those calls are yielded too, up to a limit.
         """
         for job in queued:
             yield from islice(self._waits.with_calls(self._key_holders(job)), MAX_EXAMINED_RUNS)
@@ -143,8 +147,8 @@ class Loans:
     def _due_for(self, waiter: RunRecord, jobs: Jobs) -> list[Job]:
         """Return the queued runs that are ready to start and would help a waiting step to continue.
 
-        The runs that the step needs come first. If a workflow blocks one of them by holding its queue key, that
-        workflow's calls follow.
+        The runs that the step needs come first. Such a run may be blocked by a workflow that holds the same queue key.
+        The calls of that workflow come next.
         """
         needed = [run for run in self._candidates(waiter) if isinstance(run, Job)]
         workflows = (holder for job in needed for holder in self._key_holders(job) if holder.flow)

@@ -28,7 +28,10 @@ MAX_ASKS = 24
 The dispatcher keeps asking beyond this if the worker has gone silent and no other worker can execute the step.
 """
 OUTCOME_GRACE_SECONDS = 30.0
-"""The grace period, in seconds, in which a live worker can report a step that has ended or passed its deadline."""
+"""How many seconds a live worker gets to report a step's outcome.
+
+The period begins when the step is known to have ended, or passes its deadline.
+"""
 
 
 def has_timed_out(reply: Reply | DidaError) -> bool:
@@ -91,7 +94,10 @@ class Patience:
                 self._runs.await_confirmation(run, doubt[0], now)
 
     def _ask(self, run: RunRecord) -> Work[None]:
-        """Ask a worker whether it has a step. Unless it confirms that or reports the outcome, have the step resent."""
+        """Ask a worker whether it has received a step.
+
+        The step is sent again, unless the worker confirms that it has the step or reports the step's outcome.
+        """
         question = replace(self._request(run), repeated=True, ask=False)
         worker = question.assignment.worker
 
@@ -125,10 +131,11 @@ class Patience:
         self._ticked += seconds
 
     def hold_deadlines(self, now: float, is_leading: bool) -> None:
-        """Pause the default deadlines of the durable steps that are waiting for DIDA itself.
+        """Pause the default deadlines of the durable steps that are delayed by DIDA itself.
 
-        Each such deadline is extended by the time since the last call. Separately, a step on a live worker gets a
-        single extension of `OUTCOME_GRACE_SECONDS` when it reaches its default deadline.
+        Each such deadline is extended by the time since the last call.
+
+        In addition, a step that reaches its default deadline on a live worker gets `OUTCOME_GRACE_SECONDS` more, once.
         """
         seconds, self._ticked = max(0.0, now - self._ticked), now
         is_absent = not (is_leading and self._workers.all_reported)

@@ -155,8 +155,8 @@ class PlainRuns:
     def settle(self, run: RunRecord, seconds: float = FENCE_TIMEOUT) -> None:
         """Determine and announce the final outcome of a run that this scheduler has marked as failed.
 
-        The run is fenced first. Its outcome is then corrected if the storage shows that its step has committed. If the
-        storage does not answer in time, the failure message says so.
+        The storage is first told to reject further updates from the run. If its reply shows that the step has
+        committed, the outcome is corrected. If it does not reply in time, the failure message says so.
         """
         run.unsaved = True
         self._settling.add(run)
@@ -188,10 +188,10 @@ class PlainRuns:
             self._context.tasks.notify(run)
 
     def hand_over(self, leader: Leader, now: float) -> None:
-        """Ask the leader to adopt this standby's open runs that an earlier scheduler process has started.
+        """As a standby, ask the leader to take over the open runs that an earlier scheduler process started.
 
-        This happens only if a recent leader had this standby's URL. Workers then send their reports on these runs to
-        the current leader.
+        This happens only if a recent leader had this standby's URL, because workers then report these runs to the
+        current leader.
         """
         if self._context.url in leader.urls and now >= self._handed_over + HAND_OVER_INTERVAL:
             self._handed_over = now

@@ -64,13 +64,13 @@ class FirstReplies:
         return reply if isinstance(reply, Error) else Ok(reply.words, {**expect_ok(reply).object, REPLAYED: True})
 
     def keep(self, request: Request, reply: Ok | Error) -> bool:
-        """Store the first reply to a request. Return False if this request or reply is not of a kind that is stored.
+        """Store the first reply to a request. Return False if such a request or reply is never stored.
 
-        The reply goes into the ledger's next batch, or into memory if this scheduler has no ledger. While the storage
+        The reply goes into the ledger's next commit, or into memory if this scheduler has no ledger. While the storage
         is full, the ledger silently discards it.
 
-        A refusal is stored only if the client generated the request's id. Users who choose their own id repeat the
-        request until it is accepted.
+        A refusal is stored only if the request's id was generated automatically. Users who choose their own id expect
+        to repeat the request until it is accepted.
         """
         is_own_id = is_generated(call_id_of(request))
         is_refusal = isinstance(reply, Error) or reply.words == (UNMET,)

@@ -19,7 +19,10 @@ from dida.scheduler.runs.runs import Runs
 
 MAX_NOTES = 5
 WAITER_STALL_SECONDS = 20.0
-"""The seconds after which a stalled queue is reported, if it is full and its executing tasks all await other runs."""
+"""The seconds before a queue is reported as stalled by tasks that wait for other runs.
+
+This applies if the queue is full, and all of its executing tasks are waiting.
+"""
 
 _Place = Literal["thread", "process"]
 

@@ -27,7 +27,7 @@ class StoppingWorkers:
 
     @property
     def last_resorts(self) -> dict[Job, Places]:
-        """Maps each awaited run that only a stopping worker can execute to that worker."""
+        """The awaited runs that only a stopping worker can execute. Each run maps to that worker."""
         return {job: host for offer in self._offers.values() for job, host in offer.items()}
 
     def on_report(self, report: Holding, waiters: list[RunRecord]) -> None:
@@ -43,14 +43,16 @@ class StoppingWorkers:
             self._offers[waiter] = {job: host for job in unserved if self._is_served(job, host)}
 
     def expire(self) -> None:
-        """Remove the runs from `last_resorts` whose waiting step has stopped waiting."""
+        """Remove each run from `last_resorts` once the step that awaited it has stopped waiting."""
         self._offers = {waiter: offer for waiter, offer in self._offers.items() if waiter in self._waits.waiters}
 
     def is_hopeless(self, waiter: RunRecord) -> bool:
         """Return True if none of the runs that a step is waiting for can make progress.
 
-        A run can make progress if it is executing, or can start on a worker that is not stopping. If it is itself held
-        up by other runs, those decide. A wait that is only assumed (`RunWait.is_assumed`) is never hopeless.
+        A run can make progress if it is executing, or can start on a worker that is not stopping. If a run is itself
+        waiting, the runs that it awaits are checked instead.
+
+        The result is False if it is uncertain that this step is the one that waits (`RunWait.is_assumed`).
         """
         if waiter.wait is not None and waiter.wait.is_assumed:
             return False
@@ -73,8 +75,8 @@ class StoppingWorkers:
     def may_be_working(self, step: RunRecord) -> bool:
         """Return True if a step seems to be waiting for a run, but is probably still doing its own work.
 
-        This is assumed if the step polls a run that is itself waiting for the step, such as the step's workflow. That
-        run cannot end first. A wait with a timeout counts as polling.
+        This is assumed if the step polls a run that is itself waiting for the step, and so cannot end first. The step's
+        own workflow is an example. A wait with a timeout counts as polling.
         """
         if step.wait is None or not step.wait.is_bounded:
             return False

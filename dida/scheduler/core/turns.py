@@ -17,9 +17,9 @@ from dida.scheduler.ledger.ledger import Ledger
 
 
 class TurnSender:
-    """Sends workflows' due turns to workers while this scheduler leads, and passes the replies to the ledger.
+    """Asks workers to advance workflows while this scheduler leads, and passes the replies to the ledger.
 
-    The end of a turn wakes the procedures that wait for the key `("turn", run)`.
+    Each request is a *turn*. When one ends, the coroutines that wait for the key `("turn", run)` are resumed.
     """
 
     def __init__(self, context: Context, election: Election, stopping: StoppingWorkers) -> None:
@@ -30,8 +30,8 @@ class TurnSender:
     def send(self) -> bool:
         """Ask workers to advance the workflows that are ready, and return True if any request was sent.
 
-        The ledger limits how many requests may be in flight. Each reply wakes the ledger. So a workflow's new events
-        and its resulting commands can be committed together.
+        The ledger limits how many requests may be in flight. The ledger's commit loop is woken when a reply arrives.
+        One commit can thus hold both a workflow's new events and the commands that it issued in response.
         """
         ledger = self._election.state.ledger
         if ledger is None or not ledger.jobs.flows.runnable or self._election.state.earlier_lease:

@@ -28,9 +28,9 @@ from dida.scheduler.runs.run_record import RunRecord
 SUPERSEDED = Ok(("superseded",))
 """The reply to a worker whose reported outcome is ignored, as when a later execution has superseded it."""
 STALE_FENCE_SECONDS = 1.0
-"""The seconds after which the reply to a fence request may be out of date, so that the request is repeated."""
+"""A reply to `FenceRun` that takes this many seconds may be out of date, so the request is repeated."""
 MAX_FENCES = 3
-"""The most attempts at a fence request whose reply keeps arriving late.
+"""The most times that a `FenceRun` request is sent if its replies keep arriving late.
 
 After the last attempt, the late reply is used: the storage is assumed to be merely slow.
 """
@@ -70,18 +70,20 @@ class Verifier:
         return Ok() if run is not None else SUPERSEDED
 
     def _is_outlived(self, run: RunRecord, report: Ended | Failed, last: int) -> bool:
-        """Return True if another scheduler has already finished a non-durable run, with a later execution.
+        """Return True if another scheduler has executed a non-durable run again, and has already finished it.
 
-        That scheduler has also released the run's journal of updates. `last` is the run's last epoch (execution
-        number), according to the storage.
+        That scheduler has also let the storage discard the run's journal (the recorded results of its storage calls).
+        `last` is the number of the run's latest execution, according to the storage.
         """
         return run.parent is None and report.epoch.number % epochs.SEAL_EPOCH_OFFSET < last % epochs.SEAL_EPOCH_OFFSET
 
     def _fence(self, run: RunRecord, sealed: Epoch) -> Work[list[Fenced] | DidaError]:
-        """Fence a run to the epoch `sealed`, and return the shards' replies or the error.
+        """Make the storage reject a run's updates from executions before the epoch `sealed`.
 
-        If the reply is late, the request is repeated, up to `MAX_FENCES` attempts in all. This process may have been
-        paused, and another scheduler may have taken over the run meanwhile.
+        Return the shards' replies, or the error.
+
+        A late reply may be stale: this process may have been paused while another scheduler took over the run. The
+        request is then repeated, up to `MAX_FENCES` attempts in all.
         """
         now = self._context.now
         seconds = min(run.ends - now(), MAX_DEADLINE)
@@ -93,9 +95,10 @@ class Verifier:
         return shards
 
     def _fence_through_outages(self, run: RunRecord, sealed: Epoch) -> Work[list[Fenced] | DidaError]:
-        """Fence a run. For a durable step, retry after transient storage errors for as long as the step is open.
+        """Make the storage reject updates from a run's earlier executions, as `_fence` does.
 
-        Its outcome would otherwise be lost, since a worker drops a report that is refused.
+        For a durable step, transient storage errors are retried until the step ends. Giving up would lose the step's
+        outcome, because a worker does not resend a refused report.
         """
         while True:
             shards = yield from self._fence(run, sealed)

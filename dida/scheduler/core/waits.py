@@ -19,7 +19,10 @@ from dida.scheduler.runs.runs import Runs
 WAIT_EXPIRY_SECONDS = 10.0
 """The seconds without a report after which a wait counts as over. Workers report it several times a second."""
 MAX_EXAMINED_RUNS = 32
-"""The limit on a list of awaited or blocking runs, including their calls. A workflow may have thousands of calls."""
+"""The most runs that are examined at once to find out what a waiting step depends on.
+
+The calls of workflows count too, and a workflow may have thousands.
+"""
 
 OpenRun = Job | RunRecord
 """A durable run or a plain one."""
@@ -58,7 +61,7 @@ class Waits:
                 del self.waiters[run]
 
     def is_open(self, run: RunRecord) -> bool:
-        """Return True if an execution has neither ended nor been left to another leader."""
+        """Return True if a run has not ended, and this scheduler has not left it to another leader."""
         return run.state == GOING_ON and self.runs.get(run.id) is run
 
     def awaited_by(self, waiter: RunRecord) -> list[OpenRun]:
@@ -94,5 +97,5 @@ class Waits:
         return job if job is not None and job.phase not in ENDED else None
 
     def execution_of(self, run: OpenRun) -> RunRecord | None:
-        """Return the execution of a run's current step, if that has been launched."""
+        """Return the record that tracks a run's current step, or None if that step has not been launched."""
         return run if isinstance(run, RunRecord) else self.runs.children.get(run.child)

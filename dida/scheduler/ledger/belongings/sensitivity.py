@@ -21,7 +21,7 @@ from dida.scheduler.runs.quotations import quotes_any
 class Sensitivity:
     """Decides whether a run's values and errors must be hidden.
 
-    The calls, compensations and epilogues of a sensitive run are sensitive too.
+    If a run is sensitive, so are its calls, its compensations, and the runs that react to its failure or cancellation.
     """
 
     def __init__(self, get: Callable[[str], Job | None], declared: DeclaredCode) -> None:
@@ -90,8 +90,8 @@ class Sensitivity:
     def mark(self, job: Job) -> bool:
         """Flag a run as sensitive if it is, and return True if the flag is new.
 
-        If it is too early to tell, set `job.may_be_sensitive` instead. The run then stays hidden even while no worker
-        lists its task, as after a failover.
+        If it is too early to tell, `job.may_be_sensitive` is set instead. That keeps the run's values hidden even while
+        no worker has described its task, such as after a failover.
         """
         if job.call is not None and job.call.sensitive:
             return False

@@ -21,12 +21,12 @@ MAX_BYTES, MAX_TOTAL_BYTES = 8 * 2**20, 2**27
 CHUNK_OVERHEAD_BYTES = 300
 PAGE_BYTES = 100_000
 MAX_RANGES = 1000
-"""The most ranges of offsets that one `superseded` notice may list."""
+"""The most ranges of offsets in one `superseded` entry, which tells readers to disregard earlier items."""
 MAX_NOTICES = 100
-"""The most dropped notices that a stream remembers. A notice is an entry that has an offset but no items.
+"""The most dropped notices (stream entries without items) that a stream remembers.
 
-Their offsets are needed to tell a reader how many items it has missed. Beyond this limit, the counts of neighbouring
-notices are merged.
+A notice takes up an offset, so it must be remembered to tell a reader how many items it has missed. Beyond this limit,
+the counts of neighbouring notices are merged.
 """
 
 
@@ -39,10 +39,10 @@ def _last(items: Items) -> int:
 
 
 def _with_notice(notices: tuple[tuple[int, int], ...], dropped: Items) -> tuple[tuple[int, int], ...]:
-    """Return `notices`, with `dropped` appended if that is a notice (a stream entry without items).
+    """Return `notices`, extended with the entry `dropped` if that entry has no items (is a *notice*).
 
-    The list is used to correct the number of items that a reader has missed. A notice that stood for exactly one item
-    needs no correction, and is left out.
+    Each pair in `notices` is an offset, and a correction to the number of items that a reader has missed. A notice that
+    replaced exactly one item needs no correction, so it is left out.
     """
     if dropped.values or dropped.missing == 1:
         return notices
@@ -56,7 +56,10 @@ def _with_notice(notices: tuple[tuple[int, int], ...], dropped: Items) -> tuple[
 
 @define(eq=False)
 class Stream:
-    """The retained chunks of one run's stream. All dropped chunks are replaced by a single gap notice, the *head*."""
+    """The chunks of one run's stream that are still stored.
+
+    Once old chunks are dropped, a single placeholder (the *head*) marks the gap at the start.
+    """
 
     chunks: list[Chunk] = Factory(list)
     bytes: int = 0
@@ -103,7 +106,10 @@ class Streams:
         return self._streams[run].last if run in self._streams else 0
 
     def append(self, run: str, source: Job, items: Items, once: tuple[str, ...] = (), event: int = -1) -> None:
-        """Add items or a notice from a job to a stream. They get the next offsets."""
+        """Append an entry from the run `source` to a stream, at the next offsets.
+
+        The entry has either items, or a notice for readers.
+        """
         items = replace(items, offset=self.last(run) + 1, step=source.id, operator=source.operator)
         callers = tuple(each.id for each in self._families.lineage(source))[1:-1]
         self._table.put(chunk := Chunk(f"{run}/{items.offset}", items, self._number + 1, once, event, callers))

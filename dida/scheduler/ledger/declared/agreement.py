@@ -15,7 +15,10 @@ AGREEMENT_PERIOD = 30.0
 
 
 class Agreement(Generic[T]):
-    """Tracks the workers' declarations of either queues or schedules, and tells when those for a name are stable."""
+    """Tracks how workers declare each queue or schedule, and whether those declarations have stopped changing.
+
+    One instance covers either queues or schedules.
+    """
 
     def __init__(self, now: float) -> None:
         self.versions: dict[str, set[T]] = {}

@@ -26,9 +26,10 @@ def name_of(table: Table) -> str:
 
 
 def establish(table: Table, scheduler: str, home: str, new_name: str) -> None:
-    """Give the system `new_name` if it has none, or if its data was copied.
+    """Name the system `new_name` if it has no name yet, or if it runs on a copy of its data.
 
-    `home` is the leader's data directory. It is empty in a cluster, whose servers may be replaced.
+    A copy is detected by a change of `home`, the leader's data directory. `home` is empty in a cluster, whose servers
+    may be replaced.
     """
     row = table[Identity].get(ROW)
     if row is None or (home and row.homes.get(scheduler, home) != home):
@@ -50,9 +51,9 @@ def rename_after_recovery(table: Table, token: str, is_separate: bool) -> None:
 
 
 def succeeds(system: str, owner: str) -> bool:
-    """Return True if `system` is a recovered successor of `owner`.
+    """Return True if `system` was recovered from a backup, and shares its original system with `owner`.
 
-    This means that `system` was recovered from a backup, and that the two are different systems with the same origin.
+    The result is False if `system` is `owner` itself.
     """
     return system not in (owner, _origin(system)) and _origin(system) == _origin(owner)
 

@@ -18,7 +18,10 @@ STUCK_ROW_SECONDS = 60.0
 RELAY_TIMEOUT_SECONDS = 30.0
 """The seconds without a report after which an outbox is considered to have no relay."""
 REPORT_LIFETIME = 10.0
-"""The age in seconds at which a relay's report is discarded when another relay reports on the same outbox."""
+"""The seconds after which a report from an outbox's relay (the sender of its rows) is stale.
+
+A stale report is discarded when another relay reports on the same outbox.
+"""
 OUTBOX_EXPIRY_SECONDS = 3600.0
 """The seconds without a report after which an outbox is assumed to have been removed from the code.
 

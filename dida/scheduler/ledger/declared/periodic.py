@@ -25,10 +25,10 @@ from dida.scheduler.ledger.store.rows import DONE, Schedule
 
 _SAME_SCHEDULE_ADVICE = "give all workers the same beat_schedule"
 _NAMING_ADVICE = ", and give a name to each entry whose times are random"
-"""Extra advice for the status message about an unnamed `beat_schedule` entry that some workers lack.
+"""Advice that is added to the status message when some workers lack an unnamed `beat_schedule` entry.
 
-Random times can confuse such entries. If two entries of one task get the same time on different workers, they look like
-a single entry that has changed its position.
+Unnamed entries with random times can be mistaken for each other. Two entries of one task may get the same time on
+different workers. They then look like a single entry that has changed its position.
 """
 
 
@@ -120,10 +120,10 @@ class PeriodicTasks:
         self._agreement.update(((name, (it.is_stored, it.is_everywhere)) for name, it in self._wanted.items()), now)
 
     def _names_by_position(self) -> dict[str, str]:
-        """Return a schedule name for each unnamed `beat_schedule` entry, keyed by the entry's position.
+        """Map the position of each unnamed `beat_schedule` entry to the name of its schedule.
 
-        An unnamed entry is recognized by its position among the entries of its task. The names of existing schedules
-        are preferred.
+        An unnamed entry is identified by its position among the entries for the same task. If workers give it different
+        names, the name of an existing schedule is preferred.
         """
         declared = [spec for source in self._sources for spec in source.periodic.schedules]
         declared.sort(key=lambda spec: (spec.name not in self._schedules, spec.name))

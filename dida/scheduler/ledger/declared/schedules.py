@@ -37,7 +37,7 @@ from dida.scheduler.ledger.store.rows import (
 
 MAX_SCHEDULES = 1000
 MAX_CATCH_UPS_PER_BATCH = 100
-"""The most overdue occurrences of one schedule that one `tick` handles. A batch may include several ticks."""
+"""The most overdue times of one schedule that one `tick` handles. One commit may cover several ticks."""
 MAX_LATENESS_SECONDS = 10.0
 """The seconds of lateness after which a scheduled time is skipped, if the schedule's `catch_up` is "none".
 
@@ -69,9 +69,10 @@ class Schedules:
                 self._record_outcome(last)
 
     def _follow_task(self, job: Job) -> None:
-        """Link a new run to a schedule, if it is a periodic task that one of the schedule's runs has submitted.
+        """Link a newly submitted periodic task to the schedule that caused it. Other runs are ignored.
 
-        If the submitting run was the schedule's `last_run`, the new run replaces it there.
+        Such a task is submitted by one of the schedule's own runs. If that run was the schedule's `last_run`, the task
+        takes its place.
         """
         sender = self._jobs.get(_sender_of(job)) if job.client_id.startswith(TASK_KEY) else None
         schedule = self._all.get(sender.schedule) if sender else None
@@ -153,7 +154,7 @@ class Schedules:
         return old
 
     def _last_time(self, schedule: Schedule, now: float) -> float:
-        """Return the time from which a periodic task's new interval counts. As in Celery, that is its last run."""
+        """Return when a periodic task last ran. As in Celery, a changed interval counts from that time."""
         cursor = schedule.next or schedule.paused_next
         if cursor and schedule.spec.every:
             return cursor - schedule.spec.every
