@@ -30,7 +30,10 @@ if TYPE_CHECKING:
     from dida.storage.server.disk_log import DiskLog
 
 RETRY_INTERVAL = 5.0
-"""The minimum seconds before a timed retry of a backup. After a slow retry, the wait is ten times its duration."""
+"""The minimum seconds to wait before a failed backup is retried in the background.
+
+If the last retry was slow, the wait is ten times as long as that retry took.
+"""
 WHY = "this node gives up updates that its group lacks"
 
 _log = Logger("dida.storage.discarded")

@@ -62,7 +62,10 @@ WRITER_EXIT_TIMEOUT = 30.0
 FULL_DISK_CHECK_SECONDS = 5.0
 """Seconds between two checks of whether a full disk has free space again."""
 MAX_BACKLOG_BYTES = 6 * SEGMENT_BYTES
-"""The bytes of full log segments, apart from snapshots, at which the status warns that checkpoints are too slow."""
+"""The log backlog, in bytes, at which the status warns that checkpoints are too slow.
+
+The backlog is the size of the full log segments. Snapshots get an extra allowance.
+"""
 TRIAL_INTERVAL = 1.0
 """The minimum seconds after a sync before `try_sync` makes another one to measure the disk's speed."""
 SLOW_SYNC_SECONDS = 1
@@ -197,7 +200,10 @@ class DiskLog:
         return max(times, default=-inf) - self._day
 
     def allow_transactions(self, by_reference: bool = False) -> None:
-        """Raise the directory's format, before anything is written that older releases would misread."""
+        """Upgrade the data directory's format version, so that transactions can be logged.
+
+        Call this before writing anything that older releases would misread.
+        """
         try:
             self._folder.raise_format(REFERENCES_FORMAT if by_reference else TRANSACTIONS_FORMAT)
         except (OSError, ValueError) as problem:

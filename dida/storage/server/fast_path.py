@@ -20,7 +20,7 @@ from dida.storage.replication.base.outputs import Output
 from dida.storage.replication.replica import Replica
 
 Turn = Callable[[Callable[[], list[Output]]], None]
-"""A function that runs one call into the replica's state machines, and acts on the outputs that the call returns."""
+"""A callback that calls the given function to feed the replica one input, and then acts on the outputs."""
 
 
 _log = Logger("dida.storage.fast_path")

@@ -77,7 +77,10 @@ class Faults:
         return self._hit_failpoint(name)
 
     def on_processed(self, message: Request) -> str | None:
-        """Trigger and return the `--failpoint` action for a message's `reply` step, even if the reply is not ready."""
+        """Trigger the `--failpoint` fault for the `reply` step of `message`, and return its action, if any.
+
+        This happens once the message is processed, even if its reply is not ready yet.
+        """
         return self._hit_failpoint(name_of(type(message), "reply"))
 
     def before_reply(self, reply: Reply, message: Request) -> Reply:

@@ -16,7 +16,7 @@ MIN_FREED_FRACTION = 1 / 8
 
 
 def trim_heap() -> None:
-    """Return the heap's free pages to the system. Only glibc needs this, and offers it."""
+    """Return the heap's free pages to the system. This is needed, and possible, only with glibc."""
     with suppress(ImportError, OSError, AttributeError):
         import ctypes  # most nodes never need it
 

@@ -146,7 +146,7 @@ class Holds:
 def _is_user_request(request: ReplicaRequest) -> bool:
     """Return False for DIDA's internal requests, and True for all others.
 
-    An internal request concerns the scheduler's ledger of runs, or only carries a part of a run's journal.
+    A request is internal if it accesses the scheduler's own data. So is a request that only adds to a run's journal.
     """
     is_note = request.journal is not None and request.journal.verb == "n"
     return not (request.ledger or is_note)

@@ -163,9 +163,10 @@ class StorageNode(NodeCommands):
         self._turn(lambda: self.replica.on_synced(mark, self._reactor.seconds(), for_certain))
 
     def _on_corrupt(self, problem: str) -> None:
-        """Handle a corrupt log by exiting, so that the next start gets the state from another member.
+        """Handle a corrupt on-disk log.
 
-        Until this node is in a complete view with another member, save a backup and stay read-only instead.
+        Exit if the view has another member, and all members are known to have entered the view. The next start then
+        gets the state from another member. Otherwise, save a backup and become read-only.
         """
         assert self._disk is not None
         context = self.replica.context

@@ -33,7 +33,7 @@ from dida.storage.server.fast_path import Token
 from dida.storage.server.faults import Faults
 
 Turn = Callable[[Callable[[], list[Output]]], None]
-"""A function that runs one call into the replica's state machines, and acts on the outputs that the call returns."""
+"""A callback that calls the given function to feed the replica one input, and then acts on the outputs."""
 
 NOT_VOUCHED = "{} does not vouch for this connection"
 """The error text for a peer that does not confirm that a connection is its own, or that cannot be asked.

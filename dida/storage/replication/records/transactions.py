@@ -34,9 +34,9 @@ def validate(transaction: Transaction, store: Store, after: Timestamp) -> Ok | N
 
 
 def in_the_way(keys: Iterable[str]) -> No:
-    """Return a `no` reply that refuses a commit from the scheduler at once.
+    """Build the `no` reply for a scheduler's commit that is blocked by some user records.
 
-    The reply lists `keys`, the users' keys that would block the commit, as stale.
+    The reply lists the `keys` of those records as stale. The commit is refused at once, instead of waiting.
     """
     return No((), {"stale": dict.fromkeys(map(client_key, keys))})
 
@@ -79,7 +79,7 @@ def committed_versions(record: Record) -> dict[str, str | None]:
 
 
 def user_versions(record: Record) -> dict[str, list[str]]:
-    """Map each user's key that a commit from the scheduler writes to its new versions, oldest first."""
+    """Return the new versions that a scheduler's commit gives to user records, by key and oldest first."""
     versions: dict[str, list[str]] = {}
     for row in record.rows:
         if row.number and not row.key.startswith(LEDGER):

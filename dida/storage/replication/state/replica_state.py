@@ -103,7 +103,7 @@ class ReplicaState:
     Software releases without transactions can no longer use the state.
     """
     has_references: bool = False
-    """True once the log on disk has a `Committed` entry."""
+    """True once the on-disk log has a `Committed` entry, which refers to records instead of repeating them."""
 
     committed: list[Record] = field(factory=list)
     """The newly applied commits whose locks still have to be released. `Locks.observe` empties this list."""
@@ -127,7 +127,7 @@ class ReplicaState:
 
     @property
     def reply_ts(self) -> Timestamp:
-        """The applied updates that a reply may show without waiting for the disk."""
+        """The vector timestamp of the applied updates that a reply may reveal without waiting for the disk."""
         return self.value_ts if self.context.disk is None else self.context.disk.value_ts
 
     # --- logging and applying -------------------------------------------------------------------
@@ -204,9 +204,9 @@ class ReplicaState:
         self.context.disk.put(Logged(records), (key for record in new for key in record.keys))
 
     def _is_prepared_batch(self, record: Record) -> bool:
-        """Return True if `record` is a commit of the scheduler's own data that is already prepared here.
+        """Return True if `record` commits the scheduler's own data, and is already stored as a prepared record.
 
-        The prepared record must have the identical `rows` object.
+        Both records must share the same `rows` object.
         """
         prepared = self.prepared.by_key.get(record.key)
         return prepared is not None and prepared.record.rows is record.rows and record.key.startswith(LEDGER)
@@ -289,15 +289,18 @@ class ReplicaState:
         return self.context.disk.put(Held(prepared)) if self.context.disk is not None else 0
 
     def drop_prepared(self, *keys: str) -> None:
-        """Drop the prepared records with these first keys, since their transactions end without an update."""
+        """Drop the prepared records of transactions that end without an update.
+
+        Each record is identified by its first key.
+        """
         dropped = tuple(key for key in keys if self.prepared.remove(key))
         if dropped and self.context.disk is not None:
             self.context.disk.put(Dropped(dropped))
 
     def fence(self, run: str, epoch: Epoch, now: float) -> Epoch | None:
-        """Reject a run's updates from epochs below `epoch` from now on.
+        """From now on, reject updates from the executions of `run` that are numbered below `epoch`.
 
-        If the run is already fenced to a higher epoch, return that epoch instead.
+        If a higher limit is already set, leave it unchanged and return it.
         """
         higher = self.executed.promise(run, epoch, now)
         if higher is None and self.context.disk is not None:
@@ -479,12 +482,12 @@ class ReplicaState:
     # --- a new view -----------------------------------------------------------------------------
 
     def stands_at(self, base: Timestamp, found: Collection[PreparedId]) -> bool:
-        """Return True if this replica has exactly the updates of `base`, counting the prepared records in `found`.
+        """Return True if committing the prepared records in `found` would bring this replica exactly to `base`.
 
-        A stream that is recorded as ended counts with its final length. This matters if two competing view changes are
-        both installed. The first view, which never serves clients, may have ended a stream that is still alive in the
-        second. The stream's records are here nevertheless. Once the second view is installed, the stream grows again,
-        so the log has its true length.
+        A stream that has ended counts with its final length. This matters when two competing views are both installed.
+        The first never serves clients, but may end a stream that is still alive in the second. This replica still has
+        that stream's records. Once the second view is installed, the stream grows again, and the log has its true
+        length.
         """
         if not set(self.prepared.ids()).issuperset(found):
             return False
@@ -519,11 +522,11 @@ class ReplicaState:
         now: float,
         keep: bool = False,
     ) -> None:
-        """Begin a new view. Its members are `live`, and all of them have exactly the updates of `base`.
+        """Begin a new view with the members `live`. Each of them has exactly the updates of `base`.
 
         `stayed` are the members that were also in the previous view. The prepared records in `found` are committed. The
-        other prepared records are dropped, unless `keep` is True because this node has reported them to a view change
-        with a higher ballot.
+        other prepared records are dropped, unless `keep` is True. That flag means that this node has reported them to a
+        competing view change with a higher ballot.
 
         Afterwards the log is empty, and neither `log.have` nor `value_ts` names a removed member.
         """
@@ -546,9 +549,9 @@ class ReplicaState:
         self.changed = True
 
     def _apply_all_held(self, base: Timestamp, now: float) -> None:
-        """Apply the held-back records, even if their dependencies were lost with a dead member.
+        """Apply all held-back records, even those whose dependencies were lost with a dead member.
 
-        An update that a run made is the exception: it is dropped if its dependencies were lost.
+        The exception is an update made by a run. If its dependencies were lost, it is dropped.
         """
         self.apply_held(now)
         for record in self.held.take_all():
@@ -557,9 +560,9 @@ class ReplicaState:
                 self._apply(record, now)
 
     def _commit_found(self, base: Timestamp, found: Sequence[PreparedId], keep: bool, now: float) -> None:
-        """Commit the prepared records in `found` as part of a view change.
+        """Commit the prepared records that a view change has decided to commit (`found`).
 
-        They are numbered so that each stream reaches exactly its length in `base`.
+        Their sequence numbers are chosen so that each stream reaches exactly the length given in `base`.
         """
         prepared = {each.name: each for each in self.prepared.by_key.values()}
         self.prepared.replace_all(each for name, each in prepared.items() if keep and name not in found)

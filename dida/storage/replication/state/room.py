@@ -20,9 +20,10 @@ WARN_AT = 0.8
 RESET_WARNING_AT = 0.7
 """The fraction of `--max-memory` below which usage must fall before the node repeats a warning."""
 OVERWRITE_LIMIT_FACTOR = 1.05
-"""The memory limit for writes that evict an old version of at least their size, as a multiple of `--max-memory`.
+"""The memory limit for writes that do not grow the store, as a multiple of `--max-memory`.
 
-It is above 1 because the log holds both versions for a while.
+Such a write evicts an old version that is at least as large. The factor is above 1 because the log holds both versions
+for a while.
 """
 LEDGER_RESERVE = 1.15
 """The memory limit for commits that grow the scheduler's own data (its ledger), as a multiple of `--max-memory`.
@@ -47,7 +48,10 @@ That estimate covers the key, the value and 100 bytes.
 REPLY_OVERHEAD_BYTES = 600
 """The memory in bytes that each cached reply uses on top of the reply cache's own size estimate."""
 SESSION = 450
-"""The overhead in bytes of a client session in the reply cache. The name of an expired session uses at most as much."""
+"""The memory overhead of one client session in the reply cache, in bytes.
+
+It is also an upper bound for an expired session, whose name is still stored.
+"""
 
 
 def used(state: ReplicaState) -> int:

@@ -105,10 +105,9 @@ class Snapshot:
         return self.stream_ends.counts(self.have)
 
     def lacks(self, state: ReplicaState) -> Iterator[dict[str, str | None]]:
-        """Yield the record versions in `state` that would be lost if this snapshot replaced it.
+        """Yield the record versions in `state` that are missing from this snapshot's store.
 
-        This includes old versions that newer ones have replaced anyway, and versions that the snapshot has only in its
-        held-back records.
+        Old, superseded versions are included. So are versions that the snapshot contains but has not applied yet.
         """
         keys = state.store if self.changed is None else sorted(self.changed)
         stored = ((key, entry) for key in keys for entry in reversed(state.store.versions(key)))

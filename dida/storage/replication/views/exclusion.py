@@ -40,10 +40,10 @@ class Exclusion:
     """The serving view that this node was last kept out of. Only its rank and its members are known."""
 
     def on_kept_out(self, reply: Heard, recovered: Recovered | None) -> None:
-        """Remember the view that excludes this node, as named in a probe or a reply to `join`.
+        """Remember a view that this node cannot join. `reply` is a peer's description of that view.
 
-        Under `majority`, a node with a disk ignores it. In `available` mode, a node with a disk and a recovered view
-        also remembers it across a restart.
+        The description comes with a probe, or with a reply to `join`. In `majority` mode, a node with a disk ignores
+        it. In `available` mode, a node that has recovered a view from its disk also writes the description to disk.
         """
         number, _, leader = reply.view.partition("@")
         if not number.isdecimal() or (self.view is not None and self.view.name == reply.view):
@@ -71,9 +71,9 @@ class Exclusion:
         self.view = None
 
     def awaited(self, present: Iterable[Join]) -> tuple[Member, ...]:
-        """Return the members of the view that this node could not join, if it must still wait for one of them.
+        """Return the members of the view that this node could not join, while it waits for them.
 
-        The result is empty once any of them is `present`, or if there is no such view.
+        The wait is over once any of them is `present`. The result is then empty, as it is if there is no such view.
         """
         if self.view is None:
             return ()

@@ -25,7 +25,10 @@ from dida.storage.replication.views.sides import gives_way
 WAIT_REPORT_DELAY_SECONDS = 2.0
 """Seconds after which a node reports which others it waits for."""
 ABSENT_NODE_WAIT_SECONDS = 1.0
-"""Seconds for which a resuming node listens for other nodes, when it awaits no member of its last view."""
+"""Seconds that a restarting node waits to hear from other nodes before it begins a view.
+
+This wait applies when no member of the node's last view is still expected.
+"""
 MISSING_FOLDERS_REASON = (
     "the folders that they had in the last view are missing (lost for good: dida data force on {newest})"
 )
@@ -55,27 +58,34 @@ class FirstView:
     awaited: tuple[str, ...] = ()
     """The ids of the nodes that this node is waiting for before it begins a view."""
     endless_wait: str = ""
-    """The status message while this node waits for a view that a broken link has kept it out of, or else empty.
+    """The status message that names the nodes that this node is waiting for indefinitely, or "".
 
-    It names the awaited members, and gives a reason or a remedy. It stays empty while this node still hears of a view.
+    Those nodes formed a view that this node could not join because of a broken link. The message also gives a reason or
+    a remedy. It stays empty while this node still hears of a view.
     """
     _holders: tuple[Member, ...] = ()
     """The chosen members that have recovered the state of the previous view."""
     _is_complete: bool = False
-    """True if some node that has recovered the previous view knows that all its members had entered it."""
+    """True if all members of the previous view are known to have entered it.
+
+    Any node that has recovered that view can report this.
+    """
     _outranked: float = -FOREVER
     """When a node with a newer view on its disk was last present."""
     _excluded_at: float = -FOREVER
-    """When this node last waited for members of a view that it could not join because of a broken link."""
+    """When this node was last waiting for the members of an unreachable view.
+
+    A broken network link had kept this node from joining that view.
+    """
 
     def returning(self) -> frozenset[str]:
         """Return the incarnations of the chosen members that were also members of the previous view."""
         return frozenset(member.component for member in self._holders)
 
     def voters(self) -> tuple[Voters, ...]:
-        """Return the sets of voters whose quorums the view change needs.
+        """Return the groups of voters that must each approve the new view by a quorum.
 
-        Before the very first view, any incarnation of a configured node may vote.
+        For a group's very first view, the voters are the configured nodes, even if they have restarted.
         """
         if not self.context.config.majority:
             return ()
@@ -86,8 +96,7 @@ class FirstView:
     def members(self, started: float, fenced: bool, now: float) -> tuple[Member, ...] | None:
         """Return the members of the view that this node begins, or None if it must wait or another node leads.
 
-        `started` is when this incarnation began to ask to join. `fenced` is True if this process had an earlier
-        incarnation.
+        `started` is when this node began asking to join. `fenced` is True if this process has had to leave and rejoin.
         """
         config = self.context.config
         self.joining.witnesses = self._holders = ()
@@ -138,10 +147,9 @@ class FirstView:
         return any(mine is None or view.rank > mine.rank for view in _views_of(others))
 
     def _is_leader_without_quorum(self, other: Join, others: Sequence[Join]) -> bool:
-        """Return True if `other` would be the leader instead of this node, but reports that it cannot reach a quorum.
+        """Return True if `other` would lead instead of this node, but reports that it cannot reach a quorum.
 
-        The caller then treats `other` as absent. That is safe in `majority` mode, where its requests could equally have
-        been lost.
+        The caller then ignores `other`. That is safe in `majority` mode, which also tolerates lost requests.
         """
         view = self._recovered_view
         if not other.unreached or other.member.replica > self.context.me.replica:
@@ -159,11 +167,11 @@ class FirstView:
     def _new_group(self, others: Sequence[Join], waited: float, fenced: bool) -> tuple[Member, ...] | None:
         """Return the members of a new group, or None if this node must wait or does not lead.
 
-        The members are all configured nodes, or those present at the start deadline. `fenced` means that this node has
-        had to rejoin, and makes it wait for the deadline.
+        Normally the members are all configured nodes. Once the start deadline has passed, the nodes that are present
+        suffice. If this node has had to rejoin (`fenced`), it always waits for the deadline.
 
-        A node with a disk has no start deadline unless it runs with `--begin`. A cluster's server begins no new group,
-        nor does a node that has lost its state to a damaged folder.
+        A node with a disk has no start deadline unless it runs with `--begin`. A cluster's server never begins a new
+        group. Neither does a node whose state was lost with a damaged data folder.
         """
         context, joining = self.context, self.joining
         present = {request.member.replica: request.member for request in others}
@@ -198,11 +206,13 @@ class FirstView:
     # --- going on from the disks ----------------------------------------------------------------
 
     def _resume_with_any(self, requests: Sequence[Join], waited: float, now: float) -> tuple[Member, ...] | None:
-        """Choose the members with which a stopped group resumes in `available` mode, which needs no quorum.
+        """Choose the members that restart a stopped group in `available` mode, which needs no quorum.
 
-        The group resumes from the newest recovered view, skipping views that have lost after a partition. The new view
-        gets a higher `era` if members are missing, or if a higher-ranking view was skipped. Return None if this node
-        must wait or does not lead.
+        Return None if this node must wait or does not lead.
+
+        The group resumes from the newest view that a node has recovered. Views from the losing side of a partition are
+        skipped. If members are missing, or a higher-ranking view was skipped, the new view gets a higher `era`. It then
+        outranks the old views.
         """
         contenders = _contenders(requests)
         newest = _views_of(contenders)[0]
@@ -249,13 +259,12 @@ class FirstView:
         return max(self.context.config.start_deadline, self.context.config.ping_timeout)
 
     def _go_on_with_quorum(self, requests: Sequence[Join], waited: float, now: float) -> tuple[Member, ...] | None:
-        """Choose the members with which a stopped group resumes in `majority` mode.
+        """Choose the members that restart a stopped group in `majority` mode.
 
-        The group resumes from the newest recovered view whose quorum is present. Return None if this node must wait or
-        does not lead.
+        Return None if this node must wait or does not lead.
 
-        A newer view without a quorum can be skipped, because it cannot have served. If it had, one of the older view's
-        voters would have recovered the newer view instead.
+        The group resumes from the newest recovered view for which a quorum is present. Skipping a newer view is safe,
+        because that view cannot have served. If it had served, one of the older view's voters would have recovered it.
         """
         config = self.context.config
         views = _views_of(requests)
@@ -361,9 +370,9 @@ class FirstView:
         return [named.id for named in self.joining.named if named.replica in absent]
 
     def _wait_for_excluding(self, members: Sequence[Member], waited: float, now: float) -> None:
-        """Report that this node waits indefinitely for one of `members`.
+        """Report that this node waits, with no timeout, until one of `members` returns.
 
-        They continued as a group while a broken link kept this node out.
+        Those members continued as a group while a broken network link kept this node from joining them.
         """
         remedy = "restart this node, which then has no records"
         if self.context.disk is not None and self.joining.last_view != NO_VIEW:
@@ -375,9 +384,9 @@ class FirstView:
         self.endless_wait = f"{self.context.me.id} waits for {', '.join(ids)}: {why}"
 
     def _reason_without_force(self, missing: Sequence[Member], now: float) -> str:
-        """Return the text that explains the wait if a `missing` node may still be running, or else "".
+        """Return the explanation to log if one of the `missing` nodes may still be running, or else "".
 
-        This text replaces the usual one, which advises the user to force a start.
+        It replaces the usual message, which advises the user to force a start without those nodes.
         """
         reach = self.joining.detection.reach
         missing = [member for member in missing if not self.joining.is_back_damaged(member, now)]
@@ -407,9 +416,10 @@ def _views_of(requests: Sequence[Join]) -> list[View]:
 
 
 def _contenders(requests: Sequence[Join]) -> list[Join]:
-    """Return the JOIN requests of the nodes that have recovered a view, except the losers of a partition.
+    """Return the JOIN requests of the nodes from whose recovered state the group may resume.
 
-    If each of them loses to another, none is left out.
+    A node is left out if it has recovered no view. It is also left out if another node's state wins over its own after
+    a partition, unless that would leave no node at all.
     """
     recovered = [each for each in requests if each.recovered is not None]
     return [each for each in recovered if not gives_way(each, recovered)] or recovered
@@ -445,8 +455,8 @@ def _witnesses_of(view: View, requests: Sequence[Join]) -> list[Join]:
 def _may_lack_updates(holder: Join, view: View) -> bool:
     """Return True if a restarted member may have lost updates that it had confirmed.
 
-    That can happen if it delays its disk syncs, or if `view` does not list its data folder. A tie-break is then unsafe,
-    since no other member could supply the updates.
+    That can happen if the member delays its disk syncs, or if `view` does not list its data folder. Tie-breaking votes
+    are then unsafe, because no other member could supply the lost updates.
     """
     former_self = view.life_of(holder.member.folder)
     return not holder.kept_running and (former_self is None or former_self.lazy)
@@ -455,8 +465,9 @@ def _may_lack_updates(holder: Join, view: View) -> bool:
 def _may_witness(request: Join, view: View) -> bool:
     """Return True if the sender of `request` may cast a tie-breaking vote in a change of `view`.
 
-    The sender must have entered neither `view` nor a later one. Only the data folder that `view` lists can prove that,
-    and an emptied volume gets another name. Older releases do not report their last view, so they never qualify.
+    The sender must never have entered `view` or a later view. To prove that, it must still have the data folder that
+    `view` lists. An emptied folder gets a new name, so it does not qualify. Neither does an older release, which does
+    not report its last view.
     """
     if request.member.folder not in view.tie_breakers:
         return False

@@ -31,19 +31,22 @@ class Losses:
     backup: str = ""
     """The path of the backup of the state that was discarded last, or empty if there is no complete one."""
     backups: int = 0
-    """The number of backups of discarded states that this process has saved since it began to report the loss."""
+    """The number of backups that this process has saved since it began to report discarded updates."""
     alone: int = 0
-    """The number of updates from before the current view that replicas removed as unresponsive may lack."""
+    """The number of updates that removed replicas may lack.
+
+    Only replicas that were removed as unresponsive count, and only updates from before the current view.
+    """
     _silent: set[int] = Factory(set)
     """The replicas that were removed as unresponsive and have not returned. They may be alive in another view."""
 
     def enter(
         self, view: View, base: Timestamp, old_base: Timestamp | None, confirmed: Mapping[int, Timestamp]
     ) -> None:
-        """Update the count of updates that removed replicas may lack, when this replica enters a view.
+        """Recount the updates that removed replicas may lack. Call this on entering a new membership `view`.
 
-        `base` is the timestamp at which the view begins, and `old_base` that of the previous view, if any. `confirmed`
-        maps each replica that was removed as unresponsive to the timestamp that it had confirmed.
+        `base` is the vector timestamp at which the view begins. `old_base` is the same for the previous view, if any.
+        For each replica that was removed as unresponsive, `confirmed` has the updates that it had acknowledged.
         """
         if not self._silent:
             self.alone = max((beyond(base, has) for has in confirmed.values()), default=0)
@@ -53,9 +56,9 @@ class Losses:
         self._silent -= {m.replica for m in view.members}
 
     def lacking_elsewhere(self, is_view_complete: bool) -> int:
-        """Return how many updates from before the current view may be missing on removed replicas.
+        """Return how many updates the removed replicas may lack, or 0 once all are known to be back.
 
-        That is 0 once all are known to be back.
+        Only updates from before the current membership view count.
         """
         return self.alone if self._silent or not is_view_complete else 0
 
@@ -76,7 +79,7 @@ class Losses:
         self.discarded_at = now
 
     def is_recent(self, now: float) -> bool:
-        """Return True while the last discarded updates are reported."""
+        """Return True if updates were discarded so recently that the node's status still reports it."""
         return now < self.discarded_at + REPORTED_SECONDS
 
     def report(self, has_disk: bool, now: float) -> dict[str, list[str]]:

@@ -10,9 +10,10 @@ from dida.storage.replication.base.entries import Promised
 class Promise:
     """A node's promise to follow no ballot lower than `ballot`.
 
-    Invariant: while this node has a vote, `ballot` never falls below one that it has promised with `make`. That promise
-    survives every new view, and with a disk every restart. The class also tracks which leaders have the node's vote,
-    but only for the current view.
+    Invariant: while this node has a vote, `ballot` never falls below a ballot that was passed to `make`. The promise
+    survives view changes. On a node with a disk, it also survives restarts.
+
+    The class also tracks which leaders this node has voted for in the current view.
     """
 
     def __init__(self, context: ReplicaContext) -> None:
@@ -22,9 +23,9 @@ class Promise:
         self.ballot = NO_BALLOT
 
     def make(self, ballot: Ballot) -> None:
-        """Promise to follow `ballot`.
+        """Promise to follow `ballot`, and log the promise if the node has a disk.
 
-        A node with a disk logs the promise. A FLUSH, and a reply that agrees to one, wait until the log is synced.
+        The leader's request for votes (FLUSH), and any reply that agrees to it, are sent only once the log is synced.
         """
         self.ballot = ballot
         if self._context.disk is not None:

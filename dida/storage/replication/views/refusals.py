@@ -8,7 +8,10 @@ from dida.protocols.replication.views import Member, View
 from dida.storage.replication.base.context import ReplicaContext
 
 REPORTED_SECONDS = 5.0
-"""For how long a refusal stays in the status. While its cause lasts, a probe repeats it every second."""
+"""Seconds for which a node's status shows that two nodes refuse to form a group.
+
+While the cause lasts, the refusal recurs every second, when the nodes probe each other.
+"""
 MAX_REPORTED = 10
 
 

@@ -51,7 +51,7 @@ class Plan:
 
 @frozen
 class Refusal:
-    """The reason why updates could be lost."""
+    """The reason why a start is refused: updates could be lost."""
 
     reason: str
     advice: str = ""
@@ -131,11 +131,13 @@ def _can_resume(current: Sequence[Copy], staying: Collection[str]) -> bool:
 
 
 def _freshest(current: Sequence[Copy], copies: Sequence[Copy], is_clean: bool = True) -> Copy | Refusal:
-    """Return the first of the `current` copies that has every update of the nodes that served last, or a `Refusal`.
+    """Return the first of the `current` copies that is fully up to date, or a `Refusal`.
 
-    The chosen copy will commit its prepared records. That loses no acknowledged commit, since every member prepares a
-    commit before it is acknowledged. After a crash, the copy must hold no prepared record that another member lacks.
-    That commit may have been refused.
+    The copy must have every update of the nodes that served last. It will commit its prepared records. No acknowledged
+    commit is then lost, since every member prepares a commit before it is acknowledged.
+
+    After a crash, the copy must not have a prepared record that another member lacks. Such a commit may have been
+    refused.
     """
     view = _last_view(current)
     if view is None:

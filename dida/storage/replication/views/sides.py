@@ -27,13 +27,13 @@ A commit is doubtful if it is only prepared, or if a view change has decided it 
 
 
 def are_rivals(one: View, other: View) -> bool:
-    """Return True if two views have diverged into separate groups.
+    """Return True if two views (member lists) belong to groups that have diverged.
 
-    They must share no member. They must also be unrelated, or differ in `era`, which rises when a group goes on without
-    a part of its state.
+    Such views share no member. In addition, either they have no common history (`are_unrelated`), or their `era`
+    differs. The era is a counter that rises when a group continues without a part of its state.
 
-    A member that has merely missed its group's view changes is no rival. That holds even if it has an unreplicated
-    write, since clients may have been told that the write is lost.
+    A member that has merely missed some view changes has not diverged, even if it has an unreplicated write. Clients
+    may have been told that this write is lost.
     """
     if any(other.member(each.component) is not None for each in one.members):
         return False
@@ -83,18 +83,18 @@ def side_counts(state: ReplicaState) -> Counts:
 
 
 def missing_from(other: Counts, mine: Counts) -> int:
-    """Return how many updates in `mine` go beyond the counts of `other`.
+    """Return how many of this side's updates (`mine`) the `other` side lacks.
 
-    Scheduler heartbeats at the end of a stream are ignored. The doubtful commits of `other` count as updates it has.
+    Trailing scheduler heartbeats are ignored. `other` is assumed to have even the commits whose outcome is uncertain.
     """
     return beyond(_updates(mine), other.total)
 
 
 def possibly_missing_from(other: Counts, mine: Counts) -> int:
-    """Return how many updates in `mine` the side `other` may lack.
+    """Return how many of this side's updates (`mine`) the `other` side may lack.
 
-    This is stricter than `missing_from`. If that finds none, `other`'s unconfirmed commits count only where their last
-    id matches the one in `mine`.
+    The result is that of `missing_from`, unless that is 0. In that case a stricter check follows. It credits `other`
+    with its uncertain commits only where both sides have the same last commit id.
     """
     known = dict(other.total)
     for stream, count in other.certain.items():
@@ -114,15 +114,18 @@ def prevails(mine: Counts, other: Counts) -> bool:
 
 
 def has_more(mine: Counts, other: Counts) -> bool:
-    """Return True if `mine` has more unshared updates than `other`, and `other` does not win by `prevails`."""
+    """Return True if this side has more updates of its own than the `other` side has.
+
+    The result is False if `other` wins anyway, according to `prevails`.
+    """
     return missing_from(other, mine) > missing_from(mine, other) and not prevails(other, mine)
 
 
 def has_gone_on_apart(state: ReplicaState, other: Counts) -> bool:
-    """Return True if the other side has diverged from `state`, rather than merely continued without this node.
+    """Return True if the `other` side's history has diverged from that of `state`.
 
-    It has diverged if it lacks an update that every member of `state`'s view had. A group that merely continued has all
-    of those updates, since its remaining members had them.
+    It has diverged if it lacks an update that all members of this node's group had. A group that has merely continued
+    without this node still has all such updates.
     """
     stable = merged(state.stream_ends.final_counts, {stream: state.log.truncated(stream) for stream in state.log.have})
     if len(other.total) >= KEPT_FINAL_COUNTS:  # it may have forgotten the oldest streams
@@ -138,7 +141,10 @@ def joiner_prevails(request: Join, view: View, counts: Counts) -> bool:
 
 
 def gives_way(request: Join, others: Iterable[Join]) -> bool:
-    """Return True if the state that one node has recovered must give way to that of another."""
+    """Return True if the sender of `request` must discard its recovered state after a partition.
+
+    It must do so if the state of one of the `others` wins.
+    """
     if request.recovered is None or request.counts is None:
         return False
     return any(joiner_prevails(other, request.recovered, request.counts) for other in others)

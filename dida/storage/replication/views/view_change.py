@@ -45,29 +45,33 @@ class ViewChange:
     """The members of the old view that are leaving gracefully. The new view includes their updates."""
     begun: float
     returning: Collection[str] = ()
-    """The incarnations of old members that have restarted, recovered the old view's state, and join the new view."""
+    """The ids of the restarted members that have recovered the old view's state and join the new view."""
     promises: Mapping[str, Mapping[str, Epoch]] = Factory(dict)
-    """For each joiner's incarnation, the fences that its snapshot may lack.
+    """For each joining node, the fences that its snapshot may lack.
 
-    A fence maps a run to the epoch (execution number) below which the run's updates are refused.
+    A fence makes the storage refuse updates from a run's earlier executions. It maps the run's id to the lowest
+    execution number (epoch) that is still accepted.
     """
     era: int = 0
     """The `View.era` of the new view. Views are ranked by era first, and then by number."""
     have: dict[str, Timestamp] = Factory(dict)
-    """The log timestamp of each node that has stopped the old view, by incarnation."""
+    """For each node that has stopped serving for this change, the vector timestamp of its log."""
     prepared: dict[str, set[PreparedId]] = Factory(dict)
     """The ids of the records that each node has prepared, by incarnation."""
     base: Timestamp | None = None
-    """The log timestamp at which the new view begins, or None until all nodes have answered the FLUSH."""
+    """The vector timestamp of the updates with which the new view begins.
+
+    It is None until all nodes have stopped serving and reported their updates.
+    """
     found: tuple[PreparedId, ...] = ()
     """The prepared records that the new view commits as it begins, on top of `base`."""
     asked: dict[str, float] = Factory(dict)
     """When each node was last sent a message of the current phase, by incarnation."""
     answered: set[str] = Factory(set)
-    """The nodes outside this change that are known not to enter a competing view without this node.
+    """The nodes outside this change that are known not to enter a competing view.
 
-    They are members of an earlier proposed view that leaves this node out. Each has promised not to enter it, or
-    cannot.
+    The competing view is an earlier proposal that includes these nodes, but not this node. Each of them has either
+    promised not to enter it, or is unable to.
     """
     supports_transactions: bool = True
     """False if a node's reply to the FLUSH shows that its release does not support transactions."""
@@ -86,14 +90,14 @@ class ViewChange:
 
     @property
     def others(self) -> list[Member]:
-        """The members of the new view without this node."""
+        """The members of the new view, except this node."""
         return [m for m in self.members if m.component != self.context.incarnation]
 
     def advance(self, now: float, heirs: Sequence[Member] = ()) -> bool:
         """Send the messages that are due, and return True once all members have the new view's initial state.
 
-        This node may be shutting down, and `heirs` may have formed a view without it. They must then promise to follow
-        this change too.
+        `heirs` are nodes that may have formed a view without this node, for example during its shutdown. They too must
+        promise to follow this change.
         """
         if self.lost:
             return False
@@ -123,7 +127,7 @@ class ViewChange:
             self.outdated.add(peer)
 
     def on_heir_answered(self, peer: str) -> None:
-        """Note that `peer` will not enter an earlier proposed view, which would have continued without this node."""
+        """Note that `peer` will not enter the competing view that was proposed earlier without this node."""
         self.answered.add(peer)
 
     def on_levelled(self, peer: str, has: Has) -> None:
@@ -133,7 +137,10 @@ class ViewChange:
         self.asked.pop(peer, None)
 
     def on_fetched(self, peer: str, ranges: tuple[Range, ...], now: float) -> None:
-        """Apply the updates that this leader has fetched from `peer`. Give up the change if they go beyond `base`."""
+        """Apply the updates that this leader has fetched from `peer`.
+
+        Give up the change if they include updates that the new view is not meant to begin with (`base`).
+        """
         self.state.accept(ranges, now)
         if not covers(self.base or {}, self.state.log.have):
             self.give_up()  # a higher ballot has levelled that member meanwhile, beyond this change's base
