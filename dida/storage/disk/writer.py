@@ -115,7 +115,7 @@ def _say(text: str) -> None:
 
 
 def reserve_size(folder: Path) -> int:
-    """Return the size in bytes of the reserve file, which sets space aside on a folder's disk for when it fills up."""
+    """Return the size in bytes of the reserve file, which is deleted to free space when `folder`'s disk fills up."""
     space = os.statvfs(folder)
     return min(MAX_RESERVE_BYTES, space.f_blocks * space.f_frsize // 8)
 
@@ -194,10 +194,10 @@ class _Checkpoints:
         return self._process is not None
 
     def look(self, start: int, is_trial: bool) -> str:
-        """Poll the checkpoint process, and start one if it is due. Return a line that reports a failure, or "".
+        """Poll the checkpoint process, and start one if it is due. Return a failure message, or "".
 
-        `start` is the position of the segment being written. `is_trial` is True for an empty batch, which the node
-        keeps sending while the disk is full. Such a batch retries a failed checkpoint, and so does a new segment.
+        `start` is the position of the segment being written. A failed checkpoint is retried when a new segment begins,
+        or if `is_trial` is True. That flag marks an empty batch, which the node keeps sending while the disk is full.
         """
         note = ""
         if self._process is not None:

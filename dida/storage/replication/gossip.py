@@ -32,10 +32,10 @@ from dida.storage.replication.base.streams import incarnation_of
 from dida.storage.replication.records.log import Log
 
 COMMIT_GOSSIP_DELAY_SECONDS = 0.25
-"""How long gossip normally waits before it resends an unconfirmed commit of the scheduler's own data.
+"""How long gossip normally waits before it resends an unconfirmed commit.
 
-The wait avoids needless messages: a busy member confirms late, but already has the record. A message that is sent for
-other updates may include the commit sooner.
+The wait applies only to commits of the scheduler's own data. It avoids needless messages, since a busy member has the
+record but confirms late. A message that carries other updates may include the commit sooner.
 """
 FETCH_RETRY_SECONDS = 0.3
 """The seconds after which updates that a client waits for are fetched again."""
@@ -67,12 +67,15 @@ class TimestampTable:
 
     @property
     def advertised_ts(self) -> Timestamp:
-        """What this replica tells others that it has. With a disk, that leaves out what is still being written."""
+        """The timestamp of the logged updates that this replica reports to others.
+
+        On a node with a disk, it excludes the updates that are still being written.
+        """
         return self._log.have if self.context.disk is None else self.context.disk.have
 
     @property
     def synced_ts(self) -> Timestamp:
-        """What this replica would still have after a power cut. Without a disk, that is taken to be everything."""
+        """The timestamp of the updates that would survive a power cut here. Without a disk, it covers all updates."""
         disk = self.context.disk
         if disk is None:
             return self._log.have
@@ -152,7 +155,7 @@ class TimestampTable:
         return len(found)
 
     def lacks_own_updates(self, peer: str) -> bool:
-        """Return True if a peer has not confirmed all writes and commits of this incarnation."""
+        """Return True if a peer has yet to confirm a write or commit that this node has made."""
         known, have = self._known[peer], self._log.have
         return any(known.get(s, 0) < have.get(s, 0) for s in (self.context.incarnation, self.context.commits))
 
@@ -178,9 +181,9 @@ class TimestampTable:
 
 
 class GossipSender:
-    """Decides when each member gets a `gossip` message. At most one is in flight to a member.
+    """Decides when to send each member a `gossip` message. Each member has at most one in flight.
 
-    A membership change resets the sender. Only the updates that clients' replies are waiting for remain scheduled.
+    A membership change resets the sender. An update remains scheduled only if a reply to a client is waiting for it.
     """
 
     def __init__(self, context: ReplicaContext, log: Log, table: TimestampTable) -> None:
@@ -242,8 +245,8 @@ class GossipSender:
     def _due_updates(self, now: float) -> Timestamp:
         """Return the timestamp of this node's updates that are due for gossip.
 
-        Writes are due at once, but commits normally only after a delay. This call also advances the count of commits
-        that are due.
+        Writes are due at once. Commits normally become due after a delay, and this call also updates which of them are
+        old enough.
         """
         writes, commits = self.context.incarnation, self.context.commits
         due = {writes: self._log.have.get(writes, 0), commits: self._old_commits}
@@ -298,7 +301,7 @@ class GossipSender:
     def push(self, peer: str, hurry: bool = False) -> None:
         """Send a peer one message with updates that it lacks, unless a message to it is in flight.
 
-        These are this node's own updates, and any that `hasten` was called for, as far as they fit.
+        The message has this node's own updates and any urgent ones (see `hasten`), up to the size limit.
         """
         if peer in self._in_flight:
             return
@@ -395,7 +398,7 @@ class Fetcher:
             self._ask(peer, now)
 
     def on_lost(self, peer: str) -> None:
-        """Let the next `fetch` ask a peer whose reply has not come."""
+        """Record that a request to `peer` got no reply, so that the next `fetch` may ask that peer again."""
         self._in_flight.pop(peer, None)
 
     def on_new_view(self) -> None:

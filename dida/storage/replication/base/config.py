@@ -14,7 +14,7 @@ class Config:
     cluster: str = "dida"
     gossip_delay: float = 0.0
     replication_factor: int | None = None
-    """The number of replicas in each group that holds a share of the keys, or None if all form one group.
+    """The number of replicas in each group (shard), or None if all replicas form one group.
 
     The last group also takes the replicas that are left over.
     """
@@ -40,11 +40,13 @@ class Config:
     The group therefore had data before, so this node does not start a new, empty group.
     """
     older_deadline: float = 600.0
-    """In `available` mode, how long nodes with outdated data wait for the members that kept running without them.
+    """How long nodes with outdated data wait for the members that have newer data, in `available` mode.
 
-    After that, they may start a group with the data that they have. A node that a broken link has kept out first waits,
-    without a deadline, for one of those members to return. In either mode, this is also how long a node with a disk
-    waits to start a group from a snapshot whose sender is gone.
+    Those members kept running without them. After the wait, the nodes may start a group with their own data. A node
+    that was excluded by a broken link first waits, with no deadline, until such a member returns.
+
+    In either mode, a node with a disk also waits this long before it starts a group from a snapshot whose sender is
+    gone.
     """
     day: float = 0.0
     """The Unix time at which the node's clock read 0."""

@@ -38,15 +38,18 @@ class ReplicaContext:
     learned of them from another member.
     """
     oldest: int = 0
-    """A transaction number: all of this coordinator's transactions with lower numbers have finished."""
+    """The number of the oldest running transaction that this node coordinates, as of the last tick.
+
+    If none was running, it is the next number. All transactions with lower numbers have finished.
+    """
     out: list[Output] = Factory(list)
     disk: Durable | None = None
     """Tracks the log entries that are not synced yet. None if the node has no disk."""
     notes: list[str] = Factory(list)
     own_ids: dict[Any, int] = Factory(dict)
-    """The ids that this node has generated for pending updates that arrived without an id.
+    """The update ids that this node has generated for pending requests that arrived without one.
 
-    It maps each request's token to the sequence number in its id, lowest number first.
+    Each request's token maps to the number in its id. The lowest number comes first.
     """
     stops: dict[str, float] = Factory(dict)
     """Maps each member that is shutting down, possibly this node, to the time at which this node learned that."""
@@ -63,7 +66,7 @@ class ReplicaContext:
     log_corrupt: bool = False
     """True if the log on disk cannot be read back."""
     refused_for_room: bool = False
-    """True if a check has found no memory for a write since the last call of `Gauge.look`."""
+    """True if a write has failed the check for free memory. `Gauge.look` reads and resets this flag."""
     outdated: set[str] = Factory(set)
     """The members that run a software release too old for transactions.
 
@@ -74,9 +77,10 @@ class ReplicaContext:
     ring: Ring = Ring(())
     view_name: str = ""
     recovered_view: str = ""
-    """The name of this node's last view, if it has retained that view's state across a restart or a removal.
+    """The name of the view that this node was in before its restart or removal.
 
-    The node uses this name in its messages until it joins a view or loads a snapshot.
+    It is set only if the node still has that view's state. The node's messages carry this name until it joins a view or
+    loads a snapshot.
     """
     lineage: str = ""
     """The id of this node's group, which distinguishes it from groups that were started separately.
@@ -111,13 +115,14 @@ class ReplicaContext:
         return self.me.component in self.stops
 
     def rank(self, incarnation: str) -> int:
-        """Return how strongly a member should leave the view, from 0 to 2.
+        """Return how urgently a member should leave the view, from 0 to 2.
 
-        Rank 0 stays. Rank 1 has a full or slow disk, a broken link, or a server that is being removed. Rank 2 is
-        shutting down.
+        - 0: The member stays.
+        - 1: Its disk is full or slow, it has a broken link, or its server is being removed.
+        - 2: It is shutting down.
 
-        The lowest-numbered member of the lowest rank leads view changes. Members with a higher rank than the leader are
-        removed, if enough others stay.
+        The member with the lowest rank leads view changes, and the lowest replica number breaks a tie. Members with a
+        higher rank than the leader are removed, if enough others stay.
         """
         if incarnation in self.stops:
             return 2
@@ -188,7 +193,10 @@ class ReplicaContext:
         return self.coordinator or self._by_number[self.ring.owner(key)]
 
     def second(self, key: str) -> Member | None:
-        """Return the first other member in a client's failover order for `key`, or None if there is no other member."""
+        """Return the first member, other than this node, that a client would try for `key`.
+
+        Return None if there is no other member.
+        """
         mine = str(self.me.replica)
         return next((self._by_number[name] for name in self.ring.order(key) if name != mine), None)
 
@@ -222,23 +230,24 @@ class ReplicaContext:
         return {**stamp, "disks": True} if self._disks or self.recovered_view else stamp
 
     def is_of_another_group(self, message: PeerMessage) -> bool:
-        """Return True if the sender belongs to a separately started group that must stay separate.
+        """Return True if the sender belongs to an unrelated group that must not merge with this node's group.
 
-        That is so if either group stores its data on disk. If neither does, one group gives way to the other instead.
+        Groups are unrelated if they were started separately. They must not merge if either stores its data on disk.
+        Otherwise, one group gives way to the other.
         """
         differs = message.lineage != self.lineage and message.view != "" != (self.view_name or self.recovered_view)
         return differs and (message.disks or self._disks or self.recovered_view != "")
 
     @property
     def reply_time(self) -> float:
-        """The timeout for a member's reply, in seconds. It allows for a sync that has to wait for another sync."""
+        """The timeout for a member's reply, in seconds. It is long enough for two disk syncs in a row."""
         return max(self.config.call_timeout, 2.5 * self.speeds.longest_anywhere)
 
     def send(self, to: Member, message: Request) -> None:
         """Queue a message to a member.
 
-        Three messages of a view change wait until the log is synced, since their content must survive a crash. `Flush`
-        reveals a promise, `Load` the whole state, and `Install` a view.
+        Three view-change messages wait until the log is synced, since their content must survive a crash. `Flush`
+        carries this node's promise to follow a change, `Load` carries the whole state, and `Install` carries a view.
         """
         send = Send(to.url, to.component, message, self.reply_time)
         if self.disk is not None and isinstance(message, Flush | Load | Install):
@@ -271,10 +280,10 @@ class ReplicaContext:
             self.disk.say(Answer(token, reply), mark, self.out, deadline, deadline != FOREVER, soon)
 
     def answer_with_view(self, token: Any, reply: Reply, deadline: float) -> None:
-        """Queue a reply, to be sent once the current view is on disk.
+        """Queue a reply, to be sent once the log entry of the current view is synced.
 
-        Any other state in the reply must be synced already. The requester gets some reply by `deadline` in any case.
-        Otherwise, it might remove this node just because the disk is slow.
+        Any other state in the reply must be synced already. If the sync takes too long, the requester gets an error at
+        `deadline`. Without any reply, the requester might remove this node just because the disk is slow.
         """
         if self.disk is None or says_nothing(reply):
             self.out.append(Answer(token, reply))

@@ -65,11 +65,11 @@ class Durable:
     Lazy syncing counts entries as synced as soon as they are written.
     """
     wanted: int = 0
-    """The number of the newest entry that somebody waits for."""
+    """The number of the newest log entry that must be synced without delay, because something waits for it."""
     entered: int = 0
     """The number of the entry that records the current view. Replies in that view wait until it is synced."""
     complete: str = ""
-    """The name of the last view that the log records as entered by all its members."""
+    """The name of the last view that all its members have entered, according to the log."""
     _asked: int = 0
     """The number of the newest entry for which an immediate sync has been requested."""
     _entries: list[Entry] = Factory(list)
@@ -96,7 +96,7 @@ class Durable:
     def put(self, entry: Entry, keys: Iterable[str] = ()) -> int:
         """Add a log entry, and return its number.
 
-        `keys` are the keys of which the entry has new versions. Reads of these keys wait until the entry is synced.
+        `keys` are the keys that the entry writes. Reads of these keys wait until the entry is synced.
         """
         self.last += 1
         self._entries.append(entry)
@@ -113,7 +113,7 @@ class Durable:
         return self.last
 
     def needed(self, key: str) -> int:
-        """Return the mark that a read of `key` waits for; 0 if it need not wait."""
+        """Return the number of the log entry that must be synced before `key` is read, or 0 if there is none."""
         mark = max(self.entered, self._keys.get(key, 0))
         return mark if mark > self.synced else 0
 

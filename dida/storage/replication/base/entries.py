@@ -29,9 +29,10 @@ class Logged(Struct, frozen=True, tag="log"):
 
 
 class Committed(Struct, frozen=True, tag="committed"):
-    """Records that updates which were prepared here have been committed.
+    """Records that updates which this replica had prepared are now committed.
 
-    It only refers to the prepared records, whereas `Logged` would repeat them. It needs format 4 of the data directory.
+    The entry only refers to these updates, whereas a `Logged` entry would repeat their content. It needs version 4 of
+    the data directory's format.
     """
 
     places: tuple[tuple[str, Counter], ...]
@@ -74,7 +75,7 @@ class Forgotten(Struct, frozen=True, tag="forget"):
 
 
 class Truncated(Struct, frozen=True, tag="cut"):
-    """Records that all members have each stream's updates up to `upto`, so that those need not be retained."""
+    """Records that all members have the updates up to the timestamp `upto`, so the log need not retain them."""
 
     upto: Timestamp
 
@@ -105,20 +106,23 @@ class Entered(Struct, frozen=True, tag="view"):
     Records that an earlier view has committed are not included.
     """
     copied: str
-    """The name of the view that this replica's snapshot came from, if it enters with a snapshot.
+    """If this replica enters with a snapshot, the name of the view in which that snapshot was taken.
 
-    Otherwise it is empty, or names the replica's own recovered view. A replay uses a logged snapshot only if this is
-    the name of that snapshot's view.
+    Otherwise the field is empty, or names the view that the replica has recovered itself. On replay, a logged snapshot
+    is used only if its view has this name.
     """
     keep: bool
-    """True if this replica retains the prepared records that this view does not commit.
+    """True if the prepared records that this view leaves uncommitted are retained instead of dropped.
 
-    It does so if it has reported them to another view change.
+    They are retained if this replica has reported them to a competing view change.
     """
 
 
 class Noted(Struct, frozen=True, tag="left"):
-    """Records the view that continues without this node, after a graceful shutdown or because of a broken link."""
+    """Records the view in which the other members continue after this node has left.
+
+    The node has either shut down gracefully, or left because of a broken link.
+    """
 
     view: View
 
@@ -145,7 +149,7 @@ class Copied(Struct, frozen=True, tag="copy"):
 MAX_BUFFERING_SECONDS = 0.005
 """The seconds for which the node may buffer log entries that nothing waits for."""
 SYNCED_AT_ONCE = (Began, Promised, Entered, Noted)
-"""The kinds of entries that are synced before anything depends on them, even if other entries are synced lazily."""
+"""The entry types that must be on disk before anything depends on them, even when syncing is otherwise lazy."""
 
 Entry = (
     Began

@@ -62,7 +62,10 @@ class Discarded(Struct, frozen=True):
 
 
 class GivenUp(Struct, frozen=True):
-    """Save these record versions to a file before continuing: the group lacks them, so they are being discarded."""
+    """Tells the node to save some record versions to a file before it continues.
+
+    The replica is discarding these versions, because the group lacks them.
+    """
 
     versions: tuple[dict[str, str | None], ...]
     """The discarded versions, each with `key`, `version` and `value`. The value of a deletion is None."""
@@ -85,11 +88,12 @@ class Persist(Struct, frozen=True):
 
 
 class Left(Struct, frozen=True):
-    """Tells the node to stop once the earlier replies are sent, because it has left its group.
+    """Tells the node to stop, because the replica has left its group (gracefully, if it could).
 
-    It has left gracefully if it could. `kept` is True if a remaining member has the whole state. `rescue` is True if
-    the node must save an emergency backup: another node was expected to take over, but this node's memory may hold the
-    only copy.
+    The node first sends the earlier replies. `kept` is True if a remaining member has the whole state.
+
+    `rescue` is True if the node must save an emergency backup. In that case, another node was expected to take over,
+    but this node's memory may hold the only copy.
     """
 
     kept: bool

@@ -22,27 +22,27 @@ MEDIAN_SYNC_SAMPLES = 5
 REPORTED_SYNC_SAMPLES = 3
 """How many of its latest syncs a member considers when it reports its longest sync time to the others."""
 HARMLESS_SYNC_SECONDS = 0.1
-"""The sync time in seconds up to which a disk does not make its member leave, however quick the others are.
+"""The longest sync time, in seconds, that never forces a member to leave.
 
-A member that has already left may need quicker syncs than this to return.
+A member that has already left may need faster syncs than this to return.
 """
 STEP_OUT_FACTOR = 10
-"""How many times slower than a majority of the members a disk must sync before its member leaves."""
+"""The slowdown factor above which a member leaves: its sync time divided by the majority's sync time."""
 RETURN_FACTOR = 3
-"""How many times slower than a majority of the members a disk may sync when its member returns.
+"""The largest slowdown factor at which a node may return: its sync time divided by the majority's sync time.
 
 It is well below `STEP_OUT_FACTOR` to prevent flapping.
 """
 PROBATION_TIMEOUTS = 5
-"""For how many ping timeouts a slow disk must sync quickly again before its member returns.
+"""How long a slow disk must be fast again before its node returns, in ping timeouts.
 
-This wait doubles each time that the disk soon becomes slow again, up to `MAX_PROBATION_TIMEOUTS`.
+The wait doubles whenever the disk soon becomes slow again, up to `MAX_PROBATION_TIMEOUTS`.
 """
 MAX_PROBATION_TIMEOUTS = 300
 RELAPSE_WINDOW_SECONDS = 3600.0
-"""The time after a member's return in which becoming slow again doubles its next wait to return.
+"""How long after a node's return a slow disk counts as a relapse.
 
-After this time, the wait goes back to `PROBATION_TIMEOUTS`.
+A relapse doubles the node's next wait to return. After this window, the wait goes back to `PROBATION_TIMEOUTS`.
 """
 ALARMING_SYNC_SECONDS = 1.0
 """The sync time in seconds from which a disk is reported as slow, even if all members' disks are equally slow."""
@@ -63,21 +63,18 @@ class SlowDisks:
     longest_anywhere: float = 0.0
     """The longest recent sync time of any member, in seconds. Timeouts must allow for it."""
     worst: float = 0.0
-    """This node's longest recent sync time in seconds, tracked after a slow disk has made it leave.
+    """This node's longest recent sync time in seconds, while it is out of the view because of a slow disk.
 
-    "Recent" roughly means the time for which the disk must be quick before the node may return.
+    It covers a period about as long as the node's wait to return.
     """
     _worst_at: float = -inf
     _own: deque[float] = Factory(lambda: deque([0.0] * MEDIAN_SYNC_SAMPLES, MEDIAN_SYNC_SAMPLES))
     _peers: dict[str, float] = Factory(dict)
     """The longest recent sync time that each member has reported, in seconds. Earlier releases report none."""
     _usual: float = 0.0
-    """The last known sync time that a majority of the members achieves, in seconds."""
+    """The last known sync time of the majority, in seconds: a majority of the members sync at least this fast."""
     _since: float = inf
-    """When this node's disk began to seem slow or, if `is_slow` is set, quick again.
-
-    It is infinite while the sync times agree with `is_slow`.
-    """
+    """When this node's sync times began to contradict `is_slow`, or infinity if they agree with it."""
     _probation: float = PROBATION_TIMEOUTS
     _returned: float = -inf
 
@@ -153,7 +150,7 @@ class SlowDisks:
         self.longest_anywhere = max([self.longest, *others])
 
     def review_outside(self, now: float) -> None:
-        """Decide whether a member that has stepped out may return."""
+        """Decide whether this node, which left the view because of a slow disk, is fast enough to return."""
         if 2 * self.longest >= self.worst or now >= self._worst_at + self._probation * self.period:
             self._note_worst(now)
         if not self.is_slow or self.longest > max(HARMLESS_SYNC_SECONDS / 2, RETURN_FACTOR * self._usual):
@@ -166,8 +163,8 @@ class SlowDisks:
     def admits(self, seconds: float, staying: int, majority: int) -> bool:
         """Return True if a node with a slow disk may join anyway.
 
-        The node may join if it is needed for a majority. It may also join if the members are not much faster:
-        `seconds`, its worst sync time, is at most `RETURN_FACTOR` times what a majority of them achieves.
+        It may join if it is needed for a majority, or if the members are not much faster. `seconds` is its worst sync
+        time. In the second case, that must be at most `RETURN_FACTOR` times the majority's sync time.
         """
         times = sorted([self.typical, *self._peers.values()])
         if staying < majority:

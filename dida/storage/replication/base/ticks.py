@@ -34,7 +34,10 @@ class TickSchedule:
         return delay
 
     def after_input(self, now: float) -> float | None:
-        """Return the seconds until the next tick if it must be brought forward, and otherwise None."""
+        """Return a shorter delay for the next tick, in seconds, if an input has woken an idle replica.
+
+        Return None if the scheduled tick is soon enough.
+        """
         if now >= self._idle_until:
             return None
         self._idle_until = -inf

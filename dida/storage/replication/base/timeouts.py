@@ -5,9 +5,9 @@ itself and `UNCONFIRMED_TIMEOUTS`.
 """
 
 WITNESS_TIMEOUTS = 0.25
-"""In a large group, how long a second member must hear nothing from a suspect to confirm its failure.
+"""How long a second member must hear nothing from a suspected member to confirm the failure.
 
-The time counts from when that member is first asked about the suspect.
+This applies in a large group. The time counts from when the second member is first asked.
 """
 DOUBT_TIMEOUTS = 0.5
 """How long a member of a large group may be silent before the others are asked about it.
@@ -17,13 +17,13 @@ This leaves them time to confirm the silence within the ping timeout.
 LEASE_TIMEOUTS = 0.8
 """The length of a lease. It outlasts a ping interval, but expires before a silent member can be removed."""
 UNCONFIRMED_TIMEOUTS = 4
-"""How long a member may be silent before it is removed, even though other members still hear it.
+"""How long a member may be silent towards this node before it is removed, even if others still hear it.
 
-If two members cannot hear each other, they shift this time by a few ping intervals, so that one acts first.
+Two members that cannot hear each other adjust this time by a few ping intervals, so that one of them acts first.
 """
 SUCCESSION_TIMEOUTS = 7
-"""How long the next member in line gets to take over from a hub that is shutting down.
+"""How long a large group waits for a successor to replace its central member, which is shutting down.
 
-In a large group, the hub is the member with which all others exchange heartbeats. The time also suffices to remove a
-silent member.
+The central member, or *hub*, exchanges heartbeats with all the others. The wait is also long enough to remove a silent
+member.
 """

@@ -18,7 +18,7 @@ class Forwards:
     """One replica's forwarded requests that await a reply, by message number."""
 
     def __init__(self, context: ReplicaContext, secret: str) -> None:
-        """`secret` goes into the ids generated for updates that come without one, so that clients cannot guess them."""
+        """Start with no pending requests. `secret` is mixed into generated update ids, so clients cannot guess them."""
         self._context = context
         self._secret = secret
         self._forwarded: dict[int, tuple[PendingRequest, str]] = {}

@@ -41,7 +41,8 @@ class Page(NamedTuple):
 def position_of(state: ReplicaState, applied: Timestamp) -> Timestamp:
     """Return the position of a client that has been sent the updates in `applied`.
 
-    The position covers no update that this replica still holds back, and no later update of the same member's stream.
+    If this replica has logged an update but not applied it yet, the position stops just before that update in its
+    stream (one member's sequence of updates).
     """
     position = {**state.recent.ended, **applied}
     for stream, seq in state.held.records:
@@ -77,8 +78,8 @@ def page_of(store: Store, unseen: Sequence[Change], current: Timestamp) -> Page:
 def _page_up_to(store: Store, unseen: Sequence[Change], position: Timestamp) -> Page:
     """Return a page of the changes that the client has not seen, up to `position`.
 
-    A change is omitted if the client already has a newer version. It is also omitted if its version is no longer
-    stored, unless it is the deletion that ended its key.
+    A change is omitted if the client already has a newer version, or if the store no longer has the change's version. A
+    key's final deletion is reported even if its tombstone is gone.
     """
     unseen_versions = {(change.key, change.number, change.replica) for change in unseen}
 
@@ -135,7 +136,10 @@ def changes_in(page: Page) -> dict[str, Any]:
 
 
 def records_from(store: Store, request: WatchKey, start: str) -> dict[str, Any]:
-    """Return the reply fields that list one page of the watched records' newest versions, from key `start` on."""
+    """Return the reply fields for one page of the watched records, starting at key `start`.
+
+    Each record appears with its newest version.
+    """
     following = None
     if request.key.endswith("*"):
         page, following = store.page(start, MAX_REPLY_ITEMS, request.key[:-1])

@@ -30,20 +30,20 @@ class _Watch:
     token: Any
     request: WatchKey
     key: str
-    """The watched key or prefix, in its stored form."""
+    """The watched key or prefix, escaped like the keys in the store."""
     position: Timestamp
     waits_until: float
     deadline: float
     is_current: bool = False
-    """True if the client is up to date. Otherwise, it waits for updates that this node lacks or is holding back."""
+    """True if the client is up to date. If False, the watch waits for updates that this node has yet to apply."""
 
 
 @define(eq=False)
 class Watches:
     """One replica's pending watch requests.
 
-    The function `split` takes a timestamp. It returns the updates in it that were lost, and the entries of the current
-    members.
+    `split` is a function that checks a client's vector timestamp. It returns two timestamps: the updates that were
+    lost, and the part that belongs to current members.
     """
 
     context: ReplicaContext
@@ -95,10 +95,10 @@ class Watches:
                 self._update(watch, current, new)
 
     def _update(self, watch: _Watch, current: Timestamp, new: list[Change] | None) -> None:
-        """Answer a watch if it has changes to report, or if some changes can no longer be reported.
+        """Answer a watch if there are changes to report.
 
-        In the second case, the reply lists the records instead. If `new` is given, only these changes are checked,
-        because the client has missed no earlier ones.
+        If some changes can no longer be reported, the reply lists the watched records instead. Pass `new` if the client
+        has missed no earlier changes. Only the changes in `new` are then checked.
         """
         state, request, position = self.state(), watch.request, watch.position
         watch.is_current = False
@@ -124,9 +124,9 @@ class Watches:
         return None
 
     def _list(self, watch: _Watch, current: Timestamp) -> None:
-        """Answer a watch with the first page of its records, because some changes cannot be reported.
+        """Answer a watch by listing the watched records, because some of their changes cannot be reported.
 
-        The reply has the `gap` flag. If the records cannot be listed yet, the watch keeps waiting.
+        The reply has the first page and the `gap` flag. If the records cannot be listed yet, the watch keeps waiting.
         """
         if self._can_list(watch.request, current):
             records = records_from(self.state().store, watch.request, "")
@@ -135,7 +135,7 @@ class Watches:
     def _can_list(self, request: WatchKey, current: Timestamp) -> bool:
         """Return True if the watched records can be listed now.
 
-        That requires that none of their stored versions is beyond the position `current`.
+        The timestamp `current` must cover all their stored versions.
         """
         recent = self.state().recent
         ahead = matching(replace(request, from_=None), recent.since(current, current))

@@ -79,12 +79,15 @@ from dida.storage.replication.state.replica_state import ReplicaState, write_ans
 from dida.storage.replication.state.room import update_refusal, with_capacity
 
 MAX_REPLY_BATCH_CHARACTERS = 8 * 2**20
-"""The size limit for the replies that queued transactions get in one go, in characters of values.
+"""The limit on the total length of the values in one batch of replies to queued transactions.
 
 A larger batch would delay heartbeats for too long.
 """
 SHORT = 1000
-"""The maximum length in characters of a value that a `release` message includes. Members look longer ones up."""
+"""The maximum length of a record's value that is sent to the members when a transaction aborts.
+
+A longer value is left out of the `release` message, and each member looks it up in its own store.
+"""
 
 
 @define
@@ -100,7 +103,7 @@ class Coordinator:
     wants_flush: bool = False
     """True if there are messages to send. `flush` sends them in batches, so that transactions share messages."""
     durations: Durations = Factory(Durations)
-    """A histogram of the seconds from each transaction's earliest start to its reply."""
+    """A histogram of transaction latencies in seconds, measured from `start_at` to the reply."""
     _queues: TransactionQueues = Factory(TransactionQueues)
     _notices: CommitNotices = Factory(lambda self: CommitNotices(self.context, self.state.table), takes_self=True)
     _releases: Releases = Factory(Releases)
@@ -182,8 +185,8 @@ class Coordinator:
     def _begin_rounds(self, txn: OpenTransaction, now: float) -> None:
         """Start a transaction's first round of messages.
 
-        If `_seems_to_apply` expects it to succeed, the round proposes the update, once the gossip delay is over.
-        Otherwise, the round only locks the keys.
+        If the update seems likely to succeed, the round proposes it, once the gossip delay is over. Otherwise, the
+        round only locks the keys.
         """
         if not self._seems_to_apply(txn):
             txn.become(LOCKING)
@@ -219,10 +222,10 @@ class Coordinator:
         return needed
 
     def _is_new(self, op: ReplicaRequest) -> bool:
-        """Return True if `op` can be decided here without asking whether it is a duplicate.
+        """Return True if `op` can be decided without asking the other members whether it is a duplicate.
 
-        That requires that no member can have executed it before. This node must also have applied all updates that the
-        client has seen.
+        It must be certain that no member has executed `op` before. This node must also have applied all updates that
+        the client has seen.
         """
         if not covers(self.state.value_ts, op.after):
             return False
@@ -237,9 +240,10 @@ class Coordinator:
         )
 
     def _prepare(self, txn: OpenTransaction, bases: Mapping[str, Version], now: float) -> None:
-        """Build the update's record, and begin a round in which all members prepare it.
+        """Build the update's record, and ask all members to prepare it.
 
-        `bases` maps each key to the version being replaced, which may be a tombstone that is already collected here.
+        `bases` maps each key to the version being replaced. That version may be a tombstone that this node has already
+        garbage-collected.
         """
         assert self.context.serving, "nothing is prepared while the view changes"
         op, state = txn.op, self.state
@@ -373,7 +377,7 @@ class Coordinator:
                 txn.asked.discard(peer)
 
     def _advance(self, txn: OpenTransaction, now: float) -> None:
-        """Take a transaction as far as the votes and the updates that have arrived allow."""
+        """Move a transaction through its states until it ends or has to wait."""
         lacks: Timestamp = {}
         is_syncing = False
         if txn.state in (LOCKING, PREPARING) and len(txn.grants) == len(self.context.others()):
@@ -498,10 +502,10 @@ class Coordinator:
         return bases
 
     def _finish_known(self, txn: OpenTransaction, known: Reply, now: float) -> None:
-        """End a duplicate transaction with the reply that its update got the first time.
+        """End a duplicate transaction with `known`, the reply that the original update got.
 
-        If it is a write whose write concern needs other members, the reply first waits until all members have the
-        write. It does not wait for that if this transaction has already sent its own record.
+        If a write's write concern needs other members, the reply first waits until all members have the write. That
+        wait is skipped if this transaction has already proposed its own record to them.
         """
         if (
             txn.op.verb != "write"
@@ -525,9 +529,10 @@ class Coordinator:
     def _finish(self, txn: OpenTransaction, answer: Reply, now: float) -> None:
         """End a transaction without a commit: unlock its keys, and reply.
 
-        If members may have prepared its record, the reply waits until all have dropped the record. Otherwise, a view
-        without this node could still commit it. State `HOLDING` needs no such wait: all members have logged a newer
-        version, which drops the record.
+        If members may have prepared its record, the reply waits until all have dropped the record. Otherwise, they
+        could remove this node and still commit the record.
+
+        There is no such wait in state `HOLDING`. All members have then logged a newer version, which drops the record.
         """
         if txn.state == RELEASING:
             return
@@ -575,11 +580,11 @@ class Coordinator:
     def _answer_next(
         self, ready: list[OpenTransaction], locked: set[str], after: Timestamp, mark: int | None, now: float
     ) -> list[OpenTransaction]:
-        """Answer the waiting transactions that need no round of messages, and return those that must start.
+        """Answer the queued transactions that need no messages to other members, and return the remaining ones.
 
-        A transaction needs no round if it changes nothing, passes `_is_new`, and uses only the keys in `locked`. So if
-        many clients race to update one record, the winner's commit refuses the losers at once, up to
-        `MAX_REPLY_BATCH_CHARACTERS`.
+        A transaction needs no messages if it writes nothing, cannot be a duplicate (`_is_new`), and uses only the keys
+        in `locked`. So when many clients race to update one record, the losers are refused as soon as the winner
+        commits. `MAX_REPLY_BATCH_CHARACTERS` limits these replies.
         """
         left = []
         room = MAX_REPLY_BATCH_CHARACTERS
@@ -621,7 +626,10 @@ class Coordinator:
         self._tell_end(txn, answer)
 
     def _tell_end(self, txn: OpenTransaction, answer: Reply | None) -> None:
-        """Tell all members that a transaction has ended: they unlock its key, and note a `no` for retries."""
+        """Tell the other members that a transaction has ended without a commit, so that they unlock its keys.
+
+        If `answer` is a refusal (`no`), they also cache it for retries.
+        """
         words = reply_words(answer) if isinstance(answer, No) else None
         after = after_of(answer) if isinstance(answer, No) else {}
         if words and len(words[-1]) > SHORT:
@@ -636,7 +644,10 @@ class Coordinator:
             self.context.send(member, Release(**self.context.stamp(), keys=tuple(some)))
 
     def on_released(self, peer: str, message: Release, arrived: bool, now: float) -> None:
-        """Handle a member's reply to a `release`. Send any refusal that was waiting for all members to confirm it."""
+        """Handle a member's reply to a `release` message, which announces aborted transactions.
+
+        Once all members have confirmed an abort, send any client reply that was waiting for that.
+        """
         for ended in message.keys:
             if not self._releases.on_reply(peer, ended.txn, arrived):
                 continue
@@ -659,7 +670,7 @@ class Coordinator:
 
     @property
     def oldest(self) -> int:
-        """The number below which all transactions of this home have ended."""
+        """The number of this node's oldest running transaction, or of the next one if none is running."""
         return next(iter(self._running), self._last + 1)
 
     # --- time, and views ------------------------------------------------------------------------

@@ -135,7 +135,10 @@ class Fences:
                 self._advance(fencing, now)
 
     def _advance(self, fencing: _Fencing, now: float) -> None:
-        """Answer the request once all members have promised, and the run's updates known to them are applied here."""
+        """Answer a fence request if it has nothing left to wait for.
+
+        It waits until all members have promised, and until this node has applied the run's updates that they know.
+        """
         if fencing.missing or self.commit.locks.has_prepared(fencing.run, fencing.epoch):
             return
         mine, highest = self._known(fencing.run)
@@ -172,8 +175,8 @@ class Fences:
     def on_fence_run(self, message: FenceRun, now: float) -> Reply:
         """Fence a run at another member's request, and reply with a summary of the run's updates here.
 
-        The reply also says whether an update from an older epoch is still prepared. The requesting node waits until no
-        such update is left, and until it has the reported updates.
+        The reply also says whether an update from an older epoch is prepared but undecided. The requesting node waits
+        until such updates are decided, and until it has the reported updates.
         """
         if refusal := self._promise(message.run, message.epoch, now):
             return refusal
@@ -196,7 +199,7 @@ class Fences:
         self.observe(now)
 
     def give_up_late(self, now: float) -> None:
-        """Answer the fences whose deadline is over, also while the view changes."""
+        """Fail the fence requests whose deadline has passed. This is called even during a view change."""
         for fencing in list(self._open):
             if now >= fencing.waiting.deadline:
                 self._end(fencing, too_late(fencing.waiting))

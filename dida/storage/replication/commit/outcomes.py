@@ -28,16 +28,16 @@ class Notice(NamedTuple):
     """One commit that this node has coordinated, and must announce to the other members."""
 
     seq: int
-    """The commit's sequence number among the commits of its home."""
+    """The commit's sequence number among the commits that this node has coordinated."""
     txn: int
 
 
 class CommitNotices:
     """The commits that this node has coordinated, and that some member has not confirmed yet.
 
-    Invariant: their sequence numbers are consecutive, and no unconfirmed commit is missing. So a member can work out
-    the numbers itself, starting from `Prepare.base`. A membership change gives every member all commits, and so clears
-    this list.
+    Invariant: the list has every unconfirmed commit, with consecutive sequence numbers. A member can therefore compute
+    these numbers by counting from `Prepare.base`. A membership change gives every member all commits, and so clears the
+    list.
     """
 
     def __init__(self, context: ReplicaContext, table: TimestampTable) -> None:
@@ -60,11 +60,14 @@ class CommitNotices:
         self._notices.append(Notice(seq, txn))
 
     def confirmed_by(self, peer: str) -> int:
-        """Return how many of this home's commits a member is known to have logged."""
+        """Return how many of this node's commits a member is known to have logged."""
         return self._table.known[peer].get(self._context.commits, 0)
 
     def announce(self, peer: str, base: int) -> tuple[int, ...]:
-        """Return the transactions that were committed after `base`, for a `prepare` that is about to be sent."""
+        """Return the transaction numbers of the commits after sequence number `base`, and mark them as sent to `peer`.
+
+        The caller includes them in the `prepare` message that it is about to send.
+        """
         commits = tuple(notice.txn for notice in self._notices if notice.seq > base)
         if commits:
             self._told[peer] = base + len(commits)
@@ -72,13 +75,17 @@ class CommitNotices:
         return commits
 
     def is_untold(self, peer: str, seq: int) -> bool:
-        """Return True if a member lacks commits up to `seq`, and no message on its way announces them."""
+        """Return True if `peer` has yet to be told about a commit with a sequence number up to `seq`.
+
+        A commit counts as told if the peer has confirmed it, or if its announcement is on the way.
+        """
         return bool(self._notices) and max(self._told.get(peer, 0), self.confirmed_by(peer)) < seq
 
     def needs_message(self, peer: str, urgent: int, is_tick: bool) -> bool:
-        """Return True if a member needs a `prepare` message just to announce commits.
+        """Return True if a member must be sent an extra `prepare` message, only to announce commits.
 
-        `urgent` is the sequence number of the last commit with a user's key.
+        `urgent` is the sequence number of the last commit that involves users' data. Such a commit is announced
+        promptly.
         """
         if is_tick:
             return self.is_untold(peer, max(self._last_at_tick, urgent))

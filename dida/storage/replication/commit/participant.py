@@ -27,7 +27,10 @@ from dida.storage.replication.records.operations import PendingRequest, refused,
 from dida.storage.replication.state.replica_state import ReplicaState
 
 MAX_QUEUE = 1000
-"""The limit on the operations that wait for one key: transactions at its home, or plain writes at each member."""
+"""The maximum number of operations that may wait for one key.
+
+It limits the transactions at the key's coordinator, and also the plain writes at each member.
+"""
 
 _ENDED = {"ended": True}
 
@@ -55,7 +58,7 @@ class Locks:
     _held: dict[_KeyLock, None] = Factory(dict)
     """All current locks, as an ordered set. In `keys`, a lock appears once for each of its keys."""
     _oldest: dict[str, int] = Factory(dict)
-    """For each home, the number below which all its transactions have finished."""
+    """Maps each coordinator to a transaction number. All its transactions with lower numbers have finished."""
     _ended: dict[str, set[int]] = Factory(dict)
     """For each coordinator, the numbers of its transactions that are known to have finished.
 
@@ -63,9 +66,10 @@ class Locks:
     """
 
     def lock(self, home: str, txn: int, round: int, keys: Sequence[str]) -> None:
-        """Lock `keys` for a transaction of `home`, replacing earlier transactions' locks and prepared records.
+        """Lock `keys` for transaction number `txn` of the coordinator `home`.
 
-        Do nothing if this round or a later one already holds the lock of the first key.
+        Earlier locks on these keys are dropped, with their prepared records. Nothing happens if the first key is
+        already locked for this round of the transaction, or for a later round or transaction.
         """
         held = self.keys.get(keys[0])
         if held is not None and (held.txn, held.round) >= (txn, round):
@@ -109,10 +113,11 @@ class Locks:
     def on_prepare(self, message: Prepare) -> Reply:
         """Vote on each transaction in a `prepare` message.
 
-        A vote normally locks the transaction's keys. It then prepares the record, or reports newer versions of the
+        This normally locks the transaction's keys, and then either prepares its record or reports newer versions of the
         keys.
 
-        Call `on_outcomes` first. If that could not log an announced commit, the committed transaction retains its lock.
+        Call `on_outcomes` first, to log the commits that the message announces. A commit that could not be logged
+        retains its lock.
         """
         home, state = message.sender, self.state
         if not message.keys:
@@ -171,7 +176,10 @@ class Locks:
         return later or (lock.txn in pending and lock.txn != wanted.txn)
 
     def on_committed(self, home: str, key: str, id: str | None, number: int, seq: int, now: float) -> None:
-        """Log a commit that the home reported in a reply, if its record is prepared here and is next in sequence."""
+        """Log a commit that the coordinator has reported in a reply.
+
+        Nothing is logged unless the commit's record is prepared here and is the next in sequence.
+        """
         prepared, stream = self.state.prepared.by_key.get(key), commit_stream(home)
         if prepared is None or prepared.home != home or (prepared.record.id, prepared.record.number) != (id, number):
             return
@@ -181,7 +189,7 @@ class Locks:
     def on_release(self, message: Release, now: float) -> Reply:
         """Unlock the keys of transactions that ended without a commit.
 
-        Try to cache each `no`, so that a retry here gets it too.
+        If an update was refused with `no`, try to cache that reply for retries at this node.
         """
         for ended in message.keys:
             if ended.answer is not None and ended.id is not None:
@@ -231,7 +239,7 @@ class Locks:
             self._ended.setdefault(home, set()).add(txn)
 
     def _forget_ended(self, home: str, oldest: int) -> None:
-        """Note the number below which all transactions of a home have ended."""
+        """Record that all transactions of the coordinator `home` with numbers below `oldest` have finished."""
         if oldest > self._oldest.get(home, 0):
             self._oldest[home] = oldest
             ended = self._ended.get(home)
@@ -252,7 +260,7 @@ class Locks:
         return {lock.home for lock in self._held}
 
     def has_writes_waiting(self, keys: Sequence[str]) -> bool:
-        """Return True if plain writes are queued behind a lock on these keys, or were just released."""
+        """Return True if plain writes wait for a lock on these keys, or if any unblocked write awaits its retry."""
         return bool(self.resumed) or any(self.keys[key].queue for key in keys if key in self.keys)
 
     def queue_write(self, waiting: PendingRequest) -> None:
@@ -299,7 +307,8 @@ class Locks:
 def _can_prepare(wanted: Wanted, newest: Mapping[str, Version]) -> bool:
     """Return True if this member can prepare the record that the coordinator proposes in `wanted`.
 
-    It cannot if `wanted` has no record, or if `newest` has a version of a key that is newer than the coordinator knows.
+    `newest` maps keys to their newest versions at this member. The result is False if one of these versions is newer
+    than the coordinator knows, or if `wanted` has no record.
     """
     if wanted.record is None:
         return False

@@ -11,8 +11,8 @@ from dida.storage.replication.commit.transaction import OpenTransaction
 class TransactionQueues:
     """One queue for each key. A transaction starts when it is first in the queues of all its keys.
 
-    Invariant: a transaction enters all its queues at once, so any two are in the same order everywhere. Therefore none
-    deadlocks or starves. A new view empties the queues.
+    Invariant: any two transactions are in the same order in all queues, because each enters all its queues at once. So
+    no transaction deadlocks or starves. A membership change empties the queues.
     """
 
     def __init__(self) -> None:
@@ -25,7 +25,7 @@ class TransactionQueues:
         """The newest transaction with each update id."""
 
     def lengths(self, keys: Iterable[str]) -> dict[str, int]:
-        """Return the length of the queue of each of these keys that has one."""
+        """Return the queue length for each of these keys. Keys without a queue are omitted."""
         return {key: len(self._queues[key]) for key in keys if key in self._queues}
 
     def add(self, txn: OpenTransaction) -> bool:

@@ -71,7 +71,7 @@ class OpenTransaction:
     grants: dict[str, Grant] = Factory(dict)
     """The votes of this round, by member."""
     seen: dict[str, Timestamp] = Factory(dict)
-    """What each member had logged when it voted."""
+    """For each member, the vector timestamp of the updates that it had logged when it voted."""
     record: Record | None = None
     """The update proposed in this round. It gets its sequence number when it is committed."""
     base: Version | None = None

@@ -9,7 +9,7 @@ Link = frozenset[int]
 """A broken link, as the replica numbers of the two nodes at its ends."""
 
 MAX_SEARCHED_NODES = 16
-"""The most nodes with broken links that one search considers, since it is exponential.
+"""The maximum number of nodes with broken links in one search, which takes exponential time.
 
 The remaining links are handled after the next membership change.
 """
@@ -45,7 +45,7 @@ def _considered(links: frozenset[Link]) -> frozenset[Link]:
 def _covers(links: frozenset[Link]) -> tuple[frozenset[int], ...]:
     """Return vertex covers of `links`, including all minimal ones.
 
-    It branches on the lowest node: either all its neighbours are removed, or it is.
+    The search branches on the lowest-numbered node: it removes either that node or all its neighbours.
     """
     if not links:
         return (frozenset(),)

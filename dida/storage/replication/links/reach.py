@@ -18,14 +18,14 @@ from attrs import Factory, define
 from dida.storage.replication.base.context import ReplicaContext
 
 UNREACHED_TIMEOUTS = 3
-"""For how many reply timeouts requests to an address must fail before it counts as unreachable.
+"""How long an address must fail to answer before it counts as unreachable, in reply timeouts.
 
 A member that is completely silent is removed sooner than that.
 """
 RETRY_INTERVAL = 1.0
-"""The assumed maximum seconds between two probes of a node outside the group, or two attempts to connect.
+"""An assumed upper bound on the seconds between two attempts to contact a node.
 
-The real intervals are set elsewhere.
+It covers attempts to connect, and probes of a node outside the group. The real intervals are set elsewhere.
 """
 
 
@@ -51,7 +51,7 @@ class Reach:
 
     context: ReplicaContext
     ids: dict[str, str] = Factory(dict)
-    """The id of each known node, for the log."""
+    """Maps each known node's URL to its id, for use in log messages."""
     unreached: set[str] = Factory(set)
     broken: set[str] = Factory(set)
     """The unreachable addresses whose nodes are known to be alive. It is a subset of `unreached`."""
@@ -83,7 +83,10 @@ class Reach:
             self.unreached.add(url)
 
     def on_sign_of_life(self, url: str, at: float) -> None:
-        """Note that the node at an address was running at that time."""
+        """Record evidence that the node at `url` was running at time `at`.
+
+        If an unreachable node keeps showing such signs of life, the link to it counts as broken.
+        """
         outage = self._outages.get(url)
         if outage is None or at <= max(outage.alive_at, outage.first_failure):
             return
@@ -124,7 +127,7 @@ class Reach:
         return {url: age for url, age in ages.items() if age <= self._longest_gap}
 
     def on_reply_ages(self, ages: Mapping[str, float], now: float) -> None:
-        """Record another node's `reply_ages` as signs of life from those addresses."""
+        """Record a peer's report of how many seconds ago each address answered it, as signs of life."""
         for url, age in ages.items():
             self.on_sign_of_life(url, now - age)
 
@@ -139,7 +142,11 @@ class Reach:
             outage.longest_silence = 0.0
 
     def tick(self, now: float) -> None:
-        """Forget the addresses to which nothing is sent any more, and the links to nodes that have stopped."""
+        """Expire outdated failures.
+
+        An outage is forgotten once requests to its address have ceased. A link no longer counts as broken once its node
+        stops showing signs of life.
+        """
         for url, outage in list(self._outages.items()):
             if now - outage.last_failure > self._longest_gap:
                 self._end_outage(url)

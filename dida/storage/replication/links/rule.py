@@ -41,23 +41,23 @@ class LinkRule:
     context: ReplicaContext
     reach: Reach
     _reports: dict[str, tuple[str, ...]] = Factory(dict)
-    """The latest report of each other member, by its incarnation."""
+    """Maps each other member to the URLs that it last reported as unreachable."""
     _apart_until: dict[str, float] = Factory(dict)
     """The members that this node omits from its report for now, because they serve in a different view.
 
     It maps each member's URL to the time until which it is omitted.
     """
     _choice: frozenset[str] = frozenset()
-    """The members that will be cut off if nothing changes."""
+    """The members that will have to leave the view if this choice stays the same for long enough."""
     _chosen_at: float = 0.0
 
     # --- reports --------------------------------------------------------------------------------
 
     def report(self) -> Report:
-        """Return the URLs that this node cannot reach, or None if no member is known to have such URLs.
+        """Return the URLs that this node cannot reach, for its report to the other members.
 
-        Members that serve in a different view are omitted (see `on_apart`). An empty tuple tells the other members that
-        this node supports these reports too.
+        Members that serve in a different view are omitted (see `on_apart`). Return None if no member is known to have
+        an unreachable URL. An empty tuple, unlike None, shows the others that this node supports reports.
         """
         if not self.reach.unreached and not any(self._reports.values()):
             return None
@@ -71,9 +71,9 @@ class LinkRule:
             self._reports[peer] = report
 
     def on_apart(self, member: Member, now: float) -> None:
-        """Omit a member from this node's report for a while, because it serves in a view without this node.
+        """Stop reporting a member as unreachable for a while, because it is active in a view without this node.
 
-        Removing that member as unreachable would split the group in two.
+        Removing that member would split the group in two.
         """
         self._apart_until[member.url] = now + UNREACHED_TIMEOUTS * self.context.reply_time
 
@@ -90,9 +90,9 @@ class LinkRule:
         return not (self.reach.unreached or self._reports or self._choice or self._apart_until)
 
     def review(self, heard: Mapping[Member, float], hub: Member | None, now: float) -> None:
-        """Decide which members must leave because of broken links, and update `context.cut_off`.
+        """Decide which members must leave because of broken links, and store them in `context.cut_off`.
 
-        `heard` maps each other member with a fresh report to the time of its last message.
+        `heard` has the other members whose reports are recent. It maps each to the time of its last message.
         """
         context = self.context
         self._reports = {peer: urls for peer, urls in self._reports.items() if context.member(peer) is not None}
@@ -122,10 +122,10 @@ class LinkRule:
     def _choose(self, members: Sequence[Member], hub: Member | None) -> frozenset[str]:
         """Return the members that should leave so that no broken link remains among `members`.
 
-        In a large view, `hub` is the only member that receives all reports. It stays so that it can act on them, unless
-        that would cost the quorum.
+        In a large view, `hub` is the only member that receives all reports. The hub stays so that it can act on them,
+        unless that would cost the quorum.
 
-        The result is empty if another member would lead the rest, and this node has no report from it.
+        Nobody is chosen if the remaining members' leader would be another node that has sent this node no report.
         """
         links = self._links_among(members)
         ends = frozenset(frozenset((one.replica, other.replica)) for one, other in links if one is not other)
@@ -142,9 +142,9 @@ class LinkRule:
 
     @property
     def needs_earlier_voters(self) -> bool:
-        """True if a view change also needs a quorum of an earlier view's members.
+        """True if the next view change also needs a quorum of an earlier view's members.
 
-        The largest set of members without a broken link may lack that quorum.
+        In that case, removing the fewest possible members may lose that quorum.
         """
         return self.context.config.majority and not self.context.complete
 
@@ -156,9 +156,10 @@ class LinkRule:
     def _is_choice_stable(self, spoken_at: Iterable[float], now: float) -> bool:
         """Return True once the choice of who must leave has been stable for a ping timeout.
 
-        That gives members time to retract their reports. `spoken_at` has the time of the last message from each member
-        that is still heard. Each must be at least half a timeout after the choice was made. This shows that the member
-        is not merely paused.
+        The wait gives members time to retract their reports.
+
+        `spoken_at` has the time of the last message from each member that is still heard. All these messages must have
+        arrived at least half a timeout after the choice, which shows that no sender is merely paused.
         """
         timeout = self.context.config.ping_timeout
         return now - self._chosen_at >= timeout and all(at - self._chosen_at >= timeout / 2 for at in spoken_at)

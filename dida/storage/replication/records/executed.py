@@ -29,7 +29,7 @@ from dida.protocols.wire.messages import DURABLE_TTL, FIRST, Epoch, Error, Journ
 from dida.storage.replication.base.batches import batches
 
 PROMISE_BYTES = 500
-"""The approximate memory in bytes for storing the lowest epoch (execution number) that a run may use."""
+"""The approximate bytes of memory for one run's fence, the record that rejects updates from its older executions."""
 SINGLE_ID_PREFIX = "\0"
 """The prefix that turns an id into a session name of its own, if the id is not `SESSION:N`.
 
@@ -51,9 +51,10 @@ A reply can be large, because a refused conditional update returns the record's 
 """
 
 CROWDED_TTL = 300.0
-"""The seconds after which an idle session expires once the cache is half full, unless the normal TTL is shorter.
+"""The shortened TTL of idle sessions, in seconds, which applies once the cache is half full.
 
-The session of a durable run's step may stay longer, until the cache is three quarters full.
+It never lengthens the normal TTL. A session that belongs to a step of a durable run may stay longer, until the cache is
+three quarters full.
 """
 
 
@@ -63,9 +64,9 @@ def whole(session: str, number: int) -> str:
 
 
 def reply_words(reply: Reply) -> tuple[str, ...]:
-    """Return an update's reply as the strings in which it is stored and replicated, without its timestamp.
+    """Convert an update's reply to the strings that are stored and replicated. The timestamp is left out.
 
-    A commit's reply becomes a single string: its versions or stale keys, as a JSON object.
+    A commit's reply becomes one string, a JSON object with its versions or stale keys.
     """
     keys = _keys_of(reply)
     return reply.words if keys is None else (msgspec.json.encode(keys).decode(),)
@@ -103,17 +104,17 @@ class _Session:
     lowest: int = 0
     answers: dict[int, Reply] = field(factory=dict)
     numbers: list[int] = field(factory=list)
-    """The numbers of the replies, as a heap."""
+    """The keys of `answers`, as a min-heap."""
     bytes: int = 0
     spared: float = 0.0
-    """The idle seconds that the session had already accumulated before the time `used`.
+    """The seconds for which the session was already idle when `used` was last moved forward to delay its expiry.
 
-    It is nonzero only for the session of a durable run's step, which may outlive the normal TTL.
+    Only a session that belongs to a step of a durable run gets such a delay. It may thus outlive the normal TTL.
     """
     promised: Epoch = FIRST
-    """The epoch to which the session's run is fenced. Its updates from lower epochs are rejected."""
+    """The lowest epoch (execution number) from which this session's run may still make updates."""
     journals: dict[int, tuple[str, Journal]] = field(factory=dict)
-    """For each update of a run, by number: its key, and the journal data that lets the run be replayed."""
+    """Maps the number of each of a run's updates to the updated key and the journal data for replaying the run."""
 
 
 @lru_cache(1024)  # an update's id is split about ten times on its way
@@ -314,7 +315,7 @@ class ReplyCache:
         return after, max(session.answers, default=0)
 
     def updates_of(self, run: str, first: int) -> Iterator[KnownUpdate]:
-        """Return the executed updates of a run from a number on, in their order."""
+        """Yield a run's executed updates in sequence, starting at update number `first`."""
         session = self._sessions.get(run)
         for number in sorted(session.journals) if session is not None else ():
             if number >= first:
@@ -351,15 +352,15 @@ class ReplyCache:
 
     @property
     def expired_sessions(self) -> list[str]:
-        """The names of the expired sessions. A joining node needs them, so that it never executes their updates.
+        """The names of the expired sessions, followed by their last epochs (execution numbers).
 
-        The list continues with each session's last epoch, as a string with NAME and NUMBER on two lines. Earlier
-        releases store these strings as if they were further names.
+        A joining node needs the names so that it never executes these sessions' updates. Each epoch is encoded as the
+        session's name, a newline and the number. Earlier releases store such a string as just another name.
         """
         return [*self._expired, *(f"{name}\n{number}" for name, number in self._last_epochs.items())]
 
     def load(self, dumped: list[Any], expired: list[str], now: float) -> None:
-        """Add sessions from `dump`, and names from `expired_sessions`, to the cache."""
+        """Restore the cache from a snapshot: the results of `dump` and `expired_sessions`."""
         # A checkpoint lists a name after its epoch if that session was forgotten a second time.
         for text in sorted(expired, key=lambda text: "\n" in text):
             name, newline, last = text.rpartition("\n")

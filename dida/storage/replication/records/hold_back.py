@@ -42,9 +42,9 @@ class HoldBackQueue:
         return list(added)
 
     def review(self, places: Iterable[Place], applied: Timestamp) -> None:
-        """Mark each given record as ready if `applied` covers its dependencies.
+        """Mark each given record as ready if the timestamp `applied` covers its dependencies.
 
-        Otherwise, make it wait for the first stream of which it lacks updates.
+        Any other record waits for its first missing dependency.
         """
         for place in places:
             record = self._records.get(place)
@@ -58,7 +58,10 @@ class HoldBackQueue:
                 heappush(self._ready, place)
 
     def review_all(self, applied: Timestamp) -> None:
-        """Recompute what each held record waits for, after `applied` has changed without a call of `on_applied`."""
+        """Recheck the dependencies of all held records.
+
+        Call this if the timestamp `applied` has changed without a call to `on_applied`.
+        """
         self._waiting.clear()
         self.review(list(self._records), applied)
 
@@ -71,7 +74,7 @@ class HoldBackQueue:
         return None
 
     def on_applied(self, stream: str, applied: Timestamp) -> None:
-        """Recheck the records that were waiting for updates of `stream` that are now applied."""
+        """Recheck the records that were waiting for the newly applied updates of `stream`."""
         waiting = self._waiting.get(stream)
         while waiting and waiting[0][0] <= applied.get(stream, 0):
             _, place = heappop(waiting)

@@ -1,5 +1,5 @@
-"""A replica's in-memory log of updates. Each *stream*, one member's writes or commits, is a gapless sequence of
-records, whose start is truncated once all members have it.
+"""A replica's in-memory log of updates, divided into *streams*. A stream is a gapless sequence of one member's writes
+or commits. Its oldest records are truncated once all members have them.
 
 `have` is the replica timestamp: `have[s] = n` exactly when all records 1..n of stream s were received.
 """
@@ -33,7 +33,7 @@ class Log:
     _records: dict[str, deque[Record]] = field(factory=dict)
     size: int = 0
     bytes: int = 0
-    """The approximate size of the records in the log, estimated as for messages."""
+    """The approximate size of the log's records in bytes. Message sizes are estimated in the same way."""
 
     def append(self, record: Record) -> None:
         """Append the next record of its stream."""
@@ -70,8 +70,8 @@ class Log:
 
         A stream is skipped if its first needed record has been truncated. The receiver then needs a snapshot.
 
-        Commits come first, because the receiver logs no record before the commits that it depends on. Each stream of
-        commits gets at least one record, even if the message is full.
+        Commits come first, because the receiver needs them before it can log the records that depend on them. At least
+        one record is taken from each stream of commits, even if the message is full.
         """
         ranges = []
         room = MAX_BATCH_CHARACTERS
@@ -111,13 +111,13 @@ class Log:
         return tuple(Range(s, self.truncated(s), tuple(records)) for s, records in self._records.items() if records)
 
     def load(self, dumped: Iterable[Range]) -> None:
-        """Append the records from `dump` to a log whose streams end just before them."""
+        """Append the records from `dump`. Each stream in this log must end just before its dumped records."""
         for given in dumped:
             for record in given.records:
                 self.append(record)
 
     def streams(self) -> list[str]:
-        """Return the streams of which there are records here."""
+        """Return the names of the streams that have records in the log."""
         return [stream for stream, records in self._records.items() if records]
 
     def restart(self, base: Mapping[str, int]) -> None:

@@ -51,7 +51,7 @@ class ReplicaRequest(Struct, frozen=True, kw_only=True, gc=False):
 
     verb: str
     key: str
-    """The request's key in its stored form. For a commit, it is the first key."""
+    """The request's key, escaped or prefixed like the keys in the store. For a commit, it is the first key."""
     version: Version | None = None
     """The version to read, or the one that a `replace` or `delete` expects to be the newest.
 
@@ -80,7 +80,7 @@ class ReplicaRequest(Struct, frozen=True, kw_only=True, gc=False):
 
     @property
     def read_only(self) -> bool:
-        """True for a read, and for a commit with nothing to log."""
+        """True for a read, and for a commit that has no writes and no `journal`."""
         if self.transaction is not None:
             return not self.transaction.writes and self.journal is None
         return self.verb == "read"
@@ -135,7 +135,7 @@ class PendingRequest:
     That is so if it was forwarded, or if it was prepared for a commit before the membership changed.
     """
     repeated: bool = False
-    """True if the request was forwarded when an earlier copy of it might already have taken effect."""
+    """True if the request was forwarded as a retry, and an earlier attempt may already have taken effect."""
     parked_at: float | None = None
     """When the request began to wait for this replica to be able to answer it, or None if it is not waiting."""
 
@@ -267,10 +267,10 @@ def refused(waiting: PendingRequest, why: str) -> Error:
 
 
 def no_room(waiting: PendingRequest, why: str) -> Error:
-    """Return the error for an update that there is no room to store, normally `storage-full`.
+    """Return the error for an update that does not fit into the storage.
 
-    The error is `unknown-outcome` if an earlier attempt by this node may still succeed. A client's own retries are
-    ignored here, because the client knows about its earlier attempts.
+    It is normally `storage-full`, but `unknown-outcome` if an earlier attempt by this node may still succeed. A
+    client's own earlier attempts do not count, because the client knows about them.
     """
     return unknown_outcome() if waiting.passed_on else Error(errors.STORAGE_FULL, (why,))
 

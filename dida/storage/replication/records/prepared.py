@@ -16,9 +16,10 @@ from dida.protocols.replication.records import Prepared, PreparedId, Record, Row
 class PreparedTable:
     """One replica's prepared records, indexed by key.
 
-    Invariant: a key has at most one prepared record, since its coordinator runs one transaction for it at a time. A
-    membership change commits or drops all records. The exception is when this node has already reported them to a
-    competing change with a higher ballot.
+    Invariant: a key has at most one prepared record, since its coordinator runs one transaction for it at a time.
+
+    A membership change normally commits or drops every record. Uncommitted records stay only if this node has already
+    reported them to a competing change with a higher ballot.
     """
 
     def __init__(self) -> None:

@@ -32,7 +32,10 @@ KEY = 110
 """The memory overhead of a key beyond its characters and versions, in bytes."""
 
 MAX_TUPLE_VERSIONS = 64
-"""The number of versions from which `put` updates a key's versions in place in a list, instead of copying a tuple."""
+"""The number of versions at which a key switches from a tuple to a list.
+
+`put` has to copy a tuple, but updates a list in place.
+"""
 
 
 class Entry(Struct, gc=False):
@@ -225,7 +228,10 @@ class Store:
         return made
 
     def grows(self, key: str, value: str | None) -> bool:
-        """Return True if writing `value` to `key` adds a version, or evicts one with a smaller value."""
+        """Return True if writing `value` to `key` would make the store larger.
+
+        That is so if the write adds a version, or evicts an old version whose value is smaller.
+        """
         entries = self._records.get(key, ())
         return len(entries) < self.max_versions or bytes_of(value) > bytes_of(entries[-1].value)
 

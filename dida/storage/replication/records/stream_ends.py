@@ -1,5 +1,5 @@
-"""Records how each *stream*, one member's numbered sequence of updates, ends. After a partition, the two sides compare
-these facts (`dida.storage.replication.views.sides`).
+"""Records the final length and the last commits of each *stream*, one member's numbered sequence of updates.
+After a network partition, the two sides compare these facts (`dida.storage.replication.views.sides`).
 
 A new view removes the streams of dead incarnations from the replica's timestamps, so that those stay short. Their final
 lengths are kept here. They also tell a client whether an update that it has seen was lost.
@@ -23,28 +23,29 @@ KEPT_FINAL_COUNTS = 4096
 
 @define
 class StreamEnds:
-    """The final lengths of the streams that have ended most recently, and facts about each stream's last commits.
+    """The final lengths of recently removed members' streams, and details of every stream's last commits.
 
     All of this survives membership changes, but checkpoints store only `final_counts`.
     """
 
     final_counts: dict[str, int] = Factory(dict)
-    """For each stream of a removed incarnation, how many of its updates have survived. The oldest stream is first."""
+    """Maps each stream of a removed member to the number of its updates that have survived, oldest stream first."""
     before_heartbeats: Timestamp = Factory(dict)
-    """Each stream's length without its trailing heartbeats, for the streams that end in any.
+    """Each stream's length, not counting the heartbeat commits at its end.
 
-    A heartbeat here is a commit that the scheduler makes even when it has no work.
+    The scheduler makes a heartbeat commit even when it has no work. Streams that do not end in one are omitted.
     """
     certain: Timestamp = Factory(dict)
-    """Each stream's length without the trailing commits that its coordinator has not confirmed.
+    """Each stream's length, not counting the unconfirmed commits at its end.
 
-    A membership change decided these commits without the coordinator. Streams without such commits are omitted.
+    A commit is unconfirmed if a membership change decided it, and its coordinator has not agreed yet. Streams without
+    such commits are omitted.
     """
     last_ids: dict[str, str] = Factory(dict)
     """The update id of each stream's last commit, ignoring the scheduler's periodic heartbeat commits."""
 
     def counts(self, have: Timestamp) -> Counts:
-        """Return a copy of these facts as `Counts`. `have` adds the lengths of the streams that have not ended."""
+        """Return a copy of this object's fields as a `Counts`. `have` supplies the lengths of the active streams."""
         total = merged(self.final_counts, have)
         return Counts(total, dict(self.before_heartbeats), dict(self.certain), dict(self.last_ids))
 
@@ -65,7 +66,7 @@ class StreamEnds:
         self.certain.setdefault(stream, seq - 1)
 
     def on_new_view(self, base: Timestamp, alive: Collection[str]) -> None:
-        """End the streams whose incarnations are not in the new view."""
+        """Record the final lengths of the streams whose members are not in the new view."""
         for stream, count in base.items():
             if incarnation_of(stream) in alive:
                 self.certain.pop(stream, None)  # its coordinator has agreed to what was found prepared

@@ -64,7 +64,10 @@ class Tombstones:
         return made
 
     def next_number(self, store: Store, key: str, base: Version | None) -> int:
-        """Return the number of the version after `base`, which no version of that key has had before."""
+        """Return the version number for a new version of `key` that replaces `base`.
+
+        The key has never had that number before.
+        """
         number = base.number if base is not None else 0
         if store.newest(key) is None:
             number = max(number, self.highest_deleted_row if key.startswith(LEDGER) else self.highest_deleted)
@@ -118,10 +121,11 @@ class Tombstones:
                 self._deleted.append((now, key))
 
     def take_safe(self, store: Store, prepared: PreparedTable, applied: Timestamp, now: float) -> tuple[str, ...]:
-        """Return the keys whose tombstones can be collected now, and clear the batch that `choose` made.
+        """Return the keys whose tombstones can be garbage-collected now, out of the batch that `choose` selected.
 
-        The batch stays pending, and the result is empty, while an older version of a key might still arrive. A key is
-        omitted if it has been written again. A key with a prepared record is postponed.
+        While an older version of a key might still arrive, the result is empty and the batch stays pending. Otherwise,
+        the batch is cleared. A key that has been written again is omitted, and a key with a prepared, uncommitted
+        update is postponed.
         """
         if not self._candidates or not covers(applied, self._awaited):
             return ()
@@ -136,7 +140,7 @@ class Tombstones:
         return tuple(safe)
 
     def collect(self, store: Store, keys: Iterable[str]) -> None:
-        """Remove these tombstones from the store, and remember only their highest number."""
+        """Remove these keys' tombstones from the store, and remember only their highest version number."""
         for key in keys:
             newest = store.newest(key)
             if newest is None:
@@ -148,7 +152,10 @@ class Tombstones:
             store.remove(key)
 
     def on_new_view(self, due_since: float) -> None:
-        """Requeue the candidates after a membership change, since they may await updates of removed members."""
+        """Put the tombstones that were selected for collection back in the queue, after a membership change.
+
+        They might otherwise wait for updates from members that have been removed.
+        """
         self._deleted.extendleft((due_since, key) for key in self._candidates)
         self._candidates = {}
 
