@@ -23,7 +23,7 @@ SLOT_SECONDS, WINDOW_SLOTS = 30.0, 10
 The window also includes the current slot.
 """
 MAX_OPERATORS = 500
-"""The most pairs of operator and deployment that are counted in one slot."""
+"""The most (operator, deployment) pairs that get statistics in one time slot of `SLOT_SECONDS`."""
 BUCKET_GROWTH_FACTOR = 1.1
 SHORTEST_MS = 0.01
 
@@ -98,7 +98,10 @@ class Activity:
         tally.add(ms, failed)
 
     def report(self, now: float) -> dict[str, Any]:
-        """Return the reply to `stats`. The series has complete intervals only, oldest first."""
+        """Return the reply to a `stats` request.
+
+        Its time series of runs lists only complete intervals, oldest first.
+        """
         age = now - self._began
         point, first = int(age / POINT_SECONDS), max(0, int(age / SLOT_SECONDS) - WINDOW_SLOTS)
         window = max(1.0, age - first * SLOT_SECONDS)

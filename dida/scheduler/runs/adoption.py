@@ -13,12 +13,13 @@ from dida.scheduler.runs.runs import Runs
 
 
 def adopt(runs: Runs, request: Execute, now: float, ago: float = 0.0, late: float = 0.0) -> RunRecord | None:
-    """Handle an `Execute` request that a worker has reported, and return its run. Adopt the run if unknown.
+    """Apply an `Execute` request that a worker has reported, and return its run. Take over the run if it is unknown.
 
-    The worker had the request `ago` seconds ago. Some worker was last known to have the step `late` seconds ago. That
-    worker may have died since, before this scheduler started.
+    `ago` is how many seconds ago the reporting worker had the request. `late` is how many seconds ago any worker was
+    last known to have the step. That worker may have died before this scheduler started.
 
-    Return None if the run is not adopted, for one of these reasons:
+    Return None if the run is not taken over, for one of these reasons:
+
     - The run started or ended on this scheduler, and has since been dropped.
     - The table of runs is full.
     - The request is for a step of a durable run, and that step is unknown or outdated.
@@ -87,11 +88,11 @@ def adopt(runs: Runs, request: Execute, now: float, ago: float = 0.0, late: floa
 def _follow(runs: Runs, run: RunRecord, request: Execute, in_hand: bool, now: float) -> None:
     """Update a known run from an `Execute` request that a worker has reported.
 
-    The step may have gone to a worker that this scheduler did not choose. If the request is from a newer execution, the
-    work of older executions from that step on is discarded.
+    The step may be on a worker that this scheduler did not choose. `in_hand` means that this worker certainly has the
+    step.
 
-    `in_hand` means that the worker certainly has the step. Without it, a newer execution's worker must confirm that it
-    has the step, or this scheduler sends the step again.
+    If the request is from a newer execution, older work from that step on is discarded. Unless `in_hand` is set, the
+    worker must then confirm that it has the step. Otherwise the step is sent again.
     """
     step = request.assignment
     if run.state != GOING_ON or request.epoch < run.epoch or step.position >= len(run.chain):

@@ -24,7 +24,10 @@ MAX_VALUE_CHARACTERS = 4096
 MAX_LIST_ITEMS = 1000
 """The most items of a list in an archive entry, such as a flow's calls and waits, its steps, or its records."""
 MAX_DETAIL_BYTES = 2**17
-"""The most bytes of an entry's detail. A larger one has its lists, and the values in them, cut further."""
+"""The size limit of an archive entry's `detail` JSON, in bytes.
+
+If the JSON is larger, its lists and the values in them are shortened further.
+"""
 MAX_CAUSES = 200
 """The most causes in the reply to `failures`."""
 TIMESTAMP_TTL_SECONDS = 600.0
@@ -44,9 +47,9 @@ Position = tuple[int, str]
 
 
 class Search(NamedTuple):
-    """A query for the archive entries that have all `terms` and one of the `endings`.
+    """A query for the archive entries that have all the index `terms`, and ended in one of the phases in `endings`.
 
-    It goes back in time, from the position `first` to the sort number `last`.
+    The search goes from newer runs to older ones. `first` and `last` bound it in the sort order of `position`.
     """
 
     terms: list[int]
@@ -69,7 +72,7 @@ def position(start: float, id: str) -> Position:
 
 
 def start_of(at: Position) -> float:
-    """Return the start of the run at a position."""
+    """Return the start time that is encoded in a run's sort key (see `position`)."""
     return at[0] // 10**6 / 1000
 
 
@@ -85,7 +88,10 @@ def _terms(pairs: Iterable[tuple[str, str | None]], tags: Mapping[str, str]) -> 
 
 
 def _first_sort_number(time: float) -> int:
-    """Return the lowest sort number of a run that starts at `time` or later. Starts are whole milliseconds."""
+    """Return a lower bound for the numeric sort keys of the runs that start at `time` or later.
+
+    Start times are whole milliseconds. See `position`.
+    """
     ms = round(min(time, 9e9) * 1000)
     return (ms + (ms / 1000 < time)) * 10**6
 
@@ -143,8 +149,8 @@ def entry_of(
 ) -> Entry:
     """Return the archive entry of an ended run.
 
-    `keyed` means that the id which the client gave the run may be an idempotency key. `due` is the time when the run's
-    delay ended. It is None if a retry has made the time spent in the queue unknown.
+    `keyed` means that the run's `client_id` may be an idempotency key. `due` is when the run's delay ended. `due` is
+    None if the time spent in the queue is unknown because of a retry.
     """
     reply = with_errors_hidden(result(run, detail=True))
     if run.call.sensitive:
@@ -205,7 +211,10 @@ def failure_group(
     reason: str,
     reason_parts: Mapping[str, Any] | None = None,
 ) -> dict[str, Any]:
-    """Return a cause as `failures` lists it. `expected` says how many of its runs had an expected error."""
+    """Return one entry of the reply to `failures`, for the failed runs that share a `cause`.
+
+    `expected` counts the runs whose error was declared as expected.
+    """
     figures = {"count": count, "first": first_ms / 1000, "last": last_ms / 1000}
     if expected:
         figures["expected"] = expected

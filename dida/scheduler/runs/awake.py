@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 MAX_TICK_GAP_SECONDS = 0.5
-"""The longest gap between two ticks that counts in full, in seconds. Ticks are due every quarter of a second."""
+"""The longest normal gap between two clock ticks, in seconds. Any excess counts as a stall.
+
+Ticks are due every quarter of a second.
+"""
 
 
 class AwakeClock:

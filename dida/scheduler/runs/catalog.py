@@ -24,19 +24,25 @@ from dida.scheduler.runs.offers import Offers
 from dida.scheduler.runs.reservations import UNRESERVED
 
 MAX_SHOWN = 10
-"""The most operators that a refusal names."""
+"""The most operator names that are listed in the error message for an unknown operator."""
 NO_BUILD = ""
 """Stands for the build of a worker that reports none."""
 
 
 class Catalog:
-    """Answers which workers can execute what, for the workers' own code. `of` returns the catalog of a deployment."""
+    """Tells which workers can execute an operator from their locally installed code.
+
+    For deployed code, use the catalog that `of` returns.
+    """
 
     code = ""
-    """The deployment version that this catalog describes. It is empty, because the workers' own code has none."""
+    """The deployment version that this catalog describes. It is empty, which stands for the workers' local code."""
 
     def __init__(self, declared: DeclaredCode | None = None) -> None:
-        """Create an empty catalog. A given `declared` replaces the specs that workers and deployments report."""
+        """Create an empty catalog.
+
+        If `declared` is given, task declarations come from it, instead of from workers and deployments.
+        """
         self.offers = Offers(declared)
         self.declared = self.offers.declared
         self.blobs = ""
@@ -87,12 +93,12 @@ class Catalog:
 
     @remembered
     def count_processes(self, label: str, workers: Places) -> int:
-        """Return the processes that the workers with a label may use."""
+        """Return how many pool processes the workers with the given label may use in total."""
         return sum(self.pool_shares(self.with_label(label, workers)).values())
 
     @remembered
     def count_threads(self, label: str, workers: Places) -> int:
-        """Return the threads of the workers with a label."""
+        """Return the total thread count of the workers with the given label."""
         return sum(self.offers.threads.get(id, 0) for id in self.with_label(label, workers))
 
     def is_everywhere(self, operator: str, code: str) -> bool:
@@ -139,8 +145,8 @@ class Catalog:
     def is_awaited(self, operator: str, call: CallInfo | None, code: str, workers: Places) -> bool:
         """Return True if a durable run should wait for an operator that the workers lack.
 
-        An operator name that was given as text may be a typo, which is not worth waiting for. But while an import is
-        broken, nobody can tell, so the run waits. Callers have further reasons to let a run wait.
+        A run does not wait if the operator was named by a string that may be a typo. It does wait while an import is
+        failing, because a typo cannot be recognized then. Callers have further reasons to let a run wait.
         """
         if call is not None and call.vouches_for(operator):
             return True
@@ -159,10 +165,13 @@ class Catalog:
 
     @remembered
     def able(self, operator: str, workers: Places) -> Places:
-        """Return the workers that have the operator's label, and are not known to lack the operator.
+        """Return the workers that may be able to execute an operator.
 
-        Workers that have failed to import it are returned only if there are no others. Once some worker reports a
-        build, the same goes for workers that have not listed their operators.
+        A worker must have the label that the operator requires, and not be known to lack the operator. These workers
+        are returned only as a last resort:
+
+        - Workers that have failed to import the operator.
+        - Workers that have not listed their operators, if any worker reports a build (image version).
         """
         workers = self.with_label(self.declared.spec(operator, "").label, workers)
         lists = self.offers.lists
@@ -202,7 +211,7 @@ class Catalog:
         return among(workers, self.offers.threads.__contains__)
 
     def all_found(self, operators: Collection[str], workers: Places) -> bool:
-        """Return True if each operator is known to be at one of the workers."""
+        """Return True if, for each of the `operators`, one of the `workers` is known to have it."""
         labels = (self.declared.spec(name, "").label for name in operators)
         if self.declared.has_labels and not all(self.with_label(label, workers) for label in labels):
             return False

@@ -36,14 +36,14 @@ _WITHOUT_EXCEPTION = {
     FailureKind.LOST_WORKER: "^was lost|^lost its|when they died|its (process|runner)",
     FailureKind.INVALID_VALUE: "^failed: ",
 }
-"""The pattern for each kind of failure whose reason names no exception. The first match counts."""
+"""Regular expressions that classify a failure whose message names no exception. The first match wins."""
 
 
 class Cause(Struct, frozen=True):
     """The key by which similar failures are grouped.
 
-    `function` is `FILE:NAME`, or empty if no application code has raised. If a flow's call has failed without such
-    code, `function` is the operator of that call.
+    `function` is the application function that raised, as `FILE:NAME`. If no application code raised, it is empty. For
+    a flow that failed because of a call, it then names the call's operator instead.
     """
 
     operator: str
@@ -93,7 +93,7 @@ def _type_of(reason: str) -> str:
 def _innermost_function(traceback: str, operator: str) -> str:
     """Return the innermost application function of a traceback as `FILE:NAME`, or an empty string.
 
-    An exception group counts as its first exception, as it does in the reason.
+    For an exception group, only the first exception is used, as in the run's failure message.
     """
     frames = application_frames(traceback.partition(_SECOND_IN_GROUP)[0], operator)
     frames = [frame for frame in frames if frame.function.isidentifier()] or frames  # no lambdas or comprehensions

@@ -18,7 +18,10 @@ from dida.protocols.wire.sensitive import Patterns
 from dida.protocols.wire.specs import Specs, TaskSpec, merged
 
 MAX_NAMES = 20_000
-"""The most operator names that are stored for one worker. A worker with more counts as possibly having any operator."""
+"""The most operator names that are stored for one worker.
+
+If a worker reports more, the scheduler assumes that it may have any operator.
+"""
 UNLISTED = TaskSpec(is_complete=False)
 """The placeholder spec for an operator that the code is not known to have."""
 
@@ -35,7 +38,7 @@ class OwnCode(NamedTuple):
     is_outdated: bool = False
     """True for a worker that is too old to report what is sensitive."""
     other_queues: tuple[ChangeQueue, ...] = ()
-    """The configured limits of queues that the code itself does not name, and that only senders use."""
+    """The limits of queues that are configured, but not named in the worker's code. Only task senders use them."""
 
 
 class DeclaredCode:
@@ -137,9 +140,10 @@ class DeclaredCode:
         self._on_change()
 
     def _collect_patterns(self) -> None:
-        """Rebuild the patterns of sensitive operators from the reports and the current deployment.
+        """Rebuild the name patterns of the operators whose values must be hidden.
 
-        A pattern that no worker reports any more stays until a worker has imported an operator that it matches.
+        The patterns come from the workers' reports and the current deployment. A pattern that is no longer reported is
+        not dropped at once. It is retained until a worker has imported a matching operator.
         """
         reports = self._reports.values()
         patterns = frozenset[str]().union(*(each.sensitive for each in reports))
@@ -153,7 +157,7 @@ class DeclaredCode:
     # --- questions ------------------------------------------------------------------------------
 
     def listed(self, name: str, version: str) -> TaskSpec:
-        """Return the spec that the code has for an operator now, or else `UNLISTED`."""
+        """Return an operator's current `TaskSpec` in the given code `version`, or `UNLISTED` if there is none."""
         specs = self.bundles.get(version, _NO_BUNDLE).specs if version else self._listed
         return specs.get(name, UNLISTED)
 
@@ -163,9 +167,9 @@ class DeclaredCode:
         return specs.get(name, UNLISTED)
 
     def is_pending(self, name: str, version: str) -> bool:
-        """Return True if the code lists an operator, but no worker has completed its spec yet.
+        """Return True if the code lists an operator, but no worker has reported its complete options yet.
 
-        For the workers' own code, this also adds the operator to `needed`.
+        If `version` is empty (the workers' own code), this also adds such an operator to `needed`.
         """
         if not self.has_incomplete:
             return False
@@ -192,7 +196,7 @@ class DeclaredCode:
         return any(self.sensitive.match(name) for name in (*operators, *others) if name)
 
     def name_of(self, full_name: str, version: str) -> str | None:
-        """Return the name under which the code has the task with a `CallInfo.full_name`."""
+        """Return the operator name for a task's `CallInfo.full_name` in the given code `version`, or None."""
         sources: Iterable[Manifest | OwnCode] = self._reports.values()
         if version:
             sources = [self.bundles.get(version, _NO_BUNDLE)]
@@ -211,7 +215,10 @@ class DeclaredCode:
         return of_tasks.union(bundle.queues if bundle else reported)
 
     def limited_queues(self) -> dict[str, ChangeQueue]:
-        """Return the limits that came with the workers' own code, if that is current. The latest report wins."""
+        """Return the queue limits that the workers' own code declares, by queue name.
+
+        The result is empty while a deployment is in use instead. If workers disagree, the latest report wins.
+        """
         reports = () if self.current in self.bundles else self._reports.values()
         return {it.name: it for each in reports for it in (*each.queues, *each.other_queues) if any(it.limits)}
 

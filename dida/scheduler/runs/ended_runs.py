@@ -9,10 +9,10 @@ from typing import Generic, TypeVar
 T = TypeVar("T")
 
 SUCCESS_SHARE = 0.25
-"""The share of the room for ended runs that is reserved for successes.
+"""The fraction of the retention limit for ended runs that is reserved for successful runs.
 
-Below this share, an older failure is dropped instead of a success. The clients of those successes may not have read
-their results yet.
+Below this fraction, an older failure is dropped instead of a success. Clients may not have read the successful results
+yet.
 """
 
 
@@ -73,7 +73,10 @@ class EndedRuns(Generic[T]):
         return next(iter(self._failures if failed else self._successes), None)
 
     def next_to_drop(self, by_size: bool) -> T:
-        """Return the run to drop next, because there are too many or, with `by_size`, they take too much memory."""
+        """Return the run to drop next.
+
+        `by_size` means that the runs take too much memory. Otherwise there are too many of them.
+        """
         if not (self._successes and self._failures):
             return next(iter(self._successes or self._failures))
         success, (place, size) = next(iter(self._successes.items()))

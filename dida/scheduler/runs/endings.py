@@ -26,9 +26,9 @@ def on_ended(
     ago: float = 0.0,
     epoch: Epoch = FIRST,
 ) -> RunRecord | None:
-    """End a run as done, because its last operator finished `ago` seconds ago. Return the run.
+    """Mark a run as successful, and return it. Its last operator finished `ago` seconds ago.
 
-    Return None if it had ended before, or goes on in a higher epoch.
+    Return None if the run has already ended, or continues in a newer execution than `epoch`.
     """
     run = runs.reported(id)
     if run.state != GOING_ON or epoch < run.epoch:
@@ -62,8 +62,9 @@ def on_failed(
 ) -> RunRecord | None:
     """Fail a run and return it.
 
-    Return None if the run has already ended, or continues in another attempt or execution. `epoch` is the epoch of the
-    reporting worker. Unless `final` is set, the failure may still be amended, and `finalize` counts it later.
+    Return None if the run has already ended, or continues in another attempt or execution. `epoch` identifies the
+    execution that reports the failure. If `final` is False, `amend` may still correct the failure, and `finalize` later
+    adds the run to the metrics.
     """
     run = runs[id]
     if run.state != GOING_ON or (epoch is not None and epoch < run.epoch):
@@ -102,10 +103,10 @@ def finalize(runs: Runs, run: RunRecord) -> None:
 def amend(
     runs: Runs, run: RunRecord, reason: str, outputs: Mapping[int, str] | None = None, seen: Iterable[Timestamp] = ()
 ) -> None:
-    """Correct a run's failure before any client has seen it. An empty `reason` turns it into a success.
+    """Correct a run's failure before any client has seen it. An empty `reason` turns the failure into a success.
 
-    `outputs` maps step positions to outputs, for the steps that turned out to have committed. The run got no further
-    than the last of these steps.
+    `outputs` has the output of each step that turned out to have committed, by step position. The last of these steps
+    is the furthest that the run got.
     """
     if not reason.startswith(run.reason):  # the parts stay valid if something is only appended
         run.reason_parts = None
@@ -129,7 +130,7 @@ def amend(
 def expire(runs: Runs, now: float, final: bool = True) -> list[RunRecord]:
     """Fail and return the runs that are past their deadline.
 
-    Unless `final`, a plain run's failure may still be amended.
+    If `final` is False, the failure of a non-durable run is provisional, and `amend` may still correct it.
     """
     late = []
     for run in list(runs.open):

@@ -35,22 +35,23 @@ def learn_epoch(runs: Runs, run: RunRecord, epoch: Epoch, position: int) -> None
 
 
 def seal(runs: Runs, run: RunRecord, reported: Epoch = FIRST) -> Epoch:
-    """Return an epoch far above the run's highest known one. Fencing the storage to it shuts out the lower executions.
+    """Return an epoch far above a run's highest known one, for fencing off the run's other executions.
 
-    The storage may still have a higher epoch, if another scheduler has sealed the run too. `reported` is the epoch of
-    the outcome that is being verified. From the returned number, later schedulers can tell which execution counted.
+    The storage may still have a higher epoch, if another scheduler has fenced the run in this way too.
 
-    Two leaders that verify the same outcome compute the same number. The leader's term breaks the tie.
+    `reported` is the epoch of the outcome that is being verified. The returned number is derived from it, so later
+    schedulers can tell which execution counted. Two leaders that verify the same outcome compute the same number, and
+    their election terms break the tie.
     """
     by = f"{run.parent.term:016x}{runs.incarnation}" if run.parent else runs.incarnation
     return Epoch(max(run.epoch, reported).number + SEAL_EPOCH_OFFSET, by)
 
 
 def on_sealed(runs: Runs, run: RunRecord, epoch: Epoch, now: float, borne_out: bool) -> None:
-    """Note that the storage now rejects a run's updates from below `epoch`, which came from `seal`.
+    """Note that the storage has fenced a run: it now rejects the run's updates from epochs below `epoch`.
 
-    `borne_out` means that the run's reported outcome has passed verification. If it has not, an open run continues in a
-    new execution.
+    `epoch` came from `seal`. `borne_out` means that the run's reported outcome has passed verification. Otherwise an
+    unfinished run continues in a new execution.
     """
     run.epoch, run.sealed = epoch, True
     if not borne_out and run.state == GOING_ON:

@@ -23,15 +23,20 @@ class ReportedLosses:
         self._reported: dict[tuple[str, str], None] = {}
 
     def among(self, client: str, after: Mapping[str, int]) -> Timestamp:
-        """Return the entries of the vector timestamp `after` whose loss has already failed a run of the client."""
+        """Return the entries of the vector timestamp `after` that the client already knows to be lost.
+
+        These are the entries that have made one of its runs fail.
+        """
         return {stream: count for stream, count in after.items() if (client, stream) in self._reported}
 
     def excuse(self, run: RunRecord, lost: Mapping[str, int]) -> bool:
         """Return True if a run may continue although storage updates that it depends on were lost.
 
-        It may if it has the lost updates from its client's timestamp, and the same loss has already failed another run
-        of that client. The lost updates are then removed from the run's timestamps. Otherwise any loss in the client's
-        timestamp is remembered. A run without a client session is never excused.
+        The run must have inherited the dependency from its client's vector timestamp. The same loss must also have
+        failed another run of that client. The lost updates are then removed from the run's timestamps.
+
+        Otherwise any loss in the client's timestamp is remembered for later runs. A run without a client session may
+        never continue.
         """
         if not run.client:
             return False

@@ -22,7 +22,7 @@ NO_FREE_PROCESS = "it was waiting for a free process of a pool"
 
 
 class Pools:
-    """The steps that have a process, and those that wait for one. Nothing here is stored."""
+    """Tracks, in memory only, which steps occupy a worker's pool process and which are waiting for one."""
 
     def __init__(self, catalog: Catalog) -> None:
         self.waiting: OrderedDict[RunRecord, Assignment] = OrderedDict()

@@ -13,14 +13,18 @@ from dida.scheduler.runs.run_record import RunRecord
 from dida.scheduler.runs.runs import Runs
 
 MAX_SUSPECTED_STEPS = 10
-"""The most steps that a lost worker may have had for each of them to be suspected of crashing it.
+"""The limit for blaming a worker's crash on the steps that it had.
 
-If the worker had more, a step is suspected only if it has also been lost before. See `RunRecord.isolate_at`.
+If the worker had at most this many steps, each is a suspect. If it had more, only steps that were also lost before are
+suspects. See `RunRecord.isolate_at`.
 """
 MAX_SUSPECTED_CRASHES = 5
 """A run fails once this many workers were lost while one of its steps may have been executing on them."""
 MAX_LOSSES = 50
-"""A run fails once this many workers were lost with one of its steps, even if the step was only queued there."""
+"""A run fails once one of its steps has lost its worker this many times.
+
+A loss counts even if the step was only queued on that worker.
+"""
 
 
 def lost_runs(runs: Runs, lost_at: Mapping[str, float], there: Collection[str], now: float) -> list[RunRecord]:
@@ -34,16 +38,16 @@ def lost_runs(runs: Runs, lost_at: Mapping[str, float], there: Collection[str], 
 def doubtful_runs(
     runs: Runs, lost_at: Mapping[str, float], now: float, spared: Callable[[RunRecord], bool] = lambda run: False
 ) -> list[RunRecord]:
-    """Start a new epoch for the runs whose current step may not have reached any worker, and return them.
+    """Find the runs whose current step may not have reached any worker, and start a new execution of each.
 
-    A step is doubtful in three cases:
+    Return these runs. Their steps must be sent again (`Runs.to_redispatch`). Any execution that has begun is
+    superseded. There are three cases:
 
-    - The previous step's worker was lost, perhaps before it handed the step on.
-    - Its own worker was lost, and the previous step's report came so soon afterwards that it may have been late.
+    - The previous step's worker was lost, perhaps before it forwarded the step.
+    - The step's own worker was lost just before the previous step's report arrived. That report may have been late.
     - No worker has confirmed in time that it has the step (`Runs.doubts`).
 
-    The step must be sent again (`Runs.to_redispatch`), and the new execution supersedes any that has begun. In the
-    first two cases, `spared` runs are left alone for now.
+    In the first two cases, a run is skipped for now if `spared` returns True for it.
     """
     found = []
     run: RunRecord | None

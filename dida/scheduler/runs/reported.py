@@ -28,7 +28,7 @@ MAX_PRINTED_CHARACTERS = 256 * 1024
 
 
 def on_report(runs: Runs, it: Request, workers: Places, now: float) -> Ok:
-    """Apply a report about a run that is still going, and return the reply. `workers` are the reachable ones."""
+    """Apply a worker's report about an unfinished run, and return the reply. `workers` are the reachable workers."""
     match it:
         case Completed():
             on_printed(runs, it.run, it.position, it.printed)

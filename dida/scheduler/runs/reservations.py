@@ -47,7 +47,7 @@ def has_reserved_workers(label: str) -> bool:
 
 
 def users_labels(label: str) -> str:
-    """Return the user-defined labels in a step's `label`, without the `@` word that selects a queue's workers."""
+    """Return the user-defined labels in a step's `label`, leaving out the internal `@QUEUE` or `@` label."""
     return " ".join(each for each in label.split() if not each.startswith(UNRESERVED))
 
 

@@ -36,7 +36,7 @@ class StepFailures:
     by_worker: Counter[str] = Factory(Counter)
     by_machine: Counter[str] = Factory(Counter)
     expires: bool = False
-    """True if its next attempt must begin by some time, and so never waits."""
+    """True if the step's next attempt must begin by some deadline. That attempt never waits for a better worker."""
 
 
 class RetryPlaces:

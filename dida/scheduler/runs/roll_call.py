@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 REPORT_TIMEOUT = 120.0
-"""The seconds for which a worker that is alive may take to report."""
+"""How long the scheduler waits for a live worker to report its steps, in seconds."""
 
 
 class RollCall:

@@ -42,8 +42,8 @@ class RunIds:
     def in_short(self, name: str) -> RunRecord | None:
         """Return the newest run with the short id `name`, or None.
 
-        Only runs that got an id from their client are found. If that id ends in 7, the short id is `r7`. It may go on
-        with a hyphen and the next characters of the run's id.
+        This finds only runs that have a client-supplied id. For example, a client's id that ends in 7 gives the short
+        id `r7`. `name` may also include the hyphen and the next characters of the full run id.
         """
         return self._short.get(name)
 
@@ -52,9 +52,9 @@ class RunIds:
         return self._named.get(key)
 
     def known(self, id: str, input: str, operators: Sequence[str], application: str) -> str | None:
-        """Return the id of the run that an identical request has started, or None.
+        """Return the id of the run that an earlier copy of this request has started, or None.
 
-        Raises id-in-use if a different request has the client's `id`.
+        `id` is the client's id for the request. Raises an `id-in-use` error if a different request has used it.
         """
         run = self._named.get(id)
         if run is None:

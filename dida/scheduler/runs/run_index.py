@@ -130,21 +130,21 @@ class RunIndex:
         self._all[run.id] = self._going_on[run.id] = self.children[run.id] = run
 
     def remove(self, run: RunRecord) -> None:
-        """Forget a run that has ended here and goes on elsewhere."""
+        """Forget a run that has ended on this scheduler because the ledger or another scheduler has taken it over."""
         if run in self._ended:
             self._ended.discard(run)
             del self._all[run.id]
             self.ids.release(run)
 
     def discard_waiting(self, run: RunRecord) -> None:
-        """Remove a run that has no workers, so that a worker's reported version of the run can replace it."""
+        """Remove the record of a run that has no workers, so that it can be rebuilt from a worker's report."""
         del self._all[run.id], self._going_on[run.id]
         self.ids.release(run)
 
     def reweigh(self, run: RunRecord) -> None:
-        """Account again for an ended run whose outcome has changed.
+        """Update an ended run's recorded size and failure status, after its outcome has changed.
 
-        The run's size and whether it has failed determine when it is dropped.
+        Both determine when the run is dropped.
         """
         if run in self._ended:
             self._ended.add(run, run.bytes, run.state == FAILED)
@@ -262,7 +262,7 @@ class RunIndex:
         self._ended.add(run, run.bytes, failed, oldest=older)
 
     def listing(self, request: ListRuns, first: RunView | None) -> dict[str, object]:
-        """Return the object of the reply to `runs`."""
+        """Return the JSON object that answers a `runs` request: one page of runs, starting at `first`."""
         found, following = self._page(request, first)
         if following is not None:
             self.note_cursor(following.id, following.start)

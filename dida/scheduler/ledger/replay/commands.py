@@ -34,7 +34,7 @@ from dida.scheduler.runs.causes import CAUSED, MAX_NAME
 
 MAX_DEPTH = 100
 MAX_CALLS_BEYOND_BACKLOG = 1_000_000
-"""How many runs beyond `max_backlog` may be open before the calls of flows are refused too."""
+"""How far flows may exceed the `max_backlog` limit on open runs. Beyond that, their calls are refused."""
 IDLE_RETRY = "; the retry only replayed its history: fix the code, or start it over with dida retry --fresh"
 
 
@@ -186,7 +186,10 @@ class Commands:
 
 
 def _reason_parts(flow: str, end: Command) -> ReasonParts | None:
-    """Return the `ReasonParts` for a failure reason made of the flow's name, a space and the command's `value`."""
+    """Return where a flow has failed, and where the error's own text begins in the failure reason.
+
+    The reason consists of the flow's name, a space and `end.value`.
+    """
     if end.error_start <= 0:
         return None
     origin = f"{end.failed_operator[:MAX_NAME]}, in {flow}" if end.failed_operator else flow

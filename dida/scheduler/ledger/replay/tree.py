@@ -138,9 +138,9 @@ def _unread(history: History) -> dict[str, Any]:
 
 
 def _step(job: Job, history: History) -> dict[str, Any]:
-    """Return the `step` field of a tree, which says which operator of a chain the history belongs to.
+    """Return the `step` field of a `tree` reply: the flow's position and name in its run's chain of operators.
 
-    A flow that has returned is found among the finished steps by the start time of its history.
+    If the flow has already returned, its step is recognized by the history's start time.
     """
     if len(job.operators) == 1 or history.start is None:
         return {}

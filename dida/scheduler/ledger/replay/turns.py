@@ -61,7 +61,7 @@ class Turns:
         """The flows that get no turn for now, each with the time at which that ends."""
 
     def pause(self, job: Job) -> None:
-        """Stop advancing a flow for a while, so that its history can settle.
+        """Stop advancing a flow for a while, so that its history stops changing.
 
         The pause ends with `resume`, or after `TURN_DEADLINE_SECONDS`.
         """
@@ -219,9 +219,10 @@ class Turns:
             self._flows.review(job)
 
     def review_builds(self) -> None:
-        """Wake the parked flows that a build has yet to try. Call it periodically, once all workers have reported.
+        """Wake each parked flow that some build (worker image version) has not yet tried to replay.
 
-        Flows that are pinned to a deployment, or that have killed their workers, stay parked.
+        Call this periodically, once all workers have reported. A flow stays parked if it is pinned to a deployment, or
+        has crashed its workers.
         """
         builds = self._flows.builds
         builds.all_reported = True
@@ -358,9 +359,9 @@ class Turns:
 
 
 def _awaits_build(job: Job) -> bool:
-    """Return True if a new build may wake this parked flow.
+    """Return True if a parked flow may be replayed when a new build (worker image version) appears.
 
-    A flow that kills its workers is excluded, because their restarts would wake it again.
+    A flow that crashes its workers is excluded. Otherwise each worker restart would wake the flow again.
     """
     if job.code:
         return False

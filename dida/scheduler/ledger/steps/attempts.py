@@ -34,16 +34,18 @@ from dida.scheduler.ledger.store.slices import for_each, in_order
 MAX_ONCE_RECORDS, MAX_ONCE_BYTES_PER_STEP = 10_000, 2**26
 """The most `once` records of one step, and their largest total size."""
 MAX_ONCE_BYTES_TOTAL = 2**28
-"""The total bytes of `ctx.once` results, over all runs, at which new `ctx.once` calls are refused.
+"""The limit on the stored `ctx.once` results of all runs together, in bytes.
 
-Calls that have already begun still record their results. The size limit for ended runs is half of this.
+At this limit, new `ctx.once` calls are refused. Calls that have already begun still record their results. The size
+limit for ended runs is half of this.
 """
 RECORD_OVERHEAD_BYTES = 200
 """The bytes that each `once` record counts towards `MAX_ONCE_BYTES_TOTAL`, besides its value."""
 SMALL_DECISION_CHARACTERS = 8192
-"""The length up to which a step's chosen ending (its *decision*) is always stored in full.
+"""The length up to which a *decision* is always stored in full.
 
-If storage is short, a longer decision is cut to its first line.
+A decision is the outcome that a step records before acting on it. If storage is nearly full, a longer decision is cut
+to its first line.
 """
 
 
@@ -95,9 +97,10 @@ class Attempts:
         return not self.is_overtaken(job, attempt.epoch, attempt.number)
 
     def _admit(self, request: FromAttempt) -> tuple[Job, LatestAttempt] | None:
-        """Return a request's job and `LatestAttempt`, or None if its step has ended or a later attempt has begun.
+        """Return the job and the `LatestAttempt` row for a request that an attempt has sent.
 
-        The first request of a new attempt supersedes the stream items of the previous one.
+        Return None if the step has ended, or a later attempt has begun. A new attempt's first request invalidates the
+        previous attempt's stream items.
         """
         if not self.is_current(AttemptId(request.run, request.epoch, request.attempt)):
             return None
@@ -127,7 +130,8 @@ class Attempts:
     def emit(self, request: Emit, has_room: bool) -> bool:
         """Append an attempt's new items to the run's stream. Return False if that attempt is no longer current.
 
-        Without `has_room`, a gap notice replaces the items. They are dropped if the outermost run has ended.
+        If `has_room` is False, only the number of missing items is stored. If the outermost run has ended, the items
+        are dropped.
         """
         if (found := self._admit(request)) is None:
             return False
@@ -148,8 +152,9 @@ class Attempts:
     def once(self, request: Once, has_room: bool) -> tuple[bool, str | None]:
         """Look up or store a result of `ctx.once`. Raises DidaError.
 
-        Return whether the request is accepted. If it is, also return the first value that was recorded under its name,
-        or None. A report on an SQL transaction gets the token from `settlement.record_doubt` instead.
+        Return a pair (accepted, value). For an accepted request, the value is the first one recorded under the
+        request's name, or None. If the request reports an SQL transaction's state, the value is the token from
+        `settlement.record_doubt`.
         """
         run = request.run.partition("~")[0]
         found, records = self._admit(request), self._records.get(run, {})
@@ -188,10 +193,10 @@ class Attempts:
         return True, settlement.record_doubt(job, request.name, request.value or "")
 
     def _decide(self, job: Job, request: Once, has_room: bool) -> tuple[bool, str | None]:
-        """Look up or store a step's chosen ending (its *decision*), or the note that it was carried out.
+        """Look up or store a step's *decision*: the outcome that the step records before acting on it.
 
-        Return whether the request is accepted, and the stored value. A decision is never refused for lack of room. It
-        is refused if a cancellation has already interrupted the step.
+        This also handles the note that the step has acted. Return a pair (accepted, stored value). A decision is
+        refused if a cancellation has already interrupted the step, but never for lack of room.
         """
         record = self._records.get(job.id, {}).get(request.name)
         if record is not None or request.value is None:
@@ -230,8 +235,8 @@ class Attempts:
     def on_success(self, job: Job, epoch: Epoch, attempt: int) -> None:
         """Clean up after a step has succeeded in the given attempt, just before its outcome is recorded.
 
-        The items of another attempt are superseded, even if this one has emitted nothing. Items that were emitted
-        inside a recorded `once` stay valid.
+        Stream items from other attempts become invalid, even if the successful attempt has emitted nothing. Items stay
+        valid if they came from a `ctx.once` call whose result is recorded.
         """
         if (row := self._latest.get(job.id)) and row.rank != (job.generation, epoch, attempt):
             self._supersede(job)
@@ -247,7 +252,7 @@ class Attempts:
         self.forget(job)
 
     def has_begun(self, job: Job) -> bool:
-        """Return True if a run's step has recorded that it must not begin again."""
+        """Return True if a run's at-most-once step is marked as begun, and so must not begin again."""
         return BEGUN in self._records.get(job.id, ())
 
     def has_decided(self, job: Job) -> bool:

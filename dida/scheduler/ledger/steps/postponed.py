@@ -16,7 +16,10 @@ from dida.scheduler.ledger.store.rows import RUNNING, WAITING, Job, Postponed
 
 
 def kind_of(wait: Postponed) -> str:
-    """Return why a step waits. The row has no `kind` if a worker or a leader of an older release was involved."""
+    """Return why a step waits, as a `WaitKind`.
+
+    If an older worker or leader has left `kind` empty, it is inferred from the error text.
+    """
     return wait.kind or older_texts.wait_kind(wait.error)
 
 
@@ -44,7 +47,10 @@ class PostponedSteps:
         return job.id in self._rows and job.phase == WAITING and not job.awaited
 
     def is_in_backoff(self, job: Job) -> bool:
-        """Return True if a run waits for one of its `retries`, as opposed to a time that its step has asked for."""
+        """Return True if a run is in the backoff delay before one of its automatic `retries`.
+
+        A delay that the step itself has requested does not count.
+        """
         if not self.is_waiting(job):
             return False
         wait = self._rows[job.id]
@@ -102,7 +108,7 @@ class PostponedSteps:
             backlogs[job.queue].hold(job)
 
     def wait(self, job: Job) -> None:
-        """Give up the run's slot, and set the timer of its stored wait."""
+        """Free a postponed run's slot in its queue, and set the timer for its next attempt."""
         self._jobs.backlogs[job.queue].release(job)
         self._jobs.backlogs[job.queue].postponed.add(job)
         row = self._rows[job.id]

@@ -37,9 +37,9 @@ MAX_LOST_TURNS_IN_A_ROW = 3
 Otherwise a step that can never commit would block the others.
 """
 TURN_MARGIN_SECONDS = 2.0
-"""The safety margin in the time for which a step has a contended record to itself, in seconds.
+"""Extra seconds for which a step has a contended record to itself, as a safety margin.
 
-The step gets this margin plus twice the duration of its longest try.
+The total time is this margin plus twice the duration of the step's longest try.
 """
 
 _GroupId = tuple[frozenset[str], str, str, str | None]
@@ -51,7 +51,10 @@ class _Group:
     places: SortedKeyList = Factory(lambda: SortedKeyList(key=lambda place: place.order))
     woken: _Place | None = None
     ticket: Ticket | None = None
-    """The group's entry in the queues for its record keys. It is None while the woken step cannot start."""
+    """The entry that represents this group of steps in the queues for its record keys.
+
+    It is None while the group lets others go first, because its own woken step cannot start.
+    """
 
 
 @define(eq=False)
@@ -116,7 +119,10 @@ class RecordLines:
         return place.order if lost % MAX_LOST_TURNS_IN_A_ROW else self._last_order + 0.001
 
     def remove(self, job: Job) -> None:
-        """Note that a job's step has ended or waits for something else, whether or not it has ever been in line."""
+        """Remove a job's step from the record queues, because it has ended or now waits for something else.
+
+        This does nothing if the step was never queued.
+        """
         place = self._places.pop(job, None)
         if place is None:
             return
@@ -132,9 +138,10 @@ class RecordLines:
         self._advance(place.group)
 
     def on_launch(self, job: Job) -> None:
-        """Start the timeout of a step's turn on its records, now that the step is launched.
+        """Start the timer that limits how long a launched step has its records to itself.
 
-        A step that had given its turn away joins the queues for its records again, but runs without waiting.
+        If the step had let others go first (`pass_turn`), it rejoins the queues for its records. It still runs without
+        waiting.
         """
         if job in self.woken:
             self._unlaunched.pop(job, None)
@@ -161,9 +168,9 @@ class RecordLines:
                 self._advance(place.group)
 
     def holder_before(self, job: Job) -> str:
-        """Return the id of a woken run that `job` is waiting behind, or an empty string.
+        """Return the id of a run that is blocking `job` because it has the turn on a record, or an empty string.
 
-        That run may have the turn on another record, for which a step ahead of `job` is waiting.
+        The blocking may be indirect: a step ahead of `job` may itself be waiting for another record.
         """
         place = self._places.get(job)
         seen = set()
@@ -178,9 +185,9 @@ class RecordLines:
         return ""
 
     def pass_unused_turns(self) -> bool:
-        """Give away the turns of all steps that were woken, but that their task queues have not launched.
+        """Let other steps go ahead of every step that was woken but has not been launched by its task queue.
 
-        Return True if this wakes other steps. Those need another tick to start.
+        Return True if this wakes other steps, which then need another tick to start.
         """
         held_back, self._unlaunched = self._unlaunched, {}
         for job in held_back:
@@ -192,10 +199,10 @@ class RecordLines:
         return tuple(sorted(self._places[job].group.id[0])) if job in self.woken else ()
 
     def reserved_keys(self) -> tuple[str, ...]:
-        """Return the record keys for which steps are queued.
+        """Return the record keys for which steps are queued, up to a size limit.
 
-        An atomic step must wait for its turn to write them, unless its commit checks no record. The list has a size
-        limit. It starts with the keys on which a step has conflicted even during its own turn.
+        An atomic step must wait for its turn to write these keys, unless its commit checks no record. A key is listed
+        first if a step has conflicted on it even during that step's own turn.
         """
         if not self._owners:
             return ()
@@ -219,9 +226,10 @@ class RecordLines:
             del self._groups[group.id]
 
     def _request(self, group: _Group, place: _Place | None) -> None:
-        """Replace a group's entry in the queues for its record keys, and wake the steps whose turn begins.
+        """Put the waiting step `place` into the queues for its record keys, on behalf of its `group`.
 
-        The new entry is for the waiting step `place`. If `place` is None, the group leaves those queues.
+        This replaces the group's previous entry. If `place` is None, the group only leaves the queues. Any steps whose
+        turn now begins are woken.
         """
         old = group.ticket
         if old is not None:

@@ -29,9 +29,10 @@ MAX_ERROR_CHARACTERS = 300
 def record_doubt(job: Job, name: str, token: str) -> str:
     """Update `job.doubt` with the state of the SQL transaction that the latest attempt reports.
 
-    The state `name` is `IN_DOUBT`, `COMMITTED` or `ROLLED_BACK`. For `IN_DOUBT`, return the doubt's token, which is
-    `token` unless there was a doubt already. The other states return `token`, and change nothing unless it is the
-    doubt's token.
+    `name` is one of these states:
+
+    - `IN_DOUBT` sets `job.doubt` with `token`, unless it is already set. Return `job.doubt.token`.
+    - `COMMITTED` and `ROLLED_BACK` apply only if `token` matches `job.doubt.token`. Return `token`.
     """
     if name == IN_DOUBT:
         job.doubt = job.doubt or Doubt(token)
@@ -51,7 +52,7 @@ def is_in_doubt(job: Job) -> bool:
 
 
 def is_needed(job: Job, failure: Failure, has_decided: bool) -> bool:
-    """Return True if a step must be settled before its failure can be recorded."""
+    """Return True if a step must be launched again to establish its true outcome, before `failure` is recorded."""
     is_timeout = failure.error is not None and failure.error[0] == "TimeoutError" and not failure.traceback
     is_interrupted = job.cancelling or failure.error is None or is_timeout
     if job.doubt is not None and is_in_doubt(job):
@@ -60,12 +61,12 @@ def is_needed(job: Job, failure: Failure, has_decided: bool) -> bool:
 
 
 def may_be_abandoned(job: Job) -> bool:
-    """Return True if a repeated cancellation may end a run without waiting for its step to be settled."""
+    """Return True if a repeated cancellation may end a run before its step's true outcome is known."""
     return job.settling == (CANCELLED, "") and (job.doubt is None or job.doubt.tries >= MIN_TRIES_BEFORE_ABANDONING)
 
 
 def begin(job: Job, failure: Failure | None) -> None:
-    """Put off a failure or cancellation until the step is settled.
+    """Defer a run's failure or cancellation until its step's true outcome is known.
 
     `failure` is None for a cancellation between two attempts.
     """
@@ -75,7 +76,10 @@ def begin(job: Job, failure: Failure | None) -> None:
 
 
 def next_try(job: Job, error: str) -> tuple[float, str]:
-    """Count a failed try at settling an SQL step. Return the seconds until the next try, and the error to show."""
+    """Count a failed check of whether a step's SQL has committed.
+
+    Return the seconds until the next check, and the error to show.
+    """
     assert job.doubt is not None
     job.doubt = replace(job.doubt, tries=job.doubt.tries + 1)
     job.cancelling = False
@@ -104,11 +108,15 @@ def fail(job: Job, failure: Failure, has_decided: bool) -> str:
 
 
 def close(job: Job, has_decided: bool) -> list[str]:
-    """Stop settling a run that ends without success. Return a warning if its SQL has committed or is unsettled.
+    """Stop checking the step of a run that ends without success, and return any warning about its SQL.
 
-    There is no warning of unsettled SQL if the run has not begun, or if its step has decided how it ends before
-    `MIN_TRIES_BEFORE_ABANDONING` checks failed. `job.doubt` stays set, so that a retry can find out whether the SQL has
-    committed.
+    The warning says that the SQL has committed, or that it may have. The second kind is omitted in two cases:
+
+    - The run has not begun.
+    - The step has recorded its outcome (`has_decided`), and fewer than `MIN_TRIES_BEFORE_ABANDONING` checks have
+      failed.
+
+    `job.doubt` stays set, so that a retry can find out whether the SQL has committed.
     """
     finish(job)
     doubt = job.doubt

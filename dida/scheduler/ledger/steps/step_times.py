@@ -1,4 +1,7 @@
-"""Tracks how long each operator's recent steps took, since only short steps go to the worker that has their flow."""
+"""Tracks how long each operator's recent steps took.
+
+Only short steps are routed to the worker that has their flow in memory.
+"""
 
 from __future__ import annotations
 

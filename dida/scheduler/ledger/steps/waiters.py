@@ -85,7 +85,7 @@ class Waiters:
                 self.remove(job)
 
     def on_version(self, key: str, version: Version | None) -> None:
-        """Take note of a record's current version, and wake the steps that have read another one, oldest first."""
+        """Record the current version of a record, and wake the steps that wait for that change, oldest first."""
         if key in self.keys:
             self._versions[key] = version
             for line in sorted((each for each in self.keys[key] if each.jobs), key=lambda each: each.jobs[0].number):

@@ -50,5 +50,5 @@ class ClockJumps:
         return True
 
     def trusted(self, now: float, wall: float) -> float:
-        """Return the time of day or, while a jump is in doubt, what it would be without the jump."""
+        """Return the wall-clock time. While a forward jump is distrusted, return the time without that jump."""
         return wall if self.is_plausible(now, wall) else now + self._offset

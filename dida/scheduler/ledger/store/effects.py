@@ -12,7 +12,10 @@ from dida.scheduler.ledger.store.rows import Job
 from dida.scheduler.runs.catalog import Catalog, Places
 
 LOOSE_ROWS = 1000
-"""How many of the newest items of each kind stay out of packs, since most reads and deletions concern recent items."""
+"""How many of the newest ledger items of each kind are exempt from compression into `Pack` rows.
+
+Most reads and deletions concern recent items.
+"""
 
 
 @define
@@ -24,15 +27,18 @@ class LedgerEnvironment:
     wall: Callable[[], float]
     """The wall clock, in seconds since 1970, for delays and schedules, which outlive a process."""
     room: Callable[[], int]
-    """The threads of all workers that can execute durable steps."""
+    """Returns the total thread count of the workers that can execute durable steps."""
     catalog: Catalog = Factory(Catalog)
     max_backlog: int = 1_000_000
     keep: int = 100_000
-    """The limit on ended runs that have rows of their own. Packed runs are counted separately: see `keep_packed`."""
+    """The most ended runs that are retained in rows of their own.
+
+    Runs that are compressed into `Pack` rows have a separate limit, `keep_packed`.
+    """
     overflow: Callable[[], int] = lambda: 0
     """Returns the `--overflow-size` setting in bytes. It is 0 while outcomes cannot move to the blob store."""
     labelled_threads: Callable[[str], int] = lambda label: 0
-    """Returns the threads of the workers that have a label and can execute durable steps."""
+    """Returns the total thread count of the workers that have the given label and can execute durable steps."""
     upgraded: bool = False
     """True while all other schedulers understand the rows that came after release 0.2."""
     may_postpone: bool = False
@@ -59,10 +65,10 @@ class LedgerEnvironment:
     stalled_after: float = 120.0
     """Seconds after which the status reports a queue as stalled, if due runs wait in it and none of its runs ends."""
     pack_rows: int = 100
-    """How many items are packed at a time. They may be split among several packs."""
+    """How many ledger items are compressed into `Pack` rows at a time. They may fill several such rows."""
     loose_rows: int = LOOSE_ROWS
     keep_packed: int | None = None
-    """The most successful runs that are kept once they are packed; None means `keep`."""
+    """The most successful runs that are retained in compressed form (`Pack`). If None, the limit is `keep`."""
     page_rows: int = 10_000
     """The most records that a new leader asks for at once."""
     max_slices: int = 1000
@@ -81,7 +87,10 @@ class LedgerEnvironment:
         self.clock_jumps = ClockJumps(what, self.now(), self.wall(), self.warn)
 
     def expects_images(self) -> bool:
-        """Return True if a `dida worker` may join at any time, bringing other queues and operators."""
+        """Return True if workers with their own code (`dida worker`) may join at any time.
+
+        They may bring new queues and operators.
+        """
         return bool(self.catalog.declared.declarations) or self.has_worker_token()
 
     is_local: bool = False
@@ -108,7 +117,10 @@ class Launch(Struct, frozen=True):
 
 
 class Interrupt(Struct, frozen=True):
-    """Effect: cancel the step that is executing as `child`. With `gently`, ask it to stop and await its outcome."""
+    """Effect: cancel the executing step whose id is `child`.
+
+    If `gently` is set, ask the step to stop, and wait for its outcome.
+    """
 
     child: str
     gently: bool = False
@@ -135,9 +147,9 @@ class Deployed(Struct, frozen=True):
 
 
 class Changed(Struct, frozen=True):
-    """Effect: let clients hear that `job` has entered `phase`.
+    """Effect: notify clients that `job` has entered `phase`.
 
-    It also follows a flow's turn, with the running phase, even if the phase has not changed.
+    It is also issued with the running phase after a worker has advanced a flow, even if the phase is unchanged.
     """
 
     job: Job

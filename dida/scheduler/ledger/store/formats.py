@@ -28,6 +28,9 @@ def check_format(table: Table) -> None:
 
 
 def raise_format(table: Table, known_to_all: int) -> None:
-    """Raise the stored format to `known_to_all`, the newest that all schedulers know, if that is 7 or later."""
+    """Increase the stored ledger format version to `known_to_all`, if that is 7 or later.
+
+    `known_to_all` is the newest version that all schedulers support.
+    """
     if known_to_all >= PACKS_FORMAT and known_to_all > stored_format(table):
         table.put(Format(ID, known_to_all))

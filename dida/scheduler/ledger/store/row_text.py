@@ -22,14 +22,15 @@ COMPRESSED = "~"
 MIN_TASK_ROW_BYTES = 2500
 """The bytes of JSON below which a task's row is not worth the leader's time to compress."""
 MAX_INPUT_CHARACTERS = 32 * 1024
-"""The longest input for which a task's row is compressed to save the copies of its arguments.
+"""The maximum input length for compressing a row that repeats its task's arguments.
 
-Those copies are shortened, so they add little to a row with a longer input.
+The extra copies of the arguments are truncated. So with a longer input, they are only a small part of the row.
 """
 MAX_COMPRESSION_RATIO = 3
 """The largest compression ratio. A row that shrinks further is padded with spaces.
 
-The leader holds rows uncompressed, and only the storage's memory limit stops a backlog from growing.
+This protects the leader's memory, where rows are uncompressed. Only the storage's memory limit stops a backlog from
+growing.
 """
 WIDE_BYTES_PER_CHARACTER = 1.5
 """The average UTF-8 bytes per character above which a row is not escaped to ASCII.

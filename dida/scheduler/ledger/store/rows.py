@@ -50,9 +50,12 @@ class Failure(Struct, frozen=True, omit_defaults=True, gc=False):
     expected: bool = False
     """True for an error that its operator has declared as expected."""
     sensitive: bool = False
-    """True if it may quote the error of a sensitive call."""
+    """True if this failure may quote the error message of a call that is marked as sensitive."""
     reason_parts: ReasonParts | None = None
-    """Where the error begins in `reason`, and where it happened. Releases up to 0.6 neither store nor read it."""
+    """The offset of the error's own text in `reason`, and where the failure happened.
+
+    Releases up to 0.6 neither store nor read this field.
+    """
 
 
 class Doubt(Struct, frozen=True, omit_defaults=True, gc=False):
@@ -62,7 +65,7 @@ class Doubt(Struct, frozen=True, omit_defaults=True, gc=False):
     """
 
     token: str
-    """The token that identifies the doubt, chosen by the first attempt that may have committed."""
+    """An id for this marker. It is chosen by the first attempt that may have committed."""
     has_committed: bool = False
     """True once a later attempt has found proof of the commit (a receipt) in the database."""
     tries: int = 0
@@ -83,7 +86,7 @@ class Job(Row, eq=False):
     start: float = 0.0
     client_id: str = ""
     keyed: bool = False
-    """True if `client_id` is an idempotency key, which outlives the outcome."""
+    """True if `client_id` is an idempotency key. Such a key is retained even after the run's outcome is dropped."""
     application: str = ""
     traceparent: str = ""
     queue: str = DEFAULT_QUEUE
@@ -100,10 +103,10 @@ class Job(Row, eq=False):
     """
     phase: str = QUEUED
     began: float = 0.0
-    """When the run left its queue, or 0. A retry of the run resets it, and a wait for code to load may move it.
+    """When the run left its queue, or 0.
 
-    A run may be queued again between two steps, as after a flow. It then keeps this time and its concurrency key while
-    it waits for a slot.
+    A retry of the run resets this time, and waiting for code to load may change it. A run that is queued again between
+    two steps, as after a flow, retains this time and its concurrency key.
     """
     ended: float = 0.0
     code: str | None = None
@@ -114,14 +117,15 @@ class Job(Row, eq=False):
     steps: tuple[Step, ...] = ()
     generation: int = 0
     epoch: int = 0
-    """The epoch (execution number) below which the storage rejects the current step's updates, or 0.
+    """The lowest epoch (execution number) from which the storage accepts the current step's updates, or 0.
 
-    It is set when an execution is fenced, for example after a failure, and reset when its journal is released.
+    It is set when an execution is fenced, for example after a failure. It is reset when the storage is told to drop the
+    step's journal.
     """
     updates: int = 0
     """How many record updates the current step had made when it failed or was postponed.
 
-    It is at least 1 if the step's journal had expired, so that the number is unknown.
+    If the number is unknown because the storage's journal of the step had expired, this is at least 1.
     """
     cancelling: bool = False
     failure: Failure | None = None
@@ -148,16 +152,19 @@ class Job(Row, eq=False):
     undoing: bool = False
     """True if it is a compensation."""
     owner: str = ""
-    """The run that has started this compensation. Unlike `parent`, it does not change while the job is open."""
+    """If this run is a compensation, the id of the run that started it.
+
+    Unlike `parent`, this does not change until the compensation ends.
+    """
     outcome: str = ""
     """The phase in which it ends after compensating."""
     compensated: bool = False
     call: CallInfo | None = None
     undo_call: CallInfo | None = None
     delay: float = 0.0
-    """The delay of the call that started this run, in seconds. Its `undo` gets the same delay.
+    """The delay with which a flow called this run, in seconds. The call's compensation (`undo`) gets the same delay.
 
-    It is 0 if the delay was given as a datetime.
+    The value is 0 if the delay was given as a datetime.
     """
     defaults: str = ""
     """The default values that were generated for the input of the current step."""
@@ -167,17 +174,20 @@ class Job(Row, eq=False):
     Both are 0 before the step's first retry.
     """
     cleanup: tuple[tuple[int, int], ...] | None = None
-    """The calls that a failed flow made in reaction to its failure, as ranges of command numbers.
+    """The cleanup calls that a flow made in reaction to its failure, or None if they are unknown.
 
-    The failure is the event at `rewind`. The value is None if these calls are unknown.
+    They are given as ranges of command numbers in the flow's history. The failure is the event at `rewind`.
     """
     planned: tuple[tuple[int, int], ...] = ()
-    """The calls that a failed flow made after its failure but not because of it, as ranges of command numbers.
+    """The calls that a flow made after its failure only to continue a `map` that had already begun.
 
-    They are items of a `map` that had already begun. The failure is the event at `rewind`.
+    They are given as ranges of command numbers in the flow's history. The failure is the event at `rewind`.
     """
     idle_retry: bool = False
-    """True while a flow that was retried without a `rewind` point has only replayed its history."""
+    """True while a retried flow has only replayed its history, and done nothing new.
+
+    It is set only if the retry had no `rewind` point to cut the history back to.
+    """
     warnings: tuple[str, ...] = ()
     stream_before: int = 0
     """The last offset in the run's output stream at the time when the flow's current history began."""
@@ -197,12 +207,12 @@ class Job(Row, eq=False):
     it.
     """
     settling: tuple[str, str] | None = None
-    """A failure or cancellation that is put off until the current step's true outcome is known.
+    """A failure or cancellation that is deferred until the current step's true outcome is known.
 
-    It is a pair of phase and reason, and needs format 5. See `dida.scheduler.ledger.steps.settlement`.
+    The value is a pair (phase, reason). It needs ledger format 5. See `dida.scheduler.ledger.steps.settlement`.
     """
     pending_failure: Failure | None = None
-    """The failure of the interrupted execution. It is held back while `settling` is set."""
+    """The failure of an interrupted step, deferred until the step's true outcome is known (see `settling`)."""
     doubt: Doubt | None = None
     """Set when the current step's SQL may have committed, and cleared by a rollback or the step's success.
 
@@ -224,11 +234,12 @@ class Job(Row, eq=False):
     Only builds that still have a worker are retained. A leader from before format 5 ignores this field and `build`.
     """
     ignored: bool = False
-    """True if its last successful step has dropped its task, as Celery's `Ignore` does."""
+    """True if the run's last successful step marked its task as ignored, as Celery's `Ignore` does."""
     unset: tuple[str, ...] = ()
-    """The names of the options that the run takes from its task's declaration, once a worker has reported the task.
+    """The names of the run options that were left unset.
 
-    See `dida.scheduler.ledger.life.task_queues`.
+    They get their values from the task's declaration, once a worker has reported the task. See
+    `dida.scheduler.ledger.life.task_queues`.
     """
     undo_unset: tuple[str, ...] = ()
     """The names of the options that this call's compensation does not inherit from the call.
@@ -236,9 +247,9 @@ class Job(Row, eq=False):
     They come from the declaration of the compensating task instead. Releases up to 0.7 ignore this field and `unset`.
     """
     may_be_sensitive: bool = False
-    """True if its task's spec was incomplete when the run was last checked, so the run may need hiding.
+    """True if it is not yet known whether the run's values must be hidden as sensitive.
 
-    Releases up to 0.8 ignore it.
+    The task's options were not fully known at the last check. Releases up to 0.8 ignore this field.
     """
     moved: float = 0.0
     """When the run's large values were moved to the blob store, to make room for other outcomes.
@@ -302,7 +313,10 @@ class PendingCompensation(Row, eq=False):
     queue: str
     owner: str = ""
     origin: str = ""
-    """The id of the owner's call that registered it, or its own id if the flow registered it directly."""
+    """The id of the call that registered this compensation for the run `owner`.
+
+    If the flow registered the compensation directly, this is the compensation's own id.
+    """
     number: int = 0
     options: CallOptions | None = None
     call: CallInfo | None = None
@@ -311,8 +325,8 @@ class PendingCompensation(Row, eq=False):
 class RecordedCommand(Struct, frozen=True, array_like=True, omit_defaults=True, tag="c", gc=False):
     """A flow's `Command`, as its history stores it.
 
-    `value` is a digest, except that a `take` has its whole text. `run` is the id of the run for a call or a
-    compensation, and `until` is the time at which a wait ends.
+    `value` is shortened by `digest`, except in a `take` command, which accepts or rejects a signal. `run` is the run id
+    of a call or compensation. `until` is the time at which a wait ends.
     """
 
     kind: str
@@ -364,17 +378,17 @@ class Chunk(Row, eq=False):
     items: Items
     number: int
     once: tuple[str, ...] = ()
-    """The calls of `once` inside which its items were emitted."""
+    """The names of the `ctx.once` calls that were in progress when this chunk's items were emitted."""
     event: int = -1
     """For items that a flow has emitted, the number of the event that it was reacting to."""
     callers: tuple[str, ...] = ()
     """The flows between the outermost run and the run that emitted the items."""
     notices: tuple[tuple[int, int], ...] = ()
-    """Corrections for counting the items that a stream has dropped. Only the `is_head` chunk has any.
+    """Corrections for counting how many dropped items a reader has missed. Only the `is_head` chunk has any.
 
-    A notice is a stream entry that takes one offset but has no items. A dropped notice is listed as a pair: its offset,
-    and the number of missing items that it reported, minus one. Notices of exactly one item are left out, and
-    neighbouring pairs are merged if there are too many.
+    The count assumes one item per offset. But a *notice*, such as a gap marker, takes one offset and has no items. So
+    each dropped notice is listed as (offset, missing items that it reported - 1). Zero corrections are omitted.
+    Neighbouring pairs are merged if there are too many.
     """
 
     @property
@@ -414,7 +428,7 @@ class Postponed(Row, eq=False):
     error: str
     """The error with which the attempt before this wait ended, or the scheduler's own reason for the wait."""
     runners_lost: int = 0
-    """How often the step has lost its runner."""
+    """How often the worker subprocess (*runner*) that was executing this step has been lost."""
     since: float = 0.0
     """When the wait began."""
     input: str | None = None
@@ -482,14 +496,14 @@ class HeldSignal(Row, eq=False):
 
 
 class RateStart(Struct, frozen=True, omit_defaults=True, gc=False):
-    """The last start that counted against a slow rate limit, stored to survive a failover.
+    """The time when a run last started under a slow rate limit.
 
-    See `dida.scheduler.ledger.life.stored_starts`.
+    It is stored so that the next leader still honours the limit. See `dida.scheduler.ledger.life.stored_starts`.
     """
 
     scope: str
     name: str | None
-    """The name of the rate limit within its scope, or None for all of them."""
+    """The name of the rate limit within its `scope`, such as an operator or a queue key. None means all names."""
     time: float
     ahead: float = 0.0
     """How many seconds `time` lay in the future when it was stored."""
@@ -498,17 +512,18 @@ class RateStart(Struct, frozen=True, omit_defaults=True, gc=False):
 class Key(Row, eq=False):
     """Maps an idempotency key to a run id, when no `Job` row has that key.
 
-    Either the run is no longer stored, or it was started under another key.
+    Either the run is no longer stored, or it was started under another key. These rows have three other uses:
 
-    These rows have other uses too. A receipt has its text in `run` (`dida.scheduler.ledger.ended.receipts`). A merged
-    task's row maps the task's id to a run. A row with `start` set has no run, and stores the last start under a rate
-    limit. A leader that does not know that field still deletes the row when it expires.
+    - A deduplication record stores its text in `run` (`dida.scheduler.ledger.ended.receipts`).
+    - The id of a duplicate task maps to the run into which the task was merged.
+    - A row with `start` and no run stores the last start time under a rate limit. A leader that does not know `start`
+      still deletes the row when it expires.
     """
 
     run: str
     until: float
     request: str = ""
-    """The run id that this key's request would have got, if the request joined another key's run instead."""
+    """If this key's request was merged into an existing run, the id that its own run would have had."""
     start: RateStart | None = None
 
 
@@ -520,30 +535,39 @@ class Queue(Row, eq=False):
     per_key: int = 0
     paused: bool = False
     change_id: str = ""
-    """The id of the last conditional change, plus the resulting ETag. It lets a repeated request succeed."""
+    """The id of the last conditional update, plus the resulting ETag.
+
+    If that update request is resent, it is recognized and succeeds.
+    """
     on: str = ""
     """The label that a worker must have to execute its runs. It needs format 4."""
     undeclared: bool = False
     """True if the queue exists only because a run named it.
 
-    It holds its runs until it is declared, set or resumed. This field needs format 5.
+    Its runs wait until the queue is declared, configured or resumed. This field needs ledger format 5.
     """
     declared_limits: tuple[int, float, int, str] = NO_LIMITS[:4]
     """The `concurrency`, `rate`, `per_key` and `on` values that were last applied from the workers' declarations.
 
-    These are the limits that format 5 knows. `declared` has all limits.
+    Ledger format 5 supports only these four limits. The `declared` property adds the newer ones.
     """
     from_project: bool | None = None
-    """True if `dida up` or `dida deploy` has set it. A leader from before format 5 leaves this unknown."""
+    """True if the queue was configured by `dida up` or `dida deploy`.
+
+    None means unknown, because leaders older than ledger format 5 do not record this.
+    """
     fair: bool = False
     per_key_rate: float = 0.0
     declared_key_limits: tuple[bool, float] = NO_LIMITS[4:]
     """The `fair` and `per_key_rate` values that were last applied from the workers' declarations.
 
-    This field needs format 6, as those two settings do. `declared` has all limits.
+    Like those two settings, this field needs ledger format 6. The `declared` property adds the other limits.
     """
     had_limits: bool | None = None
-    """True once it has had a limit or a label. A leader from before release 0.10 leaves this unknown."""
+    """True if the queue has ever had a limit or a worker label.
+
+    None means unknown, because leaders older than release 0.10 do not record this.
+    """
 
     @property
     def limits(self) -> QueueLimits:
@@ -560,7 +584,7 @@ class Queue(Row, eq=False):
 
     @property
     def never_had_limits(self) -> bool:
-        """True if the queue has no limits, and not because somebody removed them.
+        """True if the queue has never had any limits, as opposed to having had them removed.
 
         Like a new queue, it then takes the limits that new code declares.
         """
@@ -569,18 +593,19 @@ class Queue(Row, eq=False):
 
     @property
     def belongs_to_project(self) -> bool:
-        """True if `dida up` or `dida deploy` has set the queue, so that workers must not replace its limits.
+        """True if the queue was configured by `dida up` or `dida deploy`, so workers must not replace its limits.
 
-        Limits of unknown origin count as set that way. Workers may still give limits to a queue that never had any.
+        The result is also True for limits of unknown origin. Workers may still give limits to a queue that never had
+        any.
         """
         return self.limits != NO_LIMITS if self.from_project is None else self.from_project
 
 
 class LastOutcome(Struct, frozen=True, gc=False):
-    """How a run of a schedule has ended.
+    """The outcome of a run that a schedule has started.
 
-    `time` is the scheduled time that the run stands for. For a periodic task that a schedule's run has sent, it is the
-    task's `start`.
+    `time` is when the run was scheduled to start. If the scheduled run has submitted a periodic task, the outcome may
+    be that task's. `time` is then the task's `start`.
     """
 
     run: str
@@ -608,11 +633,15 @@ class Schedule(Row, eq=False):
     A leader of release 0.5 drops this field. The only consequence is that the schedule is not deleted automatically.
     """
     change_id: str = ""
-    """The id of the last conditional change, plus the resulting ETag. It lets a repeated request succeed."""
-    paused_next: float | None = None
-    """The value that `next` had before a pause. It is recomputed if the schedule's timing changes meanwhile.
+    """The id of the last conditional update, plus the resulting ETag.
 
-    A leader of release 0.10 drops this field, and the interval then starts anew.
+    If that update request is resent, it is recognized and succeeds.
+    """
+    paused_next: float | None = None
+    """The next scheduled time (`next`), saved while the schedule is paused.
+
+    It is recomputed if the schedule's timing changes during the pause. A leader of release 0.10 drops this field, which
+    restarts the schedule's interval.
     """
 
     def pause(self) -> None:
@@ -622,10 +651,10 @@ class Schedule(Row, eq=False):
 
 
 class DeclaredSchedule(Row, eq=False):
-    """A digest of the last declaration of a schedule that was applied on behalf of the workers.
+    """A digest of the workers' declaration of a schedule, as it was last applied.
 
-    The row has the schedule's id. It stays when the schedule is deleted, so that the workers do not create the schedule
-    again. It needs format 5.
+    The row has the schedule's id. It outlives a deleted schedule, so that the workers do not create that schedule
+    again. It needs ledger format 5.
     """
 
     digest: str
@@ -657,7 +686,7 @@ class Rollout(Row, eq=False):
     """The version that the last rollback replaced."""
     changed: float = 0.0
     requests: tuple[str, ...] = ()
-    """The ids of the recent changes."""
+    """The ids of recent requests that changed the deployment, so that a repeated request is ignored."""
 
 
 class Identity(Row, eq=False):
@@ -675,14 +704,14 @@ class Identity(Row, eq=False):
 
 
 class KnownOutbox(Row, eq=False):
-    """An SQL outbox table that a worker's relay has reported to this system.
+    """An SQL outbox table that a worker relays messages from, and has reported to this DIDA system.
 
-    The row's id is the name of the database, with a number appended if another database has that name. It needs format
-    5.
+    The row's id is the database's name. A number is appended if another database has that name. The row needs ledger
+    format 5.
     """
 
     system: str
-    """The name that this system had when the outbox was recorded."""
+    """The name (`Identity.name`) that this DIDA system had when the outbox was recorded."""
     token: str = ""
     location: str = ""
     """A digest of the database's address.

@@ -26,13 +26,13 @@ _Requirements = tuple[str, str, int]
 
 
 class Builds:
-    """The rules for choosing among builds, during one leader's term."""
+    """Chooses which build (worker image version) replays each flow, during one leader's term."""
 
     def __init__(self, jobs: Lifecycle, histories: Mapping[str, History]) -> None:
         self.all_reported = False
-        """True once all workers have reported to this leader, or their time for it is up.
+        """True once every worker has reported to this leader, or has timed out.
 
-        Until then, a build that seems gone may only be late.
+        Until then, a build that seems to have no workers may still have one that is late.
         """
         self._jobs = jobs
         self._histories = histories
@@ -88,7 +88,7 @@ class Builds:
             self._refused_by.setdefault(job, set()).add(worker)
 
     def on_progress(self, job: Job, build: str) -> None:
-        """Record that a build has matched a flow's history and gone beyond it."""
+        """Record that a build has replayed a flow's history successfully, and has advanced the flow further."""
         if not self._uses_builds(job, build):
             return
         self.forget(job)
@@ -98,7 +98,7 @@ class Builds:
             self._jobs.table.put(job)
 
     def try_another(self, job: Job, failed: str) -> bool:
-        """Record that a build could not replay a flow. Return True if another living build is still untried."""
+        """Record that the build `failed` could not replay a flow. Return True if an untried build still has workers."""
         self._last_scan = None
         if not self._uses_builds(job, failed):
             return False

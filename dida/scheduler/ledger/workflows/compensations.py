@@ -99,7 +99,8 @@ class Compensations:
     def _start(self, owner: Job, origin: str, after: float = 0.0) -> float:
         """Queue the newest pending compensation that the call `origin` has registered.
 
-        It becomes due later than the time `after`. Return the time when it is due, or 0 if it is due at once.
+        Return the time when the compensation is due, or 0 if it is due at once. If `after` is given, the due time is
+        later than `after`.
         """
         rows = self.pending[owner.id]
         self._table.remove(row := rows[origin].pop())
@@ -124,8 +125,8 @@ class Compensations:
     def _would_deadlock(self, owner: Job, queue: str, key: str) -> bool:
         """Return True if a compensation of the run `owner` could wait forever for a queue's concurrency key.
 
-        That is assumed if `owner` or one of its ancestors holds the key, or if a holder is waiting for one of them. The
-        result is False if the queue has `per_key_rate` but no `per_key`.
+        A deadlock is assumed if `owner` or an ancestor holds the key. It is also assumed if the key's holder is waiting
+        for `owner` or an ancestor. The result is False if the queue has `per_key_rate` but no `per_key`.
         """
         backlogs = self._jobs.backlogs
         if backlogs[queue].settings.per_key_rate and not backlogs[queue].settings.per_key:
@@ -152,9 +153,9 @@ class Compensations:
                 self.failed.setdefault(each.id, {})[job] = None
 
     def is_own_failure(self, job: Job) -> bool:
-        """Return True for a failed compensation whose outermost flow has not failed.
+        """Return True if a compensation has failed although its outermost flow has not.
 
-        Such a compensation is reported as a failure of its own.
+        The compensation is then reported as a separate failure.
         """
         if not (job.undoing and job.phase == FAILED):
             return False

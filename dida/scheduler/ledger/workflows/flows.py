@@ -77,9 +77,10 @@ class Flows:
         self.refusals: dict[Job, str] = {}
         """Why a worker has refused the last turn of a flow."""
         self.result_times: dict[Job, float] = {}
-        """The result time for each call that is ending, if its worker has already passed the result to the flow.
+        """For each call that is ending, the time at which the flow saw the call's result.
 
-        The history must record the same time that the flow has seen.
+        A call is listed only if its worker has passed the result straight to the flow. The history must record the same
+        time.
         """
 
     def load(self) -> Iterator[None]:
@@ -115,8 +116,8 @@ class Flows:
     def review(self, job: Job) -> None:
         """Update a flow's phase (running or waiting), and mark the flow as runnable if it has new events.
 
-        Neither change is stored in the ledger. This may also move an awaited signal from the inbox to the history. A
-        flow that has handled its first event gives up its slot.
+        Both changes are made only in memory. A queued signal that the flow is waiting for may also be moved into its
+        history. Once the flow has handled its first event, its concurrency slot is freed.
         """
         if job.flow and job.phase in ACTIVE:
             history = self.histories[job.id]
@@ -192,9 +193,9 @@ class Flows:
         self._jobs.streams.supersede(self._jobs.families.root(job), job, after, is_void)
 
     def record_outputs(self, job: Job, session: Session) -> None:
-        """Store a session's pending outputs: stream items, published values, tags, replies and patches.
+        """Store a flow's buffered outputs: stream items, published values, tags, replies and code-change markers.
 
-        Nothing is stored until the replay has caught up with the furthest point that the flow had reached.
+        Nothing is stored until the replay has caught up with the flow's earlier progress.
         """
         if session.events < self.histories[job.id].reached[0]:
             return  # what it has published so far is out of date

@@ -210,7 +210,10 @@ class History:
         self.proposed = None
 
     def withdraw(self, segment: Segment) -> None:
-        """Remove the proposed entries. Their segment stays, because later ones may follow it."""
+        """Remove the speculative entries that `propose` has added.
+
+        Their row, `segment`, is emptied but not deleted, because later rows may follow it.
+        """
         segment.entries, overdue = [], self.overdue
         self._table.put(segment)
         self._load()
@@ -219,8 +222,8 @@ class History:
     def on_wrong_guess(self) -> None:
         """Turn off speculative execution for a while, because the flow may have to be replayed.
 
-        The flow may have seen an event that was never recorded. The pause lasts for a number of commands that grows
-        with the history. This bounds the average cost of such replays per step.
+        A replay is needed if the flow has seen an event that was never recorded. The longer the history, the more
+        commands must pass before speculation resumes. This bounds the average replay cost per step.
         """
         length = len(self.commands)
         self.careful_until = length + min(length // 2, 50) + length // 20 + 1
@@ -239,9 +242,10 @@ class History:
         return Progress(self.reached, dict(self.patches))
 
     def mark_reached(self, reached: tuple[int, int], patches: Mapping[str, int]) -> None:
-        """Record that the flow's outputs are stored up to the point `reached`, and record its `patches`.
+        """Record that the flow's outputs are stored up to the position `reached` in its history.
 
-        A patch is a named change of the flow's code. Each maps to the number of the event from which it applies.
+        Also record `patches`, the named changes of the flow's code. Each name maps to the number of the first event to
+        which the change applies.
         """
         self.reached = self._last().reached = max(self.reached, reached)
         self._last().patches.update(patches)
@@ -343,15 +347,16 @@ class History:
         return [*spent, *(marker for markers in self.spare.values() for marker in markers)]
 
     def superseded(self) -> list[Marker]:
-        """Return the calls and compensations that stay visible when a retry starts the flow over."""
+        """Return markers for the calls and compensations so far, to display after a retry starts the flow over."""
         undone = (entry for entry in self if isinstance(entry, Marker) and entry.kind == "compensation")
         return [*undone, *_spent([*self.earlier(), *(marker for _, marker in self.calls())])]
 
     def rewind(self, events: int, commands: int, now: float, is_cleanup: Callable[[int], bool]) -> None:
-        """Cut the history back to its first `events` events and `commands` commands, for a retry.
+        """Truncate the history to its first `events` events and `commands` commands, for a retry.
 
-        Later signals and the results of later calls are retained, except for cleanup calls (see `_rewound`). Outputs
-        from the remaining events still count as stored. Patches (named changes of the flow's code) still apply.
+        Later signals are retained. So are the results of later calls, unless `is_cleanup` selects them (see
+        `_rewound`). What the flow has output for the remaining events still counts as stored. Patches (named changes of
+        the flow's code) still apply.
         """
         reached = min(self.reached, (events, 0)) if events < len(self.events) else self.reached
         patches = {name: min(number, events) for name, number in self.patches.items()}

@@ -21,10 +21,10 @@ def request_receipt(run: str, id: str) -> str:
 
 
 def signal_receipt(run: str, id: str, name: str) -> str:
-    """Return the id of the receipt which records that a flow has read a signal or request.
+    """Return the id of the deduplication record (*receipt*) for a signal or request that a flow has read.
 
-    A signal's `id` is its idempotency key, plus its name if a signal with another name had that key too. The history
-    may forget such a clash, so both forms get the same receipt.
+    A signal's `id` is its idempotency key. Its name is appended if a differently named signal has used that key too.
+    The receipt is the same with or without that suffix, because the flow's history may forget the other signal.
     """
     if id.startswith(f"?{name}\n"):
         return request_receipt(run, id)
