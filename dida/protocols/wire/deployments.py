@@ -71,7 +71,7 @@ class Manifest(SpecTables, frozen=True, dict=True):
     """The program, such as pip, that installed the bundle's requirements on this worker. It is not stored."""
     pool: PoolDefaults | None = None
     queues: tuple[str, ...] = ()
-    """The queues that the bundle's tasks and framework settings name."""
+    """The queues that an application's tasks and framework settings name. It is empty for an operators folder."""
     has_databases: bool = False
     """True if the application uses a `dida.sql` database. The workers must then send the rows of its outbox table."""
     aliases: dict[str, str] = {}
@@ -185,7 +185,7 @@ class Deploy(Request, frozen=True):
     queues: tuple[ChangeQueue, ...] = ()
     """The queue limits that come with the code.
 
-    When the code becomes current, they are applied to the queues that have never had limits.
+    The action `set` applies them to the existing queues that have never had limits.
     """
 
     def __post_init__(self) -> None:

@@ -40,7 +40,7 @@ The `leader` field cannot serve as this marker, because every forwarded reply ha
 LABEL_IGNORED = "the scheduler is too old for a queue's label, and has set only its limits: upgrade it"
 NO_RUNS_ON_DEMAND = "the scheduler is too old to run a schedule on demand: upgrade it, or use dida run"
 Stage = Literal["active", "reserved", "scheduled"]
-"""Whether a task is executing (active), queued (reserved) or delayed (scheduled)."""
+"""Whether a task is under way (active), queued (reserved) or delayed (scheduled). A waiting flow is active."""
 MAX_REVOKED_AT_ONCE = 1000
 MAX_SIGNAL_CHARACTERS = 100_000
 """The most characters of a signal's value."""
@@ -55,7 +55,10 @@ class ListQueues(Request, frozen=True):
 
 
 class ChangeQueue(RepeatableChange, frozen=True):
-    """Changes a queue. The action `set` creates it if need be, and changes only the limits that are given."""
+    """Changes a queue. The action `set` creates it if need be, and changes the limits that are given.
+
+    If `set` gives no limits and the queue has never had any, it gets those that the workers report for it.
+    """
 
     usage: ClassVar[str] = "queue ACTION NAME"
     about: ClassVar[str] = (
@@ -70,7 +73,7 @@ class ChangeQueue(RepeatableChange, frozen=True):
     on: str | None = None
     """The label that a worker needs to execute the queue's runs; empty for any worker."""
     declared: bool = False
-    """True if the change comes from `dida up` or `dida deploy`.
+    """True if the change applies a project's `dida.toml`, as `dida up` and `dida deploy` do.
 
     `dida worker` processes then leave the queue's settings alone, unless it has never had limits.
     """

@@ -60,7 +60,8 @@ class Event(Struct, frozen=True, array_like=True, omit_defaults=True, tag="e", g
     - start: `id` seeds the flow's random numbers, and `semantics` is the version of the rules for delivering events.
       After a restart, `value` is the flow's input. `form` and `shape` say how the input was encoded.
     - result: the call `target` has returned `value`.
-    - error: the call `target` has raised an exception of the type `name`, with the message `value`. `id` is its run.
+    - error: the call `target` has failed, or was cancelled or refused. `name` is the error's type, `value` is its
+      message, and `id` is the call's run.
     - timeout: the wait `target` has timed out.
     - signal: the signal `name` has arrived with `value`. `id` is the sender's id for it.
 
@@ -108,7 +109,8 @@ class Command(Struct, frozen=True, omit_defaults=True):
     - undo: the call `target` has lost a race, so compensate it at once.
     - return, stop: finish the flow with the output `value`.
     - restart: start the flow again with the input `value`.
-    - raise, cancelled: end the flow for the reason `value`. If a failed call is the cause, `name` is its run.
+    - raise: fail the flow for the reason `value`. If a failed call is the cause, `name` is its run.
+    - cancelled: end the flow as cancelled.
     """
 
     kind: Literal["call", "owe", "wait", "take", "drop", "undo", "return", "stop", "restart", "raise", "cancelled"]
@@ -123,12 +125,13 @@ class Command(Struct, frozen=True, omit_defaults=True):
     rewind: tuple[int, int] | None = None
     """The point to which a retry rewinds the flow's history, as a count of events and a count of commands.
 
-    That point is just before the event that made the flow fail.
+    That point is just before the event that made the flow fail, such as a call's error. It is None if the failure
+    cannot be traced to such an event.
     """
     cleanup: tuple[tuple[int, int], ...] | None = None
     """The calls that a failed flow may have made in reaction to its failure, as ranges of command numbers.
 
-    A retry does not reuse their results. It is None if the worker does not report them.
+    A retry does not reuse their results. It is None if `rewind` is None, or if the worker does not report them.
     """
     planned: tuple[tuple[int, int], ...] = ()
     """The calls that a flow made after its failure but that are not cleanup, as ranges of command numbers.
@@ -144,11 +147,17 @@ class Command(Struct, frozen=True, omit_defaults=True):
     nothing else.
     """
     failure_kind: str = ""
-    """For `raise`, the key by which similar failures are grouped. Release 0.5 sends none."""
+    """For `raise`, the key by which similar failures are grouped.
+
+    It may be empty, as when the flow has not caught a failed call's error. Release 0.5 sends none.
+    """
     request: bool = False
     """True if the wait comes from `flow.request`. It is only for display: a replay does not compare it."""
     error_start: int = 0
-    """For `raise`, the index in `value` at which the exception's text begins. Releases up to 0.6 do not send it."""
+    """For `raise`, the index in `value` at which the exception's text begins.
+
+    It is 0 if `value` has no such text. Releases up to 0.6 do not send it.
+    """
     failed_operator: str = ""
     """For `raise`, the operator of the failed call whose error the flow has not caught."""
     start: float = 0.0

@@ -1,4 +1,4 @@
-"""Encodes and decodes the lines of the line protocol. Nothing else parses or prints lines.
+"""Encodes and decodes the lines of the line protocol.
 
     line  = [ "#" tag SP ] verb *( SP word ) [ SP object ] (CRLF | LF)
     reply = [ "#" tag SP ] ( "ok" | "no" | "error" SP code ) *( SP word ) [ SP object ]

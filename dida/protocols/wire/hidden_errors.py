@@ -34,7 +34,8 @@ _GAP = re.compile(r" … [\d,]+ characters more … ")
 def hide_reason(reason: str) -> str:
     """Return a failure reason with its error message replaced by `HIDDEN`.
 
-    The text before the first colon stays. If the reason is a flow's failed call, the text up to the error's type stays.
+    The message begins after the first `: ` or line break. A reason that has neither is returned unchanged. If the
+    reason is a flow's failed call, the text up to the error's type stays.
     """
     separator = _SEPARATOR.search(reason)
     if separator is None:

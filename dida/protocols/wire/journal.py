@@ -250,7 +250,8 @@ class History:
     def call(self, verb: str, key: str, *rest: str) -> Call:
         """Register the operator's next storage call, and return it with its recorded result, if any.
 
-        Raises not-deterministic if an earlier attempt made a different call at this point.
+        Raises not-deterministic if an earlier attempt made a different call at this point. The calls after that
+        attempt's last update are not compared.
         """
         self._made += 1
         if self._made >= MAX_CALLS:

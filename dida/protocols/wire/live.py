@@ -38,7 +38,7 @@ IN_DOUBT, COMMITTED, ROLLED_BACK = "\nin doubt", "\ncommitted", "\nrolled back"
 They need ledger format 5.
 """
 UNSETTLED = "cannot tell yet whether its SQL has committed"
-"""The prefix of the error message of an SQL step that is waiting for its database."""
+"""The text in the error message of an SQL step whose database has not confirmed its outcome."""
 MAX_UNSTORED_BYTES = 4 * 2**20
 """The most bytes of stream items that a step or flow buffers while they wait to be stored.
 
@@ -48,9 +48,9 @@ ITEM_BYTES = 32
 """The overhead in bytes that each stream item adds towards the size limits, besides its value."""
 NEEDS_UPGRADE = "{0} needs a newer release on every scheduler: upgrade them"
 HAS_OLDER_SCHEDULER = "has_older_scheduler"
-"""The JSON field by which a client recognizes the leader's `NEEDS_UPGRADE` error.
+"""The field of a `NEEDS_UPGRADE` error which says that a scheduler is too old for a request, such as `upgrade`.
 
-That error says that another scheduler is too old for a request, such as `upgrade`.
+The leader sets it, or the client does if the verb is unknown. Not every `NEEDS_UPGRADE` error has it.
 """
 NEEDS_FORMAT = "needs a newer release on every scheduler and worker: upgrade them"
 LEDGER_FORMAT = 7
@@ -64,9 +64,9 @@ SHARING_FORMAT = 6
 These are fair queues, rate limits per key or per operator, and workers reserved for certain queues.
 """
 NO_ROOM = {"full": True}
-"""The fields of the leader's `unavailable` error when it has no room for a record.
+"""The fields of the leader's `unavailable` error when it has no room for a `ctx.once` record.
 
-Unlike an outage, this error fails a step.
+A worker does not wait this error out, as it does with an outage.
 """
 PACKS_FORMAT = 7
 """The ledger format in which finished runs, results and keys are compressed. Workers need not know it."""

@@ -78,7 +78,7 @@ JournalVerb = Literal["w", "c", "v", "a", "d", "t", "n"]
 class Journal(Struct, frozen=True, array_like=True, gc=False):
     """The journal data stored with a run's update: its epoch, its call, and the results of earlier calls.
 
-    The storage reads the epoch only; `dida.protocols.wire.journal` writes and reads the rest.
+    The storage interprets only the epoch, and whether it is a note. `dida.protocols.wire.journal` writes the rest.
     """
 
     number: Counter

@@ -30,7 +30,7 @@ class Reached(Struct, frozen=True):
 
 
 class BrokenLink(Struct, frozen=True):
-    """A node that is alive but cannot be reached, as listed under `unreachable` in a status."""
+    """A node that is alive but has a broken link with the reporting node, as listed under `unreachable` in a status."""
 
     id: str
     url: str

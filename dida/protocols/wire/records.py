@@ -34,7 +34,7 @@ class Meta(Struct, omit_defaults=True, gc=False):
 
     run: Name
     scheduler: str
-    """The scheduler's address, as `host:port`."""
+    """The scheduler's address, as `host:port`. It is empty in an atomic step that a worker executes speculatively."""
     storage: tuple[str, ...] = ()
     """The living storage nodes, each as `R=ID@host:port`."""
     view: Counter = 0

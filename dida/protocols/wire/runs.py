@@ -75,7 +75,7 @@ EARLIER = "earlier"
 """The reply field that says what became of a `task.map` item when the same map was started before.
 
 Its value is the phase of the item's earlier run, or `dropped` if that run is no longer stored. It is empty if there was
-no earlier run.
+no earlier run. In the reply to a batch of runs, it maps run ids to the values that are not empty.
 """
 
 
@@ -92,7 +92,7 @@ class Input(NamedTuple):
 
 
 class CallInfo(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
-    """Extra information that a Python caller sends with a run, about the functions that it calls.
+    """Extra information about the functions that a run calls. A Python caller sends it, or the leader creates it.
 
     It does not affect the run's id.
     """
@@ -121,7 +121,7 @@ class CallInfo(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     sent_by: ClientId = ""
     """The id of the run whose step has submitted this run. For an epilogue, it is the run that has ended."""
     full_name: Annotated[str, msgspec.Meta(max_length=1000)] = ""
-    """A stable name for the run's operator, by which it is still found after being renamed.
+    """A Django task's name with its module. It finds the operator even if other tasks have changed its short name.
 
     It applies to durable runs with a single operator. Workers list it as an operator's name or as an alias.
     """
@@ -221,9 +221,9 @@ class Run(Request, frozen=True):
     """
     application: ClientId = ""
     mark: bool = False
-    """True if the reply should have `"repeated": true` when the `id` is already known.
+    """True if the reply should have `"repeated": true` when the request starts no new run.
 
-    Otherwise a repeated request gets the same reply as the first.
+    That happens if the `id` is already known, or if the request is merged into a run with the same `unique` key.
     """
     wait: Seconds = 0.0
     """How many seconds to wait for the run to finish.
@@ -261,7 +261,7 @@ class Result(Request, frozen=True):
     """True to ask for more detail in the reply:
 
     - A `timed-out` error lists the steps that have finished so far.
-    - An `ok` has the run's `start`, and the first part of the record `values` that were passed along with the run.
+    - An `ok` has the run's `start`. For a plain run, it also has the beginnings of some record `values`.
     - For a durable run, the reply also says when it `began`, and which `attempt` failed.
     """
     others: bool = False
@@ -290,7 +290,7 @@ class ListRuns(Request, frozen=True):
     application: ClientId | None = None
     """Lists only runs of this application. An empty string selects runs without an application name."""
     since: Annotated[float, msgspec.Meta(ge=0)] | None = None
-    """Lists only runs that began at this time or later, in seconds since 1970 on the scheduler's clock.
+    """Lists only runs that were accepted at this time or later, in seconds since 1970 on the scheduler's clock.
 
     If `selects_by_end`, this and the other time filters apply to when runs failed.
     """
@@ -306,11 +306,11 @@ class ListRuns(Request, frozen=True):
     key: Name | None = None
     """Lists only runs with this idempotency key. There may be several if the key was used again."""
     age: Annotated[float, msgspec.Meta(ge=0)] | None = None
-    """Lists only runs that began at most this many seconds ago."""
+    """Lists only runs that were accepted at most this many seconds ago."""
     until: Annotated[float, msgspec.Meta(ge=0)] | None = None
-    """Lists only runs that began before this time, in seconds since 1970."""
+    """Lists only runs that were accepted before this time, in seconds since 1970."""
     min_age: Annotated[float, msgspec.Meta(ge=0)] | None = None
-    """Lists only runs that began more than this many seconds ago."""
+    """Lists only runs that were accepted more than this many seconds ago."""
     tags: Tags = {}
     """Lists only runs that have all of these tags."""
     cause: CauseId | None = None
@@ -338,7 +338,7 @@ class ListRuns(Request, frozen=True):
 
     @property
     def selects_by_end(self) -> bool:
-        """True if the search's period applies to when runs failed, instead of when they began."""
+        """True if the search's period applies to when runs failed, instead of when they were accepted."""
         return self.cause is not None
 
     def at(self, now: float) -> Self:
@@ -422,7 +422,7 @@ class ListOperators(Request, frozen=True):
     detail: bool = False
     code: ClientId = ""
     since: float = 0.0
-    """From a scheduler: when the current deployment, `code`, became current."""
+    """From a scheduler: when the current deployment, `code`, became current, or 0 if it does not know."""
     has_databases: bool = False
     """From a scheduler: True if the current deployment has an SQL outbox, and so needs a relay process."""
     semantics: int = 0
