@@ -7,15 +7,15 @@ import subprocess
 
 import pytest
 
-from tools.release import check
+from tools.release import check, ci_result
 from tools.release.check import ReleaseCheck
 from tools.release.stages import Part, Stage, part_of, seeds_of, stages_of
 
 pytestmark = [pytest.mark.system]
 
 
-def stage(name, then="true", reads=(Part.CODE, Part.TESTS), **options):
-    return Stage(name, f"echo {name} >> build/ran; {then}", reads, **options)
+def stage(name, then="true", reads=(Part.CODE, Part.TESTS)):
+    return Stage(name, f"echo {name} >> build/ran; {then}", reads)
 
 
 class Project:
@@ -135,10 +135,20 @@ def test_damaged_results_are_refused_in_one_line(project, text):
         project.check([stage("a")])
 
 
-def test_a_background_stage_runs_beside_the_others(project):
-    waits = stage("a", "until test -e build/done; do sleep 0.01; done")
-    passed, ran = project.check([waits, stage("b", "touch build/done", background=True)])
-    assert (passed, sorted(ran)) == (True, ["a", "b"])
+def test_the_sweeps_come_first_and_no_other_stage_repeats_the_enumerations():
+    commands = {each.name: each.command for each in stages_of("0.7.0")}
+    assert list(commands)[:3] == ["seeds", "whole-system", "enumerations"]
+    assert commands["test-release"] == commands["enumerations"].replace("TESTS=", "TESTS=--ignore=")
+
+
+@pytest.mark.parametrize("change", ["none", "during", "afterwards", "narrowed"])
+def test_a_pass_of_ci_counts_only_for_all_tests_on_the_same_files(project, monkeypatch, change):
+    monkeypatch.setattr(os, "environ", {"PATH": os.environ["PATH"]} | ({"TESTS": "a"} if change == "narrowed" else {}))
+    digest = ci_result.begin(project.root)
+    project.write("dida/a.py", "changed" if change == "during" else "")
+    ci_result.record_pass(project.root, digest, 7)
+    project.write("dida/a.py", "changed" if change == "afterwards" else "")
+    assert project.check([stage("ci", reads=ci_result.STAGE.reads)]) == (True, [] if change == "none" else ["ci"])
 
 
 def test_a_stuck_stage_fails(project, monkeypatch):
@@ -177,15 +187,11 @@ def test_a_stage_that_is_interrupted_as_it_starts_is_ended_and_has_no_result(pro
 
 
 @pytest.mark.parametrize("name", ["INT", "TERM", "HUP"])
-def test_every_stage_cleans_up_although_the_signal_is_repeated(project, signals, name):
+def test_a_stage_cleans_up_although_the_signal_is_repeated(project, signals, name):
     send = f"kill -{name} {os.getpid()}"
-    wait = "for _ in $(seq 1200); do test -e build/{} && break; sleep 0.05; done"
-    first = f"trap '{send}; echo a-ended >> build/ran; exit' INT; touch build/a; {wait.format('never')}"
-    second = (
-        f"trap 'echo b-ended >> build/ran; exit' INT; {wait.format('a')}; sleep 0.1; {send}; {wait.format('never')}"
-    )
-    passed, ran = project.check([stage("a", first), stage("b", second, background=True)], signals=True)
-    assert (passed, sorted(ran)) == (False, ["a", "a-ended", "b", "b-ended"])
+    wait = "for _ in $(seq 1200); do sleep 0.05; done"
+    first = f"trap '{send}; sleep 0.1; echo a-ended >> build/ran; exit' INT; {send}; {wait}"
+    assert project.check([stage("a", first), stage("b")], signals=True) == (False, ["a", "a-ended"])
 
 
 def test_a_check_under_nohup_outlives_its_terminal(project, signals):

@@ -23,8 +23,9 @@ from tools.release.results import Attempt, Results
 from tools.release.stages import Stage, digest_of, git, stages_of
 
 ROOT = Path(__file__).parents[2]
+RESULTS = Path("build/release-check/results.json")
 STAGE_TIMEOUT = 4 * 3600.0
-"""Seconds after which a stage counts as stuck. One in the background may have to wait for all the others."""
+"""Seconds after which a stage counts as stuck."""
 EXIT_TIMEOUT = 60.0
 """Seconds that an interrupted stage gets to end its own processes."""
 POLL_INTERVAL = 0.02
@@ -57,19 +58,21 @@ class ReleaseCheck:
     def __init__(self, root: Path, stages: Sequence[Stage]) -> None:
         self._root = root
         self._stages = stages
-        self._folder = root / "build" / "release-check"
+        self._folder = root / RESULTS.parent
         self._folder.mkdir(parents=True, exist_ok=True)
-        self._results = Results(self._folder / "results.json")
+        self._results = Results(root / RESULTS)
         self._is_stopping = False
 
     def stop(self) -> None:
-        """Make `run` end the stages that are running and start no more. A signal handler may call this."""
+        """Make `run` end the running stage and start no more. A signal handler may call this."""
         self._is_stopping = True
 
     def run(self, names: Sequence[str] = ()) -> bool:
         """Run the named stages, or all, and print the table. Return whether each of them has passed on these files."""
         chosen = [stage for stage in self._stages if not names or stage.name in names]
-        self._run_stages(chosen)
+        for stage in chosen:
+            self._run_stage(stage)
+
         by_parts = {parts: digest_of(self._root, parts) for parts in {stage.reads for stage in self._stages}}
         digests = {stage.name: by_parts[stage.reads] for stage in self._stages}
         left = [name for name, digest in digests.items() if not self._results.has_passed(name, digest)]
@@ -77,34 +80,27 @@ class ReleaseCheck:
         if left:
             _say(f"{len(left)} of {len(digests)} stages have not passed. make release-check goes on with those.")
         else:
-            _say(f"Every stage has passed on the files of {self._commit()}.")
+            _say(f"Every stage has passed on the files of {commit_of(self._root)}.")
         return not any(stage.name in left for stage in chosen)
 
-    def _run_stages(self, stages: Sequence[Stage]) -> None:
-        """Run the stages in order, one at a time, and beside them those of the background, one at a time."""
-        waiting = list(stages)
-        running: list[Running] = []
+    def _run_stage(self, stage: Stage) -> None:
+        """Run a stage, unless it has passed on these files. One that is interrupted gets no result."""
+        digest = digest_of(self._root, stage.reads)
+        if self._is_stopping or self._results.has_passed(stage.name, digest):
+            return
+
+        running = self._start(stage, digest)
         try:
-            while (waiting or running) and not self._is_stopping:
-                for stage in list(waiting):
-                    if any(each.stage.background == stage.background for each in running):
-                        continue
-                    waiting.remove(stage)
-                    digest = digest_of(self._root, stage.reads)
-                    if not self._results.has_passed(stage.name, digest):
-                        running.append(self._start(stage, digest))
+            is_stuck = False
+            while not (self._is_stopping or is_stuck) and running.process.poll() is None:
                 time.sleep(POLL_INTERVAL)
-                for each in list(running):
-                    is_stuck = time.monotonic() - each.started > STAGE_TIMEOUT
-                    if is_stuck or each.process.poll() is not None:
-                        _end(each.process)
-                        running.remove(each)
-                        self._record(each, passed=not is_stuck and each.process.returncode == 0)
-                        shutil.rmtree(each.temporary, ignore_errors=True)
+                is_stuck = time.monotonic() - running.started > STAGE_TIMEOUT
+            _end(running.process)
+            if not self._is_stopping:
+                self._record(running, passed=not is_stuck and running.process.returncode == 0)
         finally:
-            for each in running:
-                _end(each.process)
-                shutil.rmtree(each.temporary, ignore_errors=True)
+            _end(running.process)
+            shutil.rmtree(running.temporary, ignore_errors=True)
 
     def _start(self, stage: Stage, digest: str) -> Running:
         name = f"{stage.name}-{digest}"
@@ -112,12 +108,11 @@ class ReleaseCheck:
         environment = {key: value for key, value in os.environ.items() if not NARROWING.fullmatch(key)}
         environment["PROGRESS"] = str(self._folder / f"{name}.json")
         temporary = environment["PYTEST_DEBUG_TEMPROOT"] = mkdtemp(prefix="")  # the paths of sockets must stay short
-        priority = ["nice", "-n", "19"] if stage.background else []
-        commit = self._commit()
+        commit = commit_of(self._root)
         _say(f"started  {stage.name}: {log.relative_to(self._root)}")
         with log.open("wb") as output:
             process = subprocess.Popen(
-                [*priority, "sh", "-c", stage.command],
+                ["sh", "-c", stage.command],
                 cwd=self._root,
                 env=environment,
                 stdin=subprocess.DEVNULL,
@@ -152,10 +147,11 @@ class ReleaseCheck:
         if kept.exists():
             _say(f"    the logs of its nodes are in {kept.relative_to(self._root)}")
 
-    def _commit(self) -> str:
-        """Return the commit, with a note if the files differ from it."""
-        commit = git(self._root, "rev-parse", "--short=8", "HEAD").strip()
-        return f"{commit} with uncommitted changes" if git(self._root, "status", "--porcelain") else commit
+
+def commit_of(root: Path) -> str:
+    """Return a work tree's commit, with a note if the files differ from it."""
+    commit = git(root, "rev-parse", "--short=8", "HEAD").strip()
+    return f"{commit} with uncommitted changes" if git(root, "status", "--porcelain") else commit
 
 
 def _end(process: subprocess.Popen[bytes]) -> None:

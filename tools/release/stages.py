@@ -13,6 +13,8 @@ from attrs import frozen
 
 SEED_COUNT = 2000
 WHOLE_SYSTEM_SEED_COUNT = 200
+ENUMERATIONS = "tests/storage/replication"
+"""The folder whose release tests play every partial partition and every small order of events."""
 
 
 class Part(Enum):
@@ -55,8 +57,6 @@ class Stage:
     name: str
     command: str
     reads: tuple[Part, ...] = TESTED
-    background: bool = False
-    """Whether it only computes, so that it can run beside the others on the CPU time that they leave."""
 
 
 def seeds_of(version: str) -> range:
@@ -66,12 +66,22 @@ def seeds_of(version: str) -> range:
 
 
 def stages_of(version: str) -> list[Stage]:
-    """Return the stages in their order. A fix repeats them, so those that CI does not resemble come first."""
+    """Return the stages in their order.
+
+    A fix repeats them all, so the sweeps, which find the most bugs, come first. Those that resemble CI come last.
+    """
     seeds = seeds_of(version)
     code = (Part.CODE,)
     everything = tuple(Part)
     all_tests = tuple(part for part in Part if part is not Part.DOCUMENTATION)
     return [
+        Stage("seeds", f'make simulate SEEDS={seeds[0]}-{seeds[-1]} STATE="$PROGRESS"', code),
+        Stage(
+            "whole-system",
+            f"make whole-system WHOLE_SEEDS={seeds[0]}-{seeds[WHOLE_SYSTEM_SEED_COUNT - 1]}",
+            (Part.CODE, Part.HARNESS),
+        ),
+        Stage("enumerations", f"make test-release STRICT=1 TESTS={ENUMERATIONS}"),
         Stage("bugs", "make bugs", (*TESTED, Part.BUGS)),
         Stage("aged", "make chaos SCENARIO=aged", SCENARIO),
         Stage("upgrade", "make chaos SCENARIO=upgrade", SCENARIO),
@@ -81,7 +91,7 @@ def stages_of(version: str) -> list[Stage]:
         Stage("celery", "make celery", (Part.CODE, Part.HARNESS, Part.CELERY_SUITE)),
         Stage("newest-python", "make newest-python", all_tests),
         Stage("secured", "make secured STRICT=1"),
-        Stage("test-release", "make test-release STRICT=1", all_tests),
+        Stage("test-release", f"make test-release STRICT=1 TESTS=--ignore={ENUMERATIONS}", all_tests),
         Stage("ray", "make ray"),
         Stage("lowest", "make lowest"),
         Stage("newest-libraries", "make newest-libraries"),
@@ -96,13 +106,6 @@ def stages_of(version: str) -> list[Stage]:
         # Other stages run some of these tests too, but this one runs all that read a page.
         # Ruff checks the format of the pages' code blocks.
         Stage("documentation", "make lint test-docs STRICT=1", everything),
-        Stage("seeds", f'make simulate SEEDS={seeds[0]}-{seeds[-1]} STATE="$PROGRESS"', code, background=True),
-        Stage(
-            "whole-system",
-            f"make whole-system WHOLE_SEEDS={seeds[0]}-{seeds[WHOLE_SYSTEM_SEED_COUNT - 1]}",
-            (Part.CODE, Part.HARNESS),
-            background=True,
-        ),
     ]
 
 
