@@ -1,4 +1,4 @@
-"""One thread that enforces every test's timeout.
+"""One thread that enforces every test's timeout, which is stretched on a busy machine.
 
 pytest-timeout would start and join a thread for each test, which takes longer than most tests do on a busy machine.
 """
@@ -11,6 +11,8 @@ import time
 import pytest
 from pytest_timeout import timeout_timer
 
+from tools.harness.patience import Patience
+
 INTERVAL = 0.5
 _watched = []
 """The running test's deadline, with the test and its settings."""
@@ -20,7 +22,7 @@ def _watch():
     while True:
         time.sleep(INTERVAL)
         for deadline, item, settings in list(_watched):
-            if time.monotonic() > deadline:
+            if deadline.has_run_out():
                 _watched.clear()
                 timeout_timer(item, settings)
 
@@ -34,7 +36,7 @@ def _start_watching(pid):
 @pytest.hookimpl(optionalhook=True)
 def pytest_timeout_set_timer(item, settings):
     _start_watching(os.getpid())
-    _watched[:] = [(time.monotonic() + settings.timeout, item, settings)]
+    _watched[:] = [(Patience(settings.timeout), item, settings)]
     return True
 
 

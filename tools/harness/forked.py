@@ -31,6 +31,8 @@ from threading import Lock
 from types import ModuleType
 from typing import Any, NoReturn
 
+from tools.harness.patience import SAMPLE_SECONDS, Patience
+
 PROGRAMS = {
     "twistd": ["-c", "from twisted.scripts.twistd import run; run()"],
     "node": ["-m", "dida.machine.pcs.launch"],
@@ -91,11 +93,11 @@ class Template:
         assert _prctl is not None
         with self._lock:
             control = self._controls.get(os.getpid()) or self._controls.setdefault(os.getpid(), self._connect())
-            control.settimeout(TIMEOUT)
+            control.settimeout(SAMPLE_SECONDS)
             _prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)  # only briefly: other orphans would stay as zombies
             try:
                 socket.send_fds(control, [request], files)
-                return int(control.recv(32))
+                return _await_pid(control)
             except BaseException:
                 self._controls.pop(os.getpid()).close()  # a late reply must not answer the next request
                 raise
@@ -110,6 +112,15 @@ class Template:
             os.posix_spawn(words[0], words, environment, file_actions=[(os.POSIX_SPAWN_DUP2, theirs.fileno(), 0)])
         atexit.register(ours.close)
         return ours
+
+
+def _await_pid(control: socket.socket) -> int:
+    """Return the pid with which the template answers a request."""
+    patience = Patience(TIMEOUT)
+    while not patience.has_run_out():
+        with suppress(TimeoutError):
+            return int(control.recv(32))
+    raise TimeoutError("the template process has not forked")
 
 
 def install(environment: Mapping[str, str]) -> None:

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from tools.harness.netcat import Netcat, object_of
+from tools.harness.patience import Patience
 from tools.harness.secured import prepare
 
 ROOT = Path(__file__).parent.parent.parent
@@ -60,11 +61,15 @@ def _is_free(port: int) -> bool:
 
 
 def until(what: str, condition: Callable[[], _T], seconds: float = START_TIME) -> _T:
-    """What `condition` gives once it is true; for other processes, whose events can't be awaited."""
-    began = time.monotonic()
+    """What `condition` gives once it is true; for other processes, whose events can't be awaited.
+
+    The usual `START_TIME` is stretched on a busy machine. Any other limit is the caller's own, and is exact.
+    """
+    began, patience = time.monotonic(), Patience(seconds)
     while not (result := condition()):
         waited = time.monotonic() - began
-        assert waited < seconds, f"not within {seconds} s: {what}"
+        is_late = patience.has_run_out() if seconds == START_TIME else waited >= seconds
+        assert not is_late, f"not within {seconds} s: {what}"
         time.sleep(min(0.01 + waited / 50, 0.1))  # a long wait leaves the CPU to the nodes
     return result
 
