@@ -75,7 +75,7 @@ else
 endif
 
 test-rest: $(READY)
-	@$(pytest) --tier rest $(TESTS)
+	@$(pytest) --tier rest --slowest-files 20 $(TESTS)
 
 test-release: $(READY)
 	@$(pytest) -m "release and (smoke or not long)" $(TESTS)

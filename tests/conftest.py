@@ -29,7 +29,8 @@ from tools.harness import forked, secured
 from tools.harness.nodes import ROOT, NodeProcess, environment, free_port
 
 pytest_plugins = [
-    f"tests.support.{name}" for name in ("collecting", "examples", "script_logs", "skips", "tiers", "watchdog")
+    f"tests.support.{name}"
+    for name in ("collecting", "cpu_times", "examples", "script_logs", "skips", "tiers", "watchdog")
 ]
 
 MAX_WORKERS = 8
