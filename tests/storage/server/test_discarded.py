@@ -214,6 +214,7 @@ def test_a_node_with_a_disk_saves_there_and_reports_it_after_a_restart(machine, 
     restarted = StorageNode(machine, ME, Config(), (), disk=(machine.log, machine.recovered))
     restarted.about_port = dict
     assert restored(restarted, tmp_path) == "value"
+    assert "earlier backup" not in verdict(restarted)
 
     give_up(machine, monkeypatch, GivenUp((VERSION,)))
     restarted = StorageNode(machine, ME, Config(), (), disk=(machine.log, machine.recovered))

@@ -95,7 +95,7 @@ class Losses:
             remedy = "see the newest orphans file in the node's data directory, and send them again"
         else:
             remedy = "see the node's log"
-        if earlier := self.backups - bool(self.backup):
+        if (earlier := self.backups - bool(self.backup)) > 0:
             remedy += f", and its log names {earlier} earlier backup{'s' * (earlier > 1)}"
         what = "updates were discarded, so acknowledged tasks or records may be lost"
         return {"problems": [f"{what}: {remedy}; this report ends in {minutes} min"]}
