@@ -26,7 +26,10 @@ Even a process that only waits uses some CPU for its timers.
 
 
 class Activity(NamedTuple):
-    """The CPU time of a process and its descendants, and whether any is running or waits for a core or the disk."""
+    """The CPU time of a process, usually with its descendants, and whether any of them is runnable.
+
+    `runnable` means running, or waiting for a core or the disk. It is measured only on Linux.
+    """
 
     cpu_seconds: float = 0.0
     runnable: bool = False
@@ -59,10 +62,11 @@ def activity(pid: int | None, *, children: bool = True) -> Activity:
 class ProgressDeadline:
     """A deadline that is extended while a process is making progress.
 
-    Without progress it passes after `seconds`. It passes after `limit` in any case.
+    Without progress it passes after `seconds`. It passes after `limit` in any case, unless `seconds` is longer.
 
     `look` returns the process's activity, as in `lambda: activity(pid)`. It is called every `seconds / 2`, so a wait
-    that ends early costs nothing. Each such interval with progress extends the deadline by one more interval.
+    that ends early costs nothing. From the second call on, the deadline passes if there was no progress since the
+    previous call.
     """
 
     def __init__(self, look: Callable[[], Activity], seconds: float, now: float, limit: float | None = None) -> None:

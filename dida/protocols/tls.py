@@ -53,14 +53,17 @@ EXPOSED = (
 CLIENT_HELLO_TIMEOUT = 5.0
 """The seconds that a new connection has to send its first TLS record, the ClientHello.
 
-It is also a client's timeout for fetching the CA certificate that its token pins.
+An `endpoint` also uses it as the timeout for fetching the CA certificate that the token pins.
 """
 MAX_PENDING_HELLOS = 1000
 """The most connections per port that have not sent a complete ClientHello yet. Beyond that, the oldest is aborted."""
 MAX_HELLO_BYTES = 4096
 """The most bytes that are buffered for an incomplete ClientHello."""
 HELLO_READS_PER_ITERATION = 1
-"""How many new connections are read in one reactor iteration, among those still waiting for a ClientHello."""
+"""How many connections that still owe their ClientHello are read per port in one reactor iteration.
+
+The limit applies only where there is epoll (see `Turns`).
+"""
 REVOCATION_INTERVAL = 0.5
 """The seconds between two checks of the open connections for revoked keys and tokens."""
 HELLO = b"\x16"
@@ -398,8 +401,10 @@ def _connection(context: Any) -> Any:
 def endpoint(reactor: Any, host: str, port: int, auth: bool = True, **options: Any) -> Any:
     """Return a client endpoint for a node. It uses TLS if this process has credentials, or a token that pins a CA.
 
-    Connecting fails with Unreachable, and the reason, if the node cannot be verified. With `auth`, the process's token,
-    if it has one, is sent in an `auth` line. `options` go to HostnameEndpoint.
+    Connecting fails with Unreachable, and the reason, if the node cannot be verified. A process that has only a token
+    gets Forbidden instead if the node sends another CA's certificate on the first fetch, or does not know the token.
+
+    With `auth`, the process's token, if it has one, is sent in an `auth` line. `options` go to HostnameEndpoint.
     """
     there = HostnameEndpoint(reactor, host.encode(), port, **options)
     credentials = mine()
@@ -409,7 +414,11 @@ def endpoint(reactor: Any, host: str, port: int, auth: bool = True, **options: A
 
 
 def token() -> str:
-    """Return the token that this process presents instead of a certificate, or an empty string if it has none."""
+    """Return the token that this process presents instead of a certificate, or an empty string if it presents none.
+
+    The token in the environment is not used if the process has a certificate, or has called `ignore_token`. Without TLS
+    files, it is used only if it pins a CA.
+    """
     credentials = mine()
     source = _token_source()
     if not source or source in _ignored or (credentials is not None and credentials.name is not None):

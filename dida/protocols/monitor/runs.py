@@ -1,6 +1,6 @@
 """Describes the messages that start and execute runs, for a monitor.
 
-The descriptions name runs, operators and workers, but show no input, output or error.
+The descriptions name runs, operators and workers, but do not show a run's input, its output or why it failed.
 """
 
 from __future__ import annotations

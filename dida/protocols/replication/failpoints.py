@@ -3,7 +3,7 @@
 `VERB.send`: about to be sent · `VERB.receive`: about to be processed · `VERB.reply`: processed, about to be answered ·
 `VERB.answered`: the reply is about to be processed. A replica handles each event in one step, so nothing between these
 points could be interrupted. At each point a node can be killed or paused, or the message can be dropped (its connection
-breaks, or its reply never comes) or duplicated.
+breaks, or its reply never comes). At `VERB.send`, the message can also be duplicated.
 
 A reply may have to wait, as for the disk. `crash-at` reaches `VERB.reply` after that wait, and `--failpoint` before it.
 """
@@ -45,7 +45,7 @@ def check_name(name: str) -> str:
 
 
 class CrashAt(Request, frozen=True, kw_only=True):
-    """Asks a node to kill itself when it reaches a failpoint. The node replies only at that moment.
+    """Asks a node to kill itself when it reaches a failpoint. The node replies `ok` only at that moment.
 
     The crash is armed only while this request is open. This is a separate verb from `crash`, because an older node
     would ignore a new field of `crash` and die at once.

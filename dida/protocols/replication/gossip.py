@@ -35,7 +35,7 @@ class Gossip(PeerMessage, frozen=True):
     ranges: tuple[Range, ...] = ()
     have: Timestamp = {}
     hurry: bool = False
-    """True if somebody is waiting for these updates to reach the receiver, such as a client or a joining node."""
+    """True if the receiver should sync these updates without delay, usually because somebody is waiting for them."""
 
     @property
     def soon(self) -> bool:

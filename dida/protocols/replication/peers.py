@@ -45,12 +45,19 @@ class PeerMessage(Request, frozen=True, kw_only=True):
     of_connection: ClassVar[bool] = True
     cluster: str = ""
     view: str = ""
-    """Name of the sender's view; empty when it has none."""
+    """The name of the sender's view.
+
+    A sender that is in no view names the view whose state it has recovered, if it uses that state. Otherwise this is
+    empty.
+    """
     sender: Name
     lineage: str = ""
-    """The name of the group of storage nodes to which the sender's view belongs (`View.lineage`)."""
+    """The name of the group of storage nodes from which the sender's state comes (`View.lineage`), or empty."""
     disks: bool = False
-    """True if any member of the sender's view has a disk."""
+    """True if any member of the sender's view has a disk.
+
+    It is also True if the sender is in no view, and uses the state that it has recovered or kept from one.
+    """
 
     @property
     def soon(self) -> bool:

@@ -25,6 +25,12 @@ from dida.protocols.wire.messages import Counter, Name, Timestamp
 
 
 class Heartbeat(PeerMessage, frozen=True):
+    """A member's sign of life, with the state of its log and its disk.
+
+    A heartbeat to an address outside the sender's view is only a probe. Of the fields below, it sets at most `url` and
+    `serving`.
+    """
+
     usage: ClassVar[str] = "heartbeat"
     about: ClassVar[str] = "storage nodes: check liveness and replication progress"
     have: Timestamp = {}
@@ -61,7 +67,11 @@ class Heartbeat(PeerMessage, frozen=True):
     `membership` setting is `available`.
     """
     unreached: tuple[str, ...] | None = None
-    """The addresses that have not answered the sender's requests for a long time (`dida.storage.replication.links`)."""
+    """The addresses that have not answered the sender's requests for a long time (`dida.storage.replication.links`).
+
+    A member that has recently probed the sender from another view is left out. The value is None if the sender has no
+    such address, and no other member has reported one.
+    """
 
 
 class Alive(Struct, frozen=True):
@@ -75,10 +85,10 @@ class Alive(Struct, frozen=True):
     It is sent only by a node that acknowledges updates before it syncs them (`Member.lazy`).
     """
     lease: float = 0.0
-    """The seconds of lease that the replying node grants to the requester.
+    """The seconds of lease that the *hub* grants to the requester. It is 0 in the replies of other nodes.
 
-    Only the *hub* grants a lease, and never a longer one than it has left itself. The hub is the one member of a large
-    view with which all others exchange heartbeats.
+    The hub is the one member of a large view with which all others exchange heartbeats. It never grants a longer lease
+    than it has left itself. In a small view, the replies renew the lease without this field.
     """
     complete: bool = False
     """True if the replying node knows that all members have entered the view. Sent only with `majority` membership."""

@@ -97,7 +97,10 @@ class View(Struct, frozen=True):
     leader: str
     members: tuple[Member, ...]
     previous: str = ""
-    """The name of the preceding view, whose state this one continues. Empty for the first view."""
+    """The name of the preceding view, whose state this one continues. Empty for the first view.
+
+    It is `?` in the description of a view that a node has only heard of (`dida.storage.replication.views.exclusion`).
+    """
     before: tuple[tuple[str, ...], ...] = ()
     """The voter ids of each recent earlier view, newest first. Only `majority` membership uses them.
 
@@ -116,7 +119,10 @@ class View(Struct, frozen=True):
     lineage: str = ""
     """The name of the group, which stays the same from its first view on. A restore from a backup starts a new one."""
     transactions: bool = False
-    """True if the view accepts the `commit` verb. Its first member then coordinates the transactions on all keys."""
+    """True if the group has enabled the `commit` verb. The first member then coordinates the transactions on all keys.
+
+    The first `commit` request enables it by a view change, if all members support it.
+    """
     servers: ServerList | None = None
     """The cluster's list of servers, or None if that has never changed."""
     folders: tuple[tuple[int, str], ...] = ()
@@ -197,7 +203,7 @@ class Counts(Struct, frozen=True, omit_defaults=True):
     """
 
     total: Timestamp
-    """The number of updates in each stream, including the streams that have ended."""
+    """The number of updates in each stream, including the most recent streams that have ended."""
     before_heartbeats: Timestamp = {}
     """The length of each stream, not counting the scheduler heartbeats at its end.
 
@@ -224,8 +230,8 @@ class Flush(PeerMessage, frozen=True):
     leaving: tuple[Member, ...] = ()
     """The nodes outside the new view that must still answer.
 
-    They are the members of the old view that are leaving gracefully, and the receiver itself if it may have formed a
-    view without the sender.
+    They include the old view's members that are still running, but leave because of a shutdown, a full disk or the
+    like. They also include the receiver itself, if it may have formed a view without the sender.
     """
     promises: dict[UpdateId, Epoch] = {}
     """For a joining receiver: the runs that were fenced after its snapshot was made, each with its new epoch.
@@ -240,7 +246,10 @@ class Level(PeerMessage, frozen=True):
     number: Counter
     ranges: tuple[Range, ...] = ()
     prepared: tuple[Prepared, ...] = ()
-    """For a joining receiver: the records that all members of the old view have prepared in a two-phase commit."""
+    """Prepared records that the new view will commit, and that the receiver lacks, usually because it is joining.
+
+    If there are many, they are spread over several messages.
+    """
 
 
 class Install(PeerMessage, frozen=True):
@@ -305,32 +314,35 @@ class Join(PeerMessage, frozen=True):
     The sender records it when it shuts down gracefully, or when a broken network link keeps it out.
     """
     copied: str = ""
-    """The name of the view from which the snapshot on the sender's disk was taken.
+    """The name of the view from which an unused snapshot on the sender's disk was taken, or empty.
 
-    A later view may have started from the state in that snapshot.
+    A later view may have started from the state in that snapshot. A snapshot that is in use is named by `loaded`
+    instead.
     """
     damaged: bool = False
     """True if the sender has no state because its data folder was damaged. It then cannot vote for a first view."""
     has_unloaded_state: bool = field(default=False, name="hides")
-    """True if the sender has a view's state on its disk, but uses a snapshot from another node instead."""
+    """True if the sender has recovered or kept a view's state, but uses a snapshot from another node instead."""
     unsure: tuple[str, ...] | None = None
     """The keys for which the sender may have updates that no other node has.
 
-    It is None if there are too many such keys, or if the sender has no recovered state.
+    It is None if there are too many such keys, or if `recovered` is None.
     """
     full: bool = False
     """True if the sender's disk is full, so that it wants no snapshot yet."""
     slow: float | None = None
-    """The duration of the sender's disk syncs in seconds, if it has left the view because they are slow."""
+    """The duration of the sender's disk syncs in seconds, if it considers them too slow for a member.
+    Otherwise None.
+    """
     transactions: bool = False
     """True if the sender's release supports the `commit` verb."""
     follows_list: bool = False
     """True if the sender belongs to a cluster, and its release records the list of servers in views."""
     last_view: Rank | None = None
-    """The rank of the last view that is stored on the sender's disk.
+    """The rank of the view whose state the sender has recovered from its disk, or has kept when it left that view.
 
-    It is reported even if the sender now uses a snapshot instead. It is None if the sender has no disk, or runs an
-    older release.
+    It is reported even if the sender now uses a snapshot instead. It is `NO_VIEW` if the disk has no view. It is None
+    if the sender has neither a disk nor a kept state, or runs an older release.
     """
     kept_running: bool = False
     """True if the sender has been in a view since its process started, and kept its state when it left that view.
@@ -345,30 +357,34 @@ class Join(PeerMessage, frozen=True):
     Each node is given by the id of its current incarnation.
     """
     counts: Counts | None = None
-    """The numbers of updates in the state that the sender has recovered from its disk.
+    """The numbers of updates in the sender's state of the `recovered` view.
 
-    They are sent only if the `membership` setting is `available`.
+    They are sent only if there is such a view, and the `membership` setting is `available`.
     """
     unreached: tuple[str, ...] = ()
     """The addresses that have not answered the sender's requests for a long time."""
     view_age: float | None = None
-    """The seconds since the sender last heard of a view, or None if it never has."""
+    """The approximate seconds since the sender last had a sign of a running view, or None if it has had none."""
 
 
 class Heard(Struct, frozen=True):
-    """A reply that lists the storage nodes that the replying node knows of, and names its view."""
+    """A list of storage nodes, mainly sent as the reply to `join`.
+
+    A node in a view names that view and lists its members. A node in no view lists the nodes that have asked it to
+    join.
+    """
 
     heard: tuple[Member, ...] = ()
     view: str = ""
     stalled: bool = False
     """True if the replier's view cannot be changed, because too few of its members answer."""
     view_age: float | None = None
-    """The seconds since the replying node last heard of a view.
+    """The approximate seconds since the replying node last had a sign of a running view.
 
-    It is None if that node is in a view, or has never heard of one.
+    It is None if that node is in a view, or has had no such sign.
     """
     era: int | None = None
-    """The `View.era` of the replying node's view. An older release does not report it."""
+    """The `View.era` of the view named in `view`. It is None if no view is named, or the node runs an older release."""
 
 
 class Load(PeerMessage, frozen=True):
@@ -379,10 +395,10 @@ class Load(PeerMessage, frozen=True):
     last: bool
     state: dict[str, Any]
     last_view: Rank | None = None
-    """The rank that the receiver has reported for the last view on its disk (`Join.last_view`)."""
+    """The rank that the receiver has reported for its last view (`Join.last_view`)."""
     for_witness: bool = False
     unrelated: bool = False
-    """True if the sender's view is unrelated to the view that the receiver has recovered from its disk.
+    """True if the sender's view is unrelated to the receiver's recovered view (`Join.recovered`).
 
     The snapshot may then lack commits that were still undecided in the recovered view.
     """

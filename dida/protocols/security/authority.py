@@ -112,10 +112,10 @@ def create(folder: Path, cluster: str, now: datetime, key: ec.EllipticCurvePriva
 def issue(
     folder: Path, identity: Identity, now: datetime, hosts: Iterable[str] = (), days: int = CERTIFICATE_DAYS
 ) -> Path:
-    """Issue a certificate with a new key, replacing any older one, and return its path.
+    """Issue a certificate with a new key, replacing an older one of the same id and kind, and return its path.
 
     `hosts` are the names and addresses at which others reach a node, by default only those of localhost. Raises
-    UserError if the folder has no CA.
+    UserError if the folder has no CA, or if the id is invalid or belongs to another kind.
     """
     _authority(folder)
     if identity.id == CA or not re.fullmatch(r"[^/.][^/]{0,99}", identity.id):

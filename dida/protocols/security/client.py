@@ -116,7 +116,8 @@ class Access(Struct):
     def check(self, host: str, certificate: Any, is_gateway: bool = False) -> Identity | None:
         """Return the identity in a server's certificate, or None if verification is off.
 
-        `certificate` is the result of `getpeercert`. Raises UserError if the server is not a node of the cluster.
+        `certificate` is the result of `getpeercert`. Raises UserError unless the server is a node of the cluster, and
+        of an accepted kind (`kinds`). With `is_gateway`, a `dida worker` is refused too.
         """
         if self.context is not None and not self.context.verify_mode:
             return None

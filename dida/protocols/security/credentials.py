@@ -87,7 +87,7 @@ class Credentials:
 
     @property
     def revoked(self) -> frozenset[str] | None:
-        """The hashes of the revoked keys, or None if the folder has no revocation list."""
+        """The hashes of the revoked keys, or None if the folder had no revocation list when this object was created."""
         return self._revoked.value() if self._revoked is not None else None
 
     @property
@@ -215,7 +215,10 @@ def _reason(error: int) -> str:
 
 
 def why_not(certificate: x509.Certificate, host: str, cluster: str | None) -> str:
-    """Return why a certificate is not valid for a node of `cluster` at `host`, or an empty string if it is valid."""
+    """Return why a certificate does not name a node of `cluster` at `host`, or an empty string if it does.
+
+    This checks neither the certificate's issuer nor its expiry.
+    """
     identity = identity_of(certificate)
     if identity is None or not identity.is_node:
         return f"{host} sent the certificate of {identity or 'no identity'}, which is not a node"

@@ -30,7 +30,7 @@ class Watched(Generic[T]):
         self._seen = self._state()
         self._value = read(self._bytes())
         self.problem = ""
-        """Why the file's newest content was rejected, or empty if it is in use."""
+        """Why the last call of `value` could not use the file, or empty if it could."""
 
     def value(self) -> T:
         """Return the file's parsed content, reloading the file if it has changed.
@@ -62,7 +62,7 @@ class Watched(Generic[T]):
 
 
 def write(path: Path, text: bytes, mode: int = 0o644) -> None:
-    """Write a file atomically and durably. With mode 0600, it is never readable by others. Raises UserError."""
+    """Write a file atomically and durably. It is created with `mode`, before it has any content. Raises UserError."""
     try:
         replace_file(path, text, mode)
     except OSError as problem:

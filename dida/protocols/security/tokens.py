@@ -125,7 +125,7 @@ class Tokens:
 
     @property
     def problem(self) -> str:
-        """Why the file's newest content was rejected, or empty if it is in use."""
+        """Why the file could not be used when it was last read, or empty if it could."""
         return self._file.problem
 
     def has_worker_token(self) -> bool:
@@ -153,7 +153,10 @@ class Tokens:
         return found
 
     def worker_tags(self, day: str) -> frozenset[str]:
-        """Return the tags (public identifiers) of the worker tokens that are valid on `day`."""
+        """Return the tags (public identifiers) of the worker tokens that are valid on `day`.
+
+        On a `dida worker`, the result has other hashes too, because its file does not mark which are tags.
+        """
         lines = self._file.value() if self._file.path.exists() else ()
         valid = [token for token in lines if token.is_for_workers and token.holds(day)]
         tags = {token.tag for token in valid}

@@ -39,7 +39,7 @@ class App(Struct, frozen=True, rename="kebab", omit_defaults=True):
     """The settings in `[app]`. Paths are relative to the project's directory, or to the root of a bundle."""
 
     modules: tuple[_Text, ...] = ()
-    """The modules to import. A package is imported with its submodules."""
+    """The modules to import. A package is imported with its submodules, except for some, such as its tests."""
     path: tuple[_Text, ...] = ()
     """The import roots. In a project they default to `src` if that exists, and otherwise to the directory itself."""
     setup: str = ""

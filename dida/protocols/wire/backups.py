@@ -21,9 +21,10 @@ class Generation(Struct, frozen=True):
     """
 
     number: Counter = 0
-    """The number of this generation.
+    """The number of this generation, or 0 if the system was never recovered.
 
-    It is higher than every generation number that the recovery knew of. It is also at least the recovery's Unix time.
+    It is at least the recovery's Unix time. Unless the recovery created a new system, it is also higher than the
+    earlier numbers that the recovery found.
     """
     tie_break: str = ""
     server: str = ""
@@ -40,14 +41,14 @@ class Generation(Struct, frozen=True):
     It has the form `{setting: {old value: new value}}`.
     """
     paused_backups: tuple[str, ...] = ()
-    """The backup destinations that this system must not use.
+    """The destinations to which this system makes no scheduled backups.
 
     This system is a restored copy, and these destinations belong to the original.
     """
     signature: str = ""
-    """The signature of this generation by the cluster's CA.
+    """The signature of this generation by the cluster's CA. It is empty unless a cluster was recovered.
 
-    Any machine can forward a signed generation, but only a server can create one.
+    Any machine can forward a signed generation, but creating one takes the CA's key.
     """
 
     @property

@@ -1,7 +1,7 @@
 """Call ids (idempotency keys), which make a call take effect only once, even if it is repeated or a copy arrives late.
 
-A run, a signal or a retry has its id in the field `id`. The other changes have it in `once`, because a request with an
-empty `id` gets other error codes.
+Some requests, such as a run, a signal or a retry, have their id in the field `id`. Others, such as a cancellation, have
+it in `once`, because a request with an empty `id` gets other error codes.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from dida.protocols.wire.messages import Request
 CallId = Annotated[str, Meta(max_length=220)]
 """A call's idempotency key, either generated or given by a user. It may be empty.
 
-If the call needs several requests, `id_of_round` appends a space and a number.
+If the call needs several requests, `id_of_round` appends a space and a number for each after the first.
 """
 REPLAYED = "replayed"
 """The field that marks a reply as a copy of the original reply to an earlier call with the same id."""
@@ -25,9 +25,9 @@ _GENERATED = re.compile(r"(gateway-)?[0-9a-f]{16}(-[0-9]+)?:[0-9]+( [0-9]+)?")
 
 
 class RepeatableChange(Request, frozen=True, kw_only=True):
-    """The base class of requests that change something and carry their idempotency key in `once`.
+    """The base class of requests that change something and can carry their idempotency key in `once`.
 
-    These requests have no `id` field.
+    The conditional ones, such as `queue-if`, also have an `id` field, which takes precedence (`call_id_of`).
     """
 
     is_repeatable_change: ClassVar[bool] = True

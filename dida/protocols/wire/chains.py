@@ -60,9 +60,9 @@ from dida.protocols.wire.runs import (
 LATE_REPORT_WINDOW = 5.0
 """The seconds for which reports may still arrive from a worker that was lost."""
 RECOVERY_DELAY = 1.0
-"""The seconds from the loss of a worker until other workers take over its steps."""
+"""The least seconds from the loss of a worker, or a doubt about who has a step, until the step is taken over."""
 HOP_TIMEOUT = 5.0
-"""The seconds that a worker or scheduler waits for the reply to a short request, such as `execute`."""
+"""The usual seconds that a worker or scheduler waits for the reply to a short request, such as `execute`."""
 MAX_REPORT_AGE_SECONDS = 86_400.0
 """The cap on the age that a delayed report states (`ago`), in seconds."""
 TRANSIENT = (errors.UNAVAILABLE, errors.TIMED_OUT, errors.UNKNOWN_VERB)
@@ -81,13 +81,16 @@ Reason = Annotated[str, msgspec.Meta(max_length=4000)]
 class Parent(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """The context that a worker gets with one step of a durable run.
 
-    The scheduler executes each such step as a separate one-step run, the *child*. This object describes the child's
+    The scheduler executes such a step as a separate one-step run, the *child*. This object describes the child's
     durable parent. See `dida.scheduler.ledger.leading.children`.
+
+    A worker that executes a workflow's call ahead of the scheduler builds this object itself, and leaves most fields at
+    their defaults (`dida.worker.core.run_ahead`).
     """
 
     run: Name
     term: int
-    """The leadership term of the scheduler that launched the child."""
+    """The leadership term of the scheduler that launched the child, or 0 if a worker executes the step ahead of it."""
     position: Position = 0
     previous: str = ""
     """The output of the durable run's previous step, or the value that a `Continuation` has put in its place."""
@@ -97,7 +100,7 @@ class Parent(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     Before it attempts the step again, the worker must then ask the scheduler for permission (`Permit`).
     """
     updates: Counter = 0
-    """The number of storage updates that the step had made before it failed, if this is a retry.
+    """The number of storage updates that the step had made before it failed or was postponed.
 
     The step is not executed again unless the storage still has its record of that many updates.
     """
@@ -105,7 +108,7 @@ class Parent(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     began: float = 0.0
     """A start time from which the id of the step's tracing span is derived.
 
-    `root` also goes into that id. See `dida.scheduler.runs.run_view.Lineage`.
+    The trace's id comes from `root`, unless the client gave one. See `dida.scheduler.runs.run_view.Lineage`.
     """
     scheduled: float = 0.0
     """The time at which the outermost run was due, if a schedule has started it."""
@@ -137,12 +140,14 @@ class Parent(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     paced: bool = False
     """True if the run's key or operator has a rate limit.
 
-    The step then waits for its retries in the scheduler, so that it does not occupy a worker.
+    The step then waits for its retries in the scheduler, so that it does not occupy a worker. That needs
+    `Execute.upgraded`.
     """
     lines: bool = False
-    """True if all schedulers are known to support queues for contended keys.
+    """True if an atomic step may queue in the scheduler for contended keys, after its transaction has conflicted.
 
-    An atomic step joins such a queue after its transaction has conflicted with another (`dida.base.conflicts`).
+    The leader sets this once it knows that no scheduler is of release 0.2. A later leader without such queues simply
+    runs the step again (`dida.base.conflicts`).
     """
     held_keys: tuple[str, ...] = ()
     """The contended keys that this atomic step may now write.
@@ -171,7 +176,8 @@ class Parent(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
 class Postponement(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """A worker's request to postpone the next attempt at a step of a durable run.
 
-    The scheduler stores the step in its ledger until that attempt is due.
+    If the scheduler grants it, the step waits in the ledger until that attempt is due. After a conflict between
+    transactions, the step waits for its turn instead (`Failed.awaited`).
     """
 
     seconds: Delay
@@ -182,7 +188,7 @@ class Postponement(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     runners_lost: Counter = 0
     continuation: Continuation | None = None
     kind: str = ""
-    """Why the step waits, as a `WaitKind` value. Releases up to 0.6 omit it."""
+    """Why the step waits, as a `WaitKind` value. It is empty after a conflict. Releases up to 0.6 omit it."""
 
 
 class Execute(Request, frozen=True, kw_only=True):
@@ -209,7 +215,11 @@ class Execute(Request, frozen=True, kw_only=True):
     None means unknown. Unlike a client's deadline, the default one can be extended (`dida.worker.core.budget`).
     """
     since: Timestamp = {}
-    """The vector timestamp of the updates that the client had seen before the run."""
+    """The vector timestamp of the updates on which the run depends from its start.
+
+    These are the updates that the client had seen. For a step of a durable run, they are those on which the scheduler's
+    ledger depends.
+    """
     round: Round = 0
     """How often the run has been rewound to an earlier step because storage updates were lost."""
     epoch: Epoch = FIRST
@@ -245,14 +255,15 @@ class Execute(Request, frozen=True, kw_only=True):
     The worker answers, but does not start the step. An earlier request may have reached it, perhaps before a restart.
     """
     life: LifeName = ""
-    """Identifies the scheduler process that started the run.
+    """Identifies the incarnation of the scheduler that started the run.
 
-    If this is empty, the suffix of the run's id identifies that process.
+    A scheduler gets a new incarnation when it restarts or stops leading. If this is empty, the suffix of the run's id
+    identifies it.
     """
     id: ClientId = ""
-    """The id that the client gave the run, or empty."""
+    """The id that the client gave the run, or empty. It is always empty for a step of a durable run."""
     application: ClientId = ""
-    """The name of the application, or empty."""
+    """The name of the application, or empty. It is always empty for a step of a durable run."""
     start: float = 0.0
     """The run's start, in seconds since 1970 on its scheduler's clock."""
     base: Position = 0
@@ -274,9 +285,10 @@ class Execute(Request, frozen=True, kw_only=True):
     blobs_paused: bool = False
     """True if no new value may go to the blob store, because a worker of an older release is present."""
     upgraded: bool = False
-    """False if some scheduler or worker is known to be too old to support postponed steps.
+    """True if the scheduler that made this request knew of no scheduler or worker too old for postponed steps.
 
-    "Too old" means that it does not know version 4 of the ledger's format. Older nodes omit this field.
+    "Too old" means that it does not know version 4 of the ledger's format. The field is False in a request that a
+    worker makes to run ahead of the scheduler. Older nodes omit it.
     """
 
     def __post_init__(self) -> None:
@@ -313,7 +325,7 @@ class Execute(Request, frozen=True, kw_only=True):
         return meta
 
     def began_in(self, life: str) -> bool:
-        """Return True if the run was started by the scheduler process that `life` identifies."""
+        """Return True if the run was started by the scheduler incarnation that `life` identifies."""
         return life == (self.life or self.meta.run.rpartition("-")[2])
 
     def with_step(self, **changes: Any) -> Execute:
@@ -363,7 +375,10 @@ class AddStorage(Request, frozen=True):
 
 
 class Completed(Request, frozen=True, kw_only=True):
-    """A worker's report that it has executed one step, and that the run continues with the next."""
+    """A worker's report that one step is done, and that the run continues with the next.
+
+    Usually the worker has executed the step. It may also have found the step's outcome in the run's journal.
+    """
 
     usage: ClassVar[str] = "completed"
     about: ClassVar[str] = (
@@ -390,7 +405,8 @@ class Completed(Request, frozen=True, kw_only=True):
     left: Seconds = 0.0
     """The seconds until the run's deadline, or 0 if the scheduler needs no update.
 
-    It is sent if the step was queued on the worker, or if the run's clock was stopped during the step.
+    It is sent if the step was queued on the worker or waited for other runs, or if the run's clock was stopped during
+    the step.
     """
     choose: bool = False
     """True if the sender waits for the reply, in which the scheduler may choose another worker for the next step."""
@@ -500,7 +516,10 @@ class Failed(Request, frozen=True, kw_only=True):
     round: Round = 0
     epoch: Epoch = FIRST
     mark: Mark = NO_MARK
-    """The fingerprint of the run's execution when it failed: a hash of its calls, and its number of updates."""
+    """The fingerprint of the run's execution when it failed: a hash of its calls, and its number of updates.
+
+    If the failure comes without one, this is the fingerprint from before the step.
+    """
     attempt: Counter = 0
     """The number of the attempt that has failed. If it is 0, the report applies to any attempt at the step."""
     ago: Seconds = 0.0
@@ -508,9 +527,15 @@ class Failed(Request, frozen=True, kw_only=True):
     printed: str = ""
     """What the failed operator has printed."""
     traceback: str = ""
-    """The traceback of the exception that the operator has raised."""
+    """The traceback of the exception that the operator has raised, or the operator's stack after a timeout.
+
+    It may be empty. A short note replaces it if the report has no room for it.
+    """
     error: tuple[str, str] | None = None
-    """The type name and the message of the operator's exception, for a step of a durable run."""
+    """The type name and the message of the operator's exception, for a step of a durable run.
+
+    A timeout counts as a `TimeoutError`. The field may be dropped if the report is too long.
+    """
     kind: str = ""
     """The category by which failures are grouped: an exception type, or a word such as `timeout`.
 
@@ -519,24 +544,27 @@ class Failed(Request, frozen=True, kw_only=True):
     expected: bool = False
     """True if the operator has declared this error as expected."""
     unresumable: bool = False
-    """True if the step cannot be resumed from its journal, so that only a retry from scratch can help."""
+    """True if the step could not be resumed, because its journal was incomplete or unreadable, or its replay differed.
+
+    A retry from scratch avoids that journal.
+    """
     settled: bool = False
     """True if the worker knows the outcome of all the step's updates, so that the update count in `mark` is complete.
 
-    It is False while a storage call may still take effect, and after a non-deterministic replay or a lost update.
+    It is False in any doubt, as while a storage call may still take effect, or after a non-deterministic replay.
     """
     awaited: dict[str, Version | None] = {}
     """The keys, with their versions, that an atomic step waits for after it raised `Wait` or met a conflict.
 
-    Despite this report, such a step has not failed. It waits for one of these keys to change, or for its turn to write
-    them.
+    After a conflict, each version is the placeholder `dida.base.conflicts.OUTDATED`. Despite this report, the step
+    normally does not fail. It waits for one of these keys to change, or for its turn to write them.
     """
     postponement: Postponement | None = None
     """A request to attempt the step again later. If the scheduler grants it, only this attempt has failed."""
     reason_parts: ReasonParts | None = None
     """The structure of the `reason` message: the offset of the error's own text, and where the error happened.
 
-    Releases up to 0.6 omit this field.
+    It is None for some failures, such as a request that could not be handed on. Releases up to 0.6 omit this field.
     """
     permission: ClassVar[Permission] = Permission.NODE
 
@@ -552,7 +580,7 @@ class Leaving(Request, frozen=True):
 
 
 MAX_AWAITED = 8
-"""The most awaited runs that a worker reports for one waiting step. It reports further ones as these finish."""
+"""The most awaited runs that a worker lists for one waiting step in one report."""
 BORROWERS = "borrowers"
 """The name of a field in the reply to `holding`. It lists the queued steps that have borrowed a worker slot.
 
@@ -561,14 +589,16 @@ The lender is a step that does not need its slot while it waits for other runs.
 HOPELESS = "hopeless"
 """The name of a field in the reply to `holding`. It lists the steps that are waiting in vain.
 
-Such a step waits for runs that cannot make progress. Only a worker that is stopping gets this field.
+Such a step waits for runs that cannot make progress. A worker gets this field only while the scheduler gives it no new
+steps, usually because it is stopping.
 """
 
 
 class RunWait(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """Describes a step's wait for other runs.
 
-    `runs` has their ids, in the form that the step's code has used.
+    `runs` has up to `MAX_AWAITED` of their ids, in the form that the step's code has used. It is empty if none is
+    known.
     """
 
     runs: Annotated[tuple[str, ...], msgspec.Meta(max_length=MAX_AWAITED)]
@@ -583,10 +613,12 @@ class RunWait(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
 
 
 class Holding(Request, frozen=True):
-    """A worker's periodic report of the steps that it has news about.
+    """A worker's report of the steps that it has news about. It is sent periodically, and at once for some news.
 
-    These are steps that have been queued, have waited, are retried, report progress, or have their own timeout. The
-    reply lists the reported runs that have failed. The worker then cancels their steps.
+    These are steps that have been queued, have waited, are retried or report progress. A step is also reported if its
+    own timeout is longer than the time that its run has left.
+
+    The reply lists the reported runs that have failed, so that the worker can cancel their steps.
     """
 
     usage: ClassVar[str] = "holding WORKER"
@@ -599,14 +631,14 @@ class Holding(Request, frozen=True):
     retries: tuple[tuple[Name, Position, Counter, str], ...] = ()
     """Steps that are being retried: run, position, attempt, and why the previous one failed."""
     failures: dict[str, Counter] = {}
-    """The number of failed attempts at each step in `retries`, by run."""
+    """For each step in `retries`, the number of attempts that count against its retry limit, by run."""
     paused: tuple[Name, ...] = ()
     """The ids of the runs whose step is waiting between two attempts.
 
     They are also in `steps`, but need no process from the worker's pool meanwhile.
     """
     awaits: dict[str, RunWait] = {}
-    """What each waiting step is waiting for. The key is the id of the run to which the step belongs."""
+    """The wait of each step that is waiting for other runs. The key is the id of the run to which the step belongs."""
     lenders: tuple[Name, ...] = ()
     """The waiting steps that may lend their worker slot to another run, although this worker is stopping.
 
@@ -651,7 +683,8 @@ class Adopt(Request, frozen=True, kw_only=True):
     late: Seconds = 0.0
     """The seconds since some worker was last known to have the run's current step.
 
-    The step may have been lost since then.
+    The step may have been lost since then. A sender that is in doubt states at least `RECOVERY_DELAY`, so that the
+    scheduler waits for a confirmation.
     """
     permission: ClassVar[Permission] = Permission.NODE
 
@@ -726,7 +759,7 @@ class CancelStep(Request, frozen=True):
     gently: bool = False
     """If True, a running attempt sees `ctx.cancelled` and is not retried, but its outcome still counts."""
     kill: bool = False
-    """If True, a step in a pool process is killed without time to clean up."""
+    """If True, a pool process that executes the step is killed without time to clean up. Ignored with `gently`."""
     permission: ClassVar[Permission] = Permission.NODE
 
 
@@ -740,7 +773,7 @@ class ReportTo(Request, frozen=True):
     term: int = 0
     """The scheduler's leadership term, or 0 if it does not claim to lead."""
     aliases: tuple[str, ...] = ()
-    """The URLs of earlier leaders, whose runs this scheduler takes over."""
+    """The URLs of recent leaders, including this one. This scheduler takes over their runs. Empty if `term` is 0."""
     permission: ClassVar[Permission] = Permission.NODE
 
 
@@ -762,7 +795,8 @@ class StepCall(Request, frozen=True):
     ticket: Name
     """A random secret that authorizes the requests of this one step.
 
-    The worker sent it to Dask or Ray together with the step.
+    The worker sent it to Dask or Ray together with the step. A special ticket belongs to no step, and serves only to
+    check the connection and the versions in `begin`.
     """
     begin: str = ""
     """The sender's versions of Python and DIDA."""

@@ -72,7 +72,10 @@ class Ports(Struct, frozen=True):
 
 
 class ClusterSettings(Struct, frozen=True):
-    """The cluster-wide settings, which the first server decides and each machine gets when it joins."""
+    """The cluster-wide settings, which the first server decides and each machine gets when it joins.
+
+    Each machine has its own copy, in which `lifetime` and `defaults` can later follow its own `dida.toml`.
+    """
 
     servers: tuple[str, ...]
     ports: Ports
@@ -127,7 +130,10 @@ class Member(Struct, frozen=True, array_like=True):
     name: str
     role: Role
     joined: float
-    """When it joined, in seconds since 1970."""
+    """When it joined, in seconds since 1970.
+
+    The time is raised if needed, so that it is later than that of any earlier member with the same name.
+    """
     invitation: str = ""
 
 
@@ -139,11 +145,15 @@ class Roster(Struct, frozen=True):
 
     members: dict[str, Member] = {}
     removed: dict[str, bool] = {}
-    """The keys of former members. The value is True if an admin removed the member, and False if it left by itself."""
+    """The keys of removed members. The value is True if an admin removed the member.
+
+    It is False if the member left by itself, or was a server before a disaster recovery. A machine that was only
+    replaced by a namesake is not listed (see `active`).
+    """
     tokens: dict[str, bool] = {}
     """The lines of the file of access tokens, with False for those that were revoked."""
     upgraded: frozenset[str] = frozenset()
-    """The keys of the machines whose release of DIDA can handle changes to the list of servers."""
+    """The keys of the machines that have shown that their release can handle changes to the list of servers."""
     contacts: dict[str, float] = {}
     """The Unix time of each key's last recorded contact with a server, if there was one after it joined."""
 
