@@ -314,7 +314,8 @@ class Election:
     def check_code(self) -> None:
         """Raise NotLeading if this scheduler may not know which code is currently deployed.
 
-        Its knowledge can only be outdated if another scheduler has deployed code as the leader.
+        It may not know until it has read the ledger. After that, only another leader could deploy code without its
+        knowledge.
         """
         if self.unsure:
             raise NotLeading("the storage has not said yet whether code is deployed: check that it is running")
@@ -328,7 +329,8 @@ class Election:
     def _probe(self) -> Work[DidaError | None]:
         """Ask the storage whether it holds a ledger, and remember the answer.
 
-        A transient error is returned. Any other error is taken to mean that there is no ledger.
+        A transient error is returned. Any other error is taken to mean that there is no ledger, unless one is already
+        known.
 
         Any row proves that a ledger exists. Checking only the leader's row would be wrong, since a recovery removes it.
         """
@@ -341,7 +343,8 @@ class Election:
     def has_ledger(self) -> Work[bool]:
         """Return True if the storage holds a ledger.
 
-        Raises Unavailable if the storage cannot answer now, and has never answered this question before.
+        Raises Unavailable if the storage cannot answer now, and has not yet replied to this scheduler's announcement
+        (see `on_presence`).
         """
         if self.active or self._context.storage.unknown:
             return self.active
@@ -412,10 +415,10 @@ class Election:
             raise NotLeading(f"{feature} waits until the other schedulers have said which release they are: try again")
 
     def check_limit(self, limit: str) -> None:
-        """Check that all schedulers support the queue setting named `limit`, which needs ledger format 6.
+        """Check that all schedulers support a setting that needs ledger format 6, such as a task's rate limit.
 
-        Raises BadRequest if a scheduler is too old, since it would silently ignore the limit. Raises NotLeading while
-        their formats are unknown.
+        `limit` names the setting in error messages. Raises BadRequest if a scheduler is too old, since it would
+        silently ignore the setting. Raises NotLeading while their formats are unknown.
         """
         if self._lacks(SHARING_FORMAT):
             raise BadRequest(NEEDS_UPGRADE.format(limit))

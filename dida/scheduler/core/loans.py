@@ -46,7 +46,7 @@ class Loans:
 
     def __init__(self, waits: Waits, stopping: StoppingWorkers) -> None:
         self.offers: dict[RunRecord, None] = {}
-        """The steps that are waiting for a queued run, and will lend it their slot once it can start."""
+        """The steps that are waiting for a queued run, and offer their slot so that it can start."""
         self.active: set[RunRecord] = set()
         """The waiters that have made a loan since the last search for deadlocks."""
         self._waits = waits
@@ -96,10 +96,11 @@ class Loans:
         )
 
     def _holders(self, queued: list[Job], slot_holders: Callable[[str], list[Job]]) -> Iterator[OpenRun]:
-        """Yield the runs that keep the `queued` runs from starting.
+        """Yield runs that keep the `queued` runs from starting.
 
-        A run blocks a queued run if it holds the same queue key, or holds a slot of its queue but has no thread yet. A
-        workflow holds its key until its calls have finished, so those calls are yielded too, up to a limit.
+        These are the holders of their queue keys, and the runs that fill a queue's `concurrency` limit but have no
+        thread yet. A workflow holds its key until its calls have finished, so those calls are yielded too, up to a
+        limit.
         """
         for job in queued:
             yield from islice(self._waits.with_calls(self._key_holders(job)), MAX_EXAMINED_RUNS)

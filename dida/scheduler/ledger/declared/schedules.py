@@ -154,7 +154,10 @@ class Schedules:
         return old
 
     def _last_time(self, schedule: Schedule, now: float) -> float:
-        """Return when a periodic task last ran. As in Celery, a changed interval counts from that time."""
+        """Estimate when a periodic task last ran, or return `now` if there is nothing to go by.
+
+        As in Celery, a changed interval counts from that time.
+        """
         cursor = schedule.next or schedule.paused_next
         if cursor and schedule.spec.every:
             return cursor - schedule.spec.every
