@@ -103,7 +103,7 @@ class Cancellation:
     def abandon(self, parent: Job, id: str) -> None:
         """Cancel a call whose result its flow no longer wants.
 
-        If the call has succeeded or succeeds anyway, its compensation runs at once.
+        If the call has succeeded or succeeds anyway, its compensation is queued at once.
         """
         self._compensations.start_all(parent, id)
         if (child := self._jobs.all.get(id)) and child.phase not in ENDED and not child.undoing:

@@ -68,7 +68,11 @@ class Retries:
             self._check_calls(job, continue_)
 
     def retry(self, job: Job, fresh: bool) -> None:
-        """Retry a run from its failed step, with the currently deployed code. The run must have passed `check`."""
+        """Retry a run, normally from its failed step and with the currently deployed code.
+
+        The run must have passed `check`. If it has ended and is marked as compensated, only its failed compensations
+        run again.
+        """
         if job.phase == PARKED:
             self.resume(job, fresh)
         elif self._jobs.postponed.is_waiting(job):

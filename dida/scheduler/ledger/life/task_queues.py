@@ -60,7 +60,7 @@ class TaskQueues:
         self.undecided.pop(job, None)
 
     def tick(self) -> None:
-        """If the code has changed, create the queues that it declares, and move waiting runs to their tasks' queues.
+        """If the code has changed, create the queues that it declares, and move the `undecided` runs to theirs.
 
         Call this before starting any run.
         """

@@ -179,8 +179,8 @@ class Transitions(JobParts):
     def _must_queue(self, job: Job) -> bool:
         """Return True if a started run must go back into its queue before its next step.
 
-        This is so if the step's operator has a rate limit, or if the step lacks a suitable free worker. The run
-        normally also gives way to another queue that is waiting for the same kind of worker.
+        This is so if the step's operator has a rate limit, or if the step has an unmet `Need`, such as a free pool
+        process. The run normally also gives way to another queue that is waiting for the same kind of worker.
         """
         if self.labels.rate_of(job) or self.labels.lacking(job):
             return True

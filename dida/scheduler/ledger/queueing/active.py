@@ -97,7 +97,8 @@ class ActiveQueues(Generic[Q]):
     def wake_due(self, conditions: object, now: float) -> None:
         """Wake the resting queues whose wake-up time has come.
 
-        `conditions` is a fingerprint of the workers. If it has changed since the last call, wake all resting queues.
+        `conditions` is a fingerprint of the workers and their code. If it has changed since the last call, wake all
+        resting queues.
         """
         if conditions != self._conditions:
             self._conditions = conditions
