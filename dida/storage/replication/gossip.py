@@ -32,7 +32,7 @@ from dida.storage.replication.base.streams import incarnation_of
 from dida.storage.replication.records.log import Log
 
 COMMIT_GOSSIP_DELAY_SECONDS = 0.25
-"""How long gossip normally waits before it resends an unconfirmed commit.
+"""The interval at which unconfirmed commits become due for gossip. A commit normally waits one to two intervals.
 
 The wait applies only to commits of the scheduler's own data. It avoids needless messages, since a busy member has the
 record but confirms late. A message that carries other updates may include the commit sooner.

@@ -46,7 +46,7 @@ class Config:
     that was excluded by a broken link first waits, with no deadline, until such a member returns.
 
     In either mode, a node with a disk also waits this long before it starts a group from a snapshot whose sender is
-    gone.
+    gone. With `begin`, it waits for `start_deadline` instead.
     """
     day: float = 0.0
     """The Unix time at which the node's clock read 0."""

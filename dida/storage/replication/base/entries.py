@@ -114,14 +114,14 @@ class Entered(Struct, frozen=True, tag="view"):
     keep: bool
     """True if the prepared records that this view leaves uncommitted are retained instead of dropped.
 
-    They are retained if this replica has reported them to a competing view change.
+    They are retained if this replica knows of a competing view change with a higher ballot, which may need them.
     """
 
 
 class Noted(Struct, frozen=True, tag="left"):
-    """Records the view in which the other members continue after this node has left.
+    """Records the view in which the other members continue without this node.
 
-    The node has either shut down gracefully, or left because of a broken link.
+    The node has either shut down gracefully, or cannot join that view because of a broken link.
     """
 
     view: View

@@ -90,7 +90,8 @@ class Persist(Struct, frozen=True):
 class Left(Struct, frozen=True):
     """Tells the node to stop, because the replica has left its group (gracefully, if it could).
 
-    The node first sends the earlier replies. `kept` is True if a remaining member has the whole state.
+    The node first sends the earlier replies. `kept` is True if a remaining member has the whole state. It is also True
+    if the others have removed this node, and the node's state stays on its disk.
 
     `rescue` is True if the node must save an emergency backup. In that case, another node was expected to take over,
     but this node's memory may hold the only copy.

@@ -27,11 +27,15 @@ HARMLESS_SYNC_SECONDS = 0.1
 A member that has already left may need faster syncs than this to return.
 """
 STEP_OUT_FACTOR = 10
-"""The slowdown factor above which a member leaves: its sync time divided by the majority's sync time."""
-RETURN_FACTOR = 3
-"""The largest slowdown factor at which a node may return: its sync time divided by the majority's sync time.
+"""The slowdown factor above which a member leaves: its sync time divided by the majority's sync time.
 
-It is well below `STEP_OUT_FACTOR` to prevent flapping.
+The member stays anyway if its sync time is at most `HARMLESS_SYNC_SECONDS`.
+"""
+RETURN_FACTOR = 3
+"""The slowdown factor up to which a node may return: its sync time divided by the majority's sync time.
+
+It is well below `STEP_OUT_FACTOR` to prevent flapping. A sync time of up to half of `HARMLESS_SYNC_SECONDS` is fast
+enough, whatever the factor.
 """
 PROBATION_TIMEOUTS = 5
 """How long a slow disk must be fast again before its node returns, in ping timeouts.

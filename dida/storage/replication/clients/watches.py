@@ -97,8 +97,9 @@ class Watches:
     def _update(self, watch: _Watch, current: Timestamp, new: list[Change] | None) -> None:
         """Answer a watch if there are changes to report.
 
-        If some changes can no longer be reported, the reply lists the watched records instead. Pass `new` if the client
-        has missed no earlier changes. Only the changes in `new` are then checked.
+        If some changes can no longer be reported, the reply either lists the watched records or has the `skipped` flag.
+
+        Pass `new` if the client has missed no earlier changes. Only the changes in `new` are then checked.
         """
         state, request, position = self.state(), watch.request, watch.position
         watch.is_current = False

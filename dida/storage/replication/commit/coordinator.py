@@ -580,11 +580,11 @@ class Coordinator:
     def _answer_next(
         self, ready: list[OpenTransaction], locked: set[str], after: Timestamp, mark: int | None, now: float
     ) -> list[OpenTransaction]:
-        """Answer the queued transactions that need no messages to other members, and return the remaining ones.
+        """Answer the `ready` transactions that need no votes from other members, and return those that must start.
 
-        A transaction needs no messages if it writes nothing, cannot be a duplicate (`_is_new`), and uses only the keys
-        in `locked`. So when many clients race to update one record, the losers are refused as soon as the winner
-        commits. `MAX_REPLY_BATCH_CHARACTERS` limits these replies.
+        A transaction needs no votes if it writes nothing, cannot be a duplicate (`_is_new`), and uses only the keys in
+        `locked`. So when many clients race to update one record, the losers are refused as soon as the winner commits.
+        `MAX_REPLY_BATCH_CHARACTERS` limits these replies.
         """
         left = []
         room = MAX_REPLY_BATCH_CHARACTERS

@@ -137,7 +137,8 @@ class Fences:
     def _advance(self, fencing: _Fencing, now: float) -> None:
         """Answer a fence request if it has nothing left to wait for.
 
-        It waits until all members have promised, and until this node has applied the run's updates that they know.
+        It waits until all members have promised, and until this node has applied the run's updates that they know. It
+        also waits while an update from an older execution of the run is prepared here.
         """
         if fencing.missing or self.commit.locks.has_prepared(fencing.run, fencing.epoch):
             return
@@ -177,6 +178,8 @@ class Fences:
 
         The reply also says whether an update from an older epoch is prepared but undecided. The requesting node waits
         until such updates are decided, and until it has the reported updates.
+
+        The reply is an error instead if the run has expired, or a newer execution has taken it over.
         """
         if refusal := self._promise(message.run, message.epoch, now):
             return refusal

@@ -360,7 +360,7 @@ class ReplyCache:
         return [*self._expired, *(f"{name}\n{number}" for name, number in self._last_epochs.items())]
 
     def load(self, dumped: list[Any], expired: list[str], now: float) -> None:
-        """Restore the cache from a snapshot: the results of `dump` and `expired_sessions`."""
+        """Add one part of a snapshot to the cache: sessions from `dump`, and names from `expired_sessions`."""
         # A checkpoint lists a name after its epoch if that session was forgotten a second time.
         for text in sorted(expired, key=lambda text: "\n" in text):
             name, newline, last = text.rpartition("\n")

@@ -80,7 +80,7 @@ class ReplicaRequest(Struct, frozen=True, kw_only=True, gc=False):
 
     @property
     def read_only(self) -> bool:
-        """True for a read, and for a commit that has no writes and no `journal`."""
+        """True if the verb is `read`, or for a commit that has no writes and no `journal`."""
         if self.transaction is not None:
             return not self.transaction.writes and self.journal is None
         return self.verb == "read"

@@ -18,8 +18,8 @@ class PreparedTable:
 
     Invariant: a key has at most one prepared record, since its coordinator runs one transaction for it at a time.
 
-    A membership change normally commits or drops every record. Uncommitted records stay only if this node has already
-    reported them to a competing change with a higher ballot.
+    A membership change normally commits or drops every record. Uncommitted records stay if this node knows of a
+    competing change with a higher ballot, which may need them.
     """
 
     def __init__(self) -> None:
