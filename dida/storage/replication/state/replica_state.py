@@ -103,7 +103,10 @@ class ReplicaState:
     Software releases without transactions can no longer use the state.
     """
     has_references: bool = False
-    """True once the on-disk log has a `Committed` entry, which refers to records instead of repeating them."""
+    """True once this object has logged a `Committed` entry, which refers to records instead of repeating them.
+
+    It is False again after a restart, even if the on-disk log has such entries.
+    """
 
     committed: list[Record] = field(factory=list)
     """The newly applied commits whose locks still have to be released. `Locks.observe` empties this list."""
@@ -525,8 +528,8 @@ class ReplicaState:
         """Begin a new view with the members `live`. Each of them has exactly the updates of `base`.
 
         `stayed` are the members that were also in the previous view. The prepared records in `found` are committed. The
-        other prepared records are dropped, unless `keep` is True. That flag means that this node has reported them to a
-        competing view change with a higher ballot.
+        other prepared records are dropped, unless `keep` is True. That flag means that a competing view change with a
+        higher ballot may need them.
 
         Afterwards the log is empty, and neither `log.have` nor `value_ts` names a removed member.
         """

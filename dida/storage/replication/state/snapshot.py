@@ -107,7 +107,8 @@ class Snapshot:
     def lacks(self, state: ReplicaState) -> Iterator[dict[str, str | None]]:
         """Yield the record versions in `state` that are missing from this snapshot's store.
 
-        Old, superseded versions are included. So are versions that the snapshot contains but has not applied yet.
+        Old, superseded versions are included. So are versions that the snapshot contains but has not applied yet. If
+        the snapshot has only the `changed` keys, the stored versions of other keys are skipped.
         """
         keys = state.store if self.changed is None else sorted(self.changed)
         stored = ((key, entry) for key in keys for entry in reversed(state.store.versions(key)))

@@ -27,7 +27,8 @@ WAIT_REPORT_DELAY_SECONDS = 2.0
 ABSENT_NODE_WAIT_SECONDS = 1.0
 """Seconds that a restarting node waits to hear from other nodes before it begins a view.
 
-This wait applies when no member of the node's last view is still expected.
+This wait applies when no member of the node's last view is still expected. There is no wait if all members are back
+with their state and no configured node is absent.
 """
 MISSING_FOLDERS_REASON = (
     "the folders that they had in the last view are missing (lost for good: dida data force on {newest})"
@@ -168,10 +169,12 @@ class FirstView:
         """Return the members of a new group, or None if this node must wait or does not lead.
 
         Normally the members are all configured nodes. Once the start deadline has passed, the nodes that are present
-        suffice. If this node has had to rejoin (`fenced`), it always waits for the deadline.
+        suffice. In `majority` mode, they must be a quorum. If this node has had to rejoin (`fenced`), it always waits
+        for the deadline.
 
-        A node with a disk has no start deadline unless it runs with `--begin`. A cluster's server never begins a new
-        group. Neither does a node whose state was lost with a damaged data folder.
+        A node with a disk has no start deadline unless it runs with `--begin`, or has loaded a snapshot (see
+        `Config.older_deadline`). A cluster's server never begins a new group. Neither does a node whose state was lost
+        with a damaged data folder.
         """
         context, joining = self.context, self.joining
         present = {request.member.replica: request.member for request in others}

@@ -8,7 +8,7 @@ from dida.protocols.replication.views import Member, View
 from dida.storage.replication.base.context import ReplicaContext
 
 REPORTED_SECONDS = 5.0
-"""Seconds for which a node's status shows that two nodes refuse to form a group.
+"""Seconds for which a node's status shows that two nodes refuse to form a group, in `available` mode.
 
 While the cause lasts, the refusal recurs every second, when the nodes probe each other.
 """

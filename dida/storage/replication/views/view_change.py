@@ -45,7 +45,7 @@ class ViewChange:
     """The members of the old view that are leaving gracefully. The new view includes their updates."""
     begun: float
     returning: Collection[str] = ()
-    """The ids of the restarted members that have recovered the old view's state and join the new view."""
+    """The new incarnation names of restarted members that have recovered the old view's state and join the new view."""
     promises: Mapping[str, Mapping[str, Epoch]] = Factory(dict)
     """For each joining node, the fences that its snapshot may lack.
 
