@@ -1,6 +1,6 @@
 """Helpers for terminal output: colours, and measuring, padding, truncating and wrapping text.
 
-wcwidth measures and wraps text that is not ASCII. It is imported when it is first needed, as few processes need it.
+wcwidth wraps all text, and measures text that is not ASCII. It is imported on first use, as few processes need it.
 """
 
 from __future__ import annotations

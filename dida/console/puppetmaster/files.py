@@ -12,7 +12,7 @@ from dida.console.data_files import MAX_SIZE, RAW, parse_data, parse_inputs
 from dida.errors import UserError, shown
 
 MAX_COMPLETION_FILES = 500
-"""The most files in one folder that tab completion reads."""
+"""How many names tab completion considers each time that it lists a folder."""
 MAX_COMPLETION_FILE_BYTES = 65_536
 _PARSERS: dict[str, Callable[[bytes, str], object]] = {
     "APP_FILE": Application.parse,

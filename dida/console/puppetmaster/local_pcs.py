@@ -1,8 +1,8 @@
 """Runs a private PCS (process creation service, which starts nodes) for the puppetmaster.
 
-This happens when the puppetmaster finds no PCS to use on its machine, or has its own options for the nodes. The private
-PCS serves this puppetmaster alone, and exits with it unless `--keep` is given. If its port is taken, usually by the PCS
-of another puppetmaster, it gets a free one.
+This happens when the puppetmaster finds no PCS to use on its machine, or when `--node-option` is given. The private PCS
+serves this puppetmaster alone, and exits with it unless `--keep` is given. If its port is taken, usually by the PCS of
+another puppetmaster, it gets a free one.
 """
 
 from __future__ import annotations

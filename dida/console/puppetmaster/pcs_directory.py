@@ -153,7 +153,8 @@ class PcsDirectory:
     def tell(self, nodes: list[Elsewhere]) -> None:
         """Tell each machine's first PCS which nodes the other PCSs have started.
 
-        Nothing is sent if `owner` is empty. Calls within one reactor iteration are merged.
+        Nothing is sent if `owner` is empty, or if all connected PCSs are on one machine. Calls within one reactor
+        iteration are merged.
         """
         self._nodes = nodes
         if self._telling is None and self.owner and len(self._pcs) > 1:

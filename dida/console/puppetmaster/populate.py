@@ -24,9 +24,9 @@ GIVE_UP_CODES = (UNAVAILABLE, UNKNOWN_OUTCOME, TIMED_OUT)
 
 
 async def populate(storage_client: StorageClient, path: str, rows: Sequence[Row]) -> None:
-    """Write the rows to the storage, in file order for each key. Raises UserError with the lines that were not written.
+    """Write the rows to the storage, in file order for each key. Raises UserError with the unconfirmed lines.
 
-    A record counts as written once all living replicas of its group have it, so that a later crash does not lose it.
+    A write is confirmed once all living replicas of its group have it. An unconfirmed one may still have been applied.
     After one write has timed out, no further ones are started.
     """
     rest = _by_key(rows)
@@ -61,7 +61,7 @@ def _by_key(rows: Sequence[Row]) -> Iterator[list[Row]]:
 
 
 def _failure_message(path: str, rows: Sequence[Row], missing: Sequence[Row], problems: dict[int, str]) -> str:
-    """Return an error message that lists the lines that were not written, and why."""
+    """Return an error message that lists the lines whose writes were not confirmed, with the first errors."""
     text = [f"{len(missing)} of {len(rows)} records were not confirmed by every live replica of their group"]
     told = [row for row in missing if row.line in problems][:MAX_ERRORS_SHOWN]
     text += [f"{path} line {row.line}: key {printable(row.key)}: {problems[row.line]}" for row in told]

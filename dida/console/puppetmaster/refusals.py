@@ -75,7 +75,7 @@ def no_operator(name: str, there: Collection[str]) -> UserError:
 
 
 def no_client(number: int) -> UserError:
-    """Return the error for an `expect-run` that refers to a run which no earlier command has started."""
+    """Return the error for an `expect-run` whose run was never started, or is no longer remembered."""
     if number:
         return UserError(f"unknown run {number}: fewer client commands come before it, count them from 1 or write LAST")
     return UserError("unknown run: no client command comes before it, put it after the one that is meant")

@@ -70,7 +70,10 @@ def first_members(lines: Iterable[Line]) -> tuple[NodeCommand, ...]:
 
 
 def leading_block(lines: Iterable[Line]) -> list[Line]:
-    """Return a script's opening lines, up to the first command that does more than start or observe nodes."""
+    """Return a script's opening lines, up to the first valid command that does not set `may_lead`.
+
+    The commands that set it are those that add a node, and `debug`, `monitor` and `unmonitor`.
+    """
     return list(takewhile(lambda line: line.command is None or command_of(line).may_lead, lines))
 
 

@@ -5,7 +5,8 @@ after the other. A queued command normally waits until the nodes named before it
 
 The next queued command may begin when `populate` has written its data, or when `client` has a run id from the
 scheduler. So a run sees the data of earlier `populate` commands. A `crash` comes after earlier runs have begun, not
-after they have finished. The result of a run is shown when it finishes.
+after they have finished. Of a `map`, only the first run needs to have begun. The result of a run is shown when it
+finishes.
 
 A few commands, such as `wait` and `cut`, hold up everything after them, even the start of a node. What each command
 does is in `dida.console.puppetmaster.commands`.
