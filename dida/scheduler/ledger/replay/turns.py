@@ -219,10 +219,10 @@ class Turns:
             self._flows.review(job)
 
     def review_builds(self) -> None:
-        """Wake each parked flow that some build (worker image version) has not yet tried to replay.
+        """Wake parked flows that some build (worker image version) has not yet tried to replay.
 
-        Call this periodically, once all workers have reported. A flow stays parked if it is pinned to a deployment, or
-        has crashed its workers.
+        Call this periodically, once all workers have reported. One call wakes a limited number of flows. A flow stays
+        parked if it is pinned to a deployment, or has crashed its workers.
         """
         builds = self._flows.builds
         builds.all_reported = True

@@ -44,8 +44,8 @@ RECORD_OVERHEAD_BYTES = 200
 SMALL_DECISION_CHARACTERS = 8192
 """The length up to which a *decision* is always stored in full.
 
-A decision is the outcome that a step records before acting on it. If storage is nearly full, a longer decision is cut
-to its first line.
+A decision is the outcome that a step records before acting on it. A longer decision is cut to its first line if storage
+is nearly full, or if `MAX_ONCE_BYTES_TOTAL` is reached.
 """
 
 
@@ -100,7 +100,7 @@ class Attempts:
         """Return the job and the `LatestAttempt` row for a request that an attempt has sent.
 
         Return None if the step has ended, or a later attempt has begun. A new attempt's first request invalidates the
-        previous attempt's stream items.
+        previous attempt's stream items, except those from a `ctx.once` call whose result is recorded.
         """
         if not self.is_current(AttemptId(request.run, request.epoch, request.attempt)):
             return None

@@ -1,6 +1,6 @@
 """Tracks how long each operator's recent steps took.
 
-Only short steps are routed to the worker that has their flow in memory.
+The scheduler prefers the worker that has a step's flow in memory only if the step is short.
 """
 
 from __future__ import annotations

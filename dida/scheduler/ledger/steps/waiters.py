@@ -85,7 +85,10 @@ class Waiters:
                 self.remove(job)
 
     def on_version(self, key: str, version: Version | None) -> None:
-        """Record the current version of a record, and wake the steps that wait for that change, oldest first."""
+        """Note a record's current version, and wake steps that wait for that change, oldest first.
+
+        Identical steps form a line, and are woken one at a time.
+        """
         if key in self.keys:
             self._versions[key] = version
             for line in sorted((each for each in self.keys[key] if each.jobs), key=lambda each: each.jobs[0].number):

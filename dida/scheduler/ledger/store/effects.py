@@ -31,9 +31,10 @@ class LedgerEnvironment:
     catalog: Catalog = Factory(Catalog)
     max_backlog: int = 1_000_000
     keep: int = 100_000
-    """The most ended runs that are retained in rows of their own.
+    """The limit on the ended runs that are retained in rows of their own.
 
-    Runs that are compressed into `Pack` rows have a separate limit, `keep_packed`.
+    Some runs are exempt for a while (`Retention.hold`). Runs that are compressed into `Pack` rows have a separate
+    limit, `keep_packed`.
     """
     overflow: Callable[[], int] = lambda: 0
     """Returns the `--overflow-size` setting in bytes. It is 0 while outcomes cannot move to the blob store."""
@@ -68,7 +69,10 @@ class LedgerEnvironment:
     """How many ledger items are compressed into `Pack` rows at a time. They may fill several such rows."""
     loose_rows: int = LOOSE_ROWS
     keep_packed: int | None = None
-    """The most successful runs that are retained in compressed form (`Pack`). If None, the limit is `keep`."""
+    """About how many successful runs are retained in compressed form (`Pack`). If None, the limit is `keep`.
+
+    The limit applies separately to top-level runs and to the calls of flows.
+    """
     page_rows: int = 10_000
     """The most records that a new leader asks for at once."""
     max_slices: int = 1000

@@ -38,7 +38,7 @@ A pack with a single item may be larger.
 LEVEL = 3
 """The zlib compression level. The default level takes three times as long, and saves only 4%."""
 MAX_REWRITES = 16
-"""The most rewrites of packs of one kind in a single write batch."""
+"""After this many rewrites of packs of one kind in a write batch, further deletions wait for the next batch."""
 PACK_OVERHEAD_BYTES = 500
 """The overhead that is counted for each pack's size, besides its data and index."""
 MAX_CACHED_PACKS = 4

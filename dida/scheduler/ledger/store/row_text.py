@@ -22,7 +22,7 @@ COMPRESSED = "~"
 MIN_TASK_ROW_BYTES = 2500
 """The bytes of JSON below which a task's row is not worth the leader's time to compress."""
 MAX_INPUT_CHARACTERS = 32 * 1024
-"""The maximum input length for compressing a row that repeats its task's arguments.
+"""The input length above which repeated task arguments are no reason to compress a row.
 
 The extra copies of the arguments are truncated. So with a longer input, they are only a small part of the row.
 """

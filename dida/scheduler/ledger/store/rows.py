@@ -86,7 +86,7 @@ class Job(Row, eq=False):
     start: float = 0.0
     client_id: str = ""
     keyed: bool = False
-    """True if `client_id` is an idempotency key. Such a key is retained even after the run's outcome is dropped."""
+    """True if `client_id` is an idempotency key. Such a key may be retained after the run's outcome is dropped."""
     application: str = ""
     traceparent: str = ""
     queue: str = DEFAULT_QUEUE
@@ -212,7 +212,7 @@ class Job(Row, eq=False):
     The value is a pair (phase, reason). It needs ledger format 5. See `dida.scheduler.ledger.steps.settlement`.
     """
     pending_failure: Failure | None = None
-    """The failure of an interrupted step, deferred until the step's true outcome is known (see `settling`)."""
+    """The current step's failure, deferred until the step's true outcome is known (see `settling`)."""
     doubt: Doubt | None = None
     """Set when the current step's SQL may have committed, and cleared by a rollback or the step's success.
 
@@ -236,10 +236,10 @@ class Job(Row, eq=False):
     ignored: bool = False
     """True if the run's last successful step marked its task as ignored, as Celery's `Ignore` does."""
     unset: tuple[str, ...] = ()
-    """The names of the run options that were left unset.
+    """Which of the options `queue` and `priority` were left unset, and may still change.
 
-    They get their values from the task's declaration, once a worker has reported the task. See
-    `dida.scheduler.ledger.life.task_queues`.
+    They get their values from the task's declaration, once a worker has reported the task. This field is then emptied.
+    See `dida.scheduler.ledger.life.task_queues`.
     """
     undo_unset: tuple[str, ...] = ()
     """The names of the options that this call's compensation does not inherit from the call.
@@ -552,9 +552,9 @@ class Queue(Row, eq=False):
     Ledger format 5 supports only these four limits. The `declared` property adds the newer ones.
     """
     from_project: bool | None = None
-    """True if the queue was configured by `dida up` or `dida deploy`.
+    """True if the queue counts as configured by `dida up` or `dida deploy` (see `belongs_to_project`).
 
-    None means unknown, because leaders older than ledger format 5 do not record this.
+    It is None until the queue's limits are set. Leaders older than ledger format 5 also leave it None.
     """
     fair: bool = False
     per_key_rate: float = 0.0
@@ -566,7 +566,7 @@ class Queue(Row, eq=False):
     had_limits: bool | None = None
     """True if the queue has ever had a limit or a worker label.
 
-    None means unknown, because leaders older than release 0.10 do not record this.
+    It is None until the queue's limits are set. Leaders older than release 0.10 also leave it None.
     """
 
     @property

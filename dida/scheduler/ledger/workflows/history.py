@@ -347,7 +347,7 @@ class History:
         return [*spent, *(marker for markers in self.spare.values() for marker in markers)]
 
     def superseded(self) -> list[Marker]:
-        """Return markers for the calls and compensations so far, to display after a retry starts the flow over."""
+        """Return markers for the compensations and the latest calls, to display after a retry starts the flow over."""
         undone = (entry for entry in self if isinstance(entry, Marker) and entry.kind == "compensation")
         return [*undone, *_spent([*self.earlier(), *(marker for _, marker in self.calls())])]
 
