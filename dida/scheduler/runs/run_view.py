@@ -142,7 +142,10 @@ class RunView(Struct, frozen=True):
     lineage: Lineage | None = None
     tags: Mapping[str, str] = {}
     retry_problem: str = ""
-    """Why this failed durable run cannot be retried now, even from scratch."""
+    """Why this failed durable run cannot be retried now, even from scratch.
+
+    It is empty for a run that a workflow has started, and for temporary obstacles such as a full backlog.
+    """
     last_error: str = ""
     """The error of a durable step's last attempt, while the step waits in the scheduler for its next attempt."""
     call: CallInfo = NO_CALL

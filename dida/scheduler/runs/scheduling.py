@@ -76,8 +76,8 @@ class LeastActive:
     def on_due(self, planned: str, reachable: Collection[str], before: str = "") -> str:
         """Choose the worker for a step that is now ready to start.
 
-        The step stays with its `planned` worker by default. If `due_anew` is True, it moves when that worker is
-        unreachable or another is less busy. `before` is the worker that executed the previous step.
+        The step moves if its `planned` worker is unreachable or another is less busy. It never moves if `due_anew` is
+        False. `before` is the worker that executed the previous step.
         """
         plan = self.loads.get(planned)
         if plan is None or not self.due_anew:
@@ -104,7 +104,7 @@ class LeastActive:
                 self.loads[worker].executing += change
 
     def on_confirm(self, worker: str) -> None:
-        """Remove one step from a worker's load, because the step is done or has failed."""
+        """Remove one step from a worker's load, because the step has ended or was taken from that worker."""
         load = self.loads.get(worker)
         if load is not None and load.active:
             load.active -= 1

@@ -33,7 +33,7 @@ from dida.scheduler.server.outboxes import OutboxControl
 MAX_PAGE = 1000
 """The most runs in one reply; clients ask for the rest."""
 MAX_RECORD_SEARCH_PAGE = 50
-"""The page size limit when the archive is searched for runs that accessed a storage record.
+"""The page size limit when the archive is searched for runs that wrote a storage record.
 
 Such a search has to read each run's steps.
 """
