@@ -1,6 +1,6 @@
-"""A node's signal handlers: TERM and INT stop it gracefully, HUP reopens its log, and USR1 rotates the log.
+"""The signal handlers of a node under twistd: TERM and INT stop it, HUP reopens its log, and USR1 rotates the log.
 
-HUP and USR1 never kill it, even if it has no log file.
+The stop is graceful. HUP and USR1 do not kill the node, even if it has no log file.
 """
 
 from __future__ import annotations

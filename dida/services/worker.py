@@ -246,8 +246,8 @@ class Options(NodeOptions):
     def pool_size(self, wanted: int) -> int:
         """Return the size of this worker's process pool.
 
-        It is `--processes` if that is given. Otherwise the machine's workers share a total evenly. That total is
-        `wanted`, the application's setting, or the number of cores if `wanted` is 0.
+        It is `--processes` if that is given. Otherwise it is a total divided by `--workers-per-machine`, and rounded
+        up. That total is `wanted`, the application's setting, or the number of cores if `wanted` is 0.
         """
         return int(self["processes"] or ceil((wanted or cores()) / self["workers-per-machine"]))
 
@@ -263,7 +263,10 @@ class Options(NodeOptions):
         return f"{socket.gethostname()} {self.address.host} {os.getcwd()}"
 
     def _default_config(self) -> Path | None:
-        """Return the default dida.toml, if any. Code in the shell's directory wins over code in `--rundir`."""
+        """Return the default dida.toml, or None if there is none with an `[app]`.
+
+        Code in the shell's directory wins over code in `--rundir`, even if that code is an `operators` folder.
+        """
         config = app_config(Path())
         if not self.rundir.is_elsewhere:
             return config

@@ -110,7 +110,10 @@ def _has_rows_for(connection: Connection, command: Command) -> bool:
 
 
 def _apply(connection: Connection, command: Command) -> int:
-    """Apply an admin command to the outbox, and return the number of rows that it affected."""
+    """Apply an admin command, and return the number of outbox rows that it affected.
+
+    `erase` also erases the results in the runs' receipts, which are not counted.
+    """
     match command.action:
         case "drop":
             return connection.execute(f"DELETE {_UNSENT} AND run_id IN :ids", ids=list(command.runs))

@@ -18,7 +18,7 @@ PAGE_ROWS = 400
 BATCH_BYTES = 700_000
 """The most bytes of requests in one batch, which must fit into a protocol line. A larger row is sent alone."""
 MAX_BACKOFF = 60.0
-"""The longest delay, in seconds, before a row that the scheduler has refused is sent again."""
+"""The cap, in seconds, on the delay after which a refused row is due again. New rows are still sent first."""
 MAX_ERROR_LENGTH = 1000
 
 _SAME_ROWS = "id IN :ids AND request_key IN :keys"

@@ -126,7 +126,9 @@ class Database(ABC):
 
     @abstractmethod
     def begin(self, isolation: str | None = None) -> AbstractContextManager[Connection]:
-        """Open a transaction in which the application's code can run. It commits unless the block raises.
+        """Open a transaction in which the application's code can run. It commits when the block ends normally.
+
+        A database error that the block catches can still make it roll back, without an exception.
 
         If `in_transaction` is True, this creates a savepoint, and the outer isolation level applies. SQLite is always
         serializable. As in `run`, a lost or read-only connection is discarded, so that the next transaction opens a new
@@ -145,8 +147,8 @@ class Database(ABC):
     def run(self, work: Callable[[Connection], T]) -> T:
         """Call `work` in a transaction, and block until it has committed, even if the database is async.
 
-        Inside Django's `atomic`, this is only a savepoint. `work` should only run statements. On SQLite, the
-        transaction waits for the write lock only if its first statement is a write.
+        Inside Django's `atomic`, this is only a savepoint. `work` should only run statements. If it writes, it should
+        begin with a write. On SQLite, a write after a read may fail at once instead of waiting for the lock.
         """
 
     def execute(self, sql: str, /, **parameters: Any) -> int:
@@ -205,7 +207,10 @@ class Database(ABC):
 
     @abstractmethod
     def _driver_error(self, error: BaseException) -> BaseException | None:
-        """Return the driver's exception that an ORM exception wraps, or None if it is not a database error."""
+        """Return the driver's exception that an ORM exception wraps, or None if it is not a database error.
+
+        An ORM exception that wraps nothing is returned itself.
+        """
 
     @abstractmethod
     def _statement_of(self, error: BaseException) -> str:

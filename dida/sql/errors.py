@@ -85,7 +85,10 @@ def classify(vendor: str, error: BaseException) -> Failure:
 
 
 def is_from_connect_hook(error: BaseException) -> bool:
-    """Return True if an exception comes from SQLAlchemy's `do_connect` hook, which may fetch a token, for example."""
+    """Return True if an exception was raised while SQLAlchemy was opening a connection.
+
+    It may come from the driver, or from the application's `do_connect` hook, which may fetch a token, for example.
+    """
     return _has_frame(error, {("sqlalchemy.engine.create", "connect")})
 
 

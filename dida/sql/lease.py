@@ -16,7 +16,7 @@ DURATION = 3.0
 class Lease:
     """One relay's handle on the lease.
 
-    A relay acquires the lease only when there are rows to send, so an idle database sees no writes.
+    A relay acquires the lease only when there are rows to send, so the lease causes no writes in an idle database.
     """
 
     def __init__(self, database: Database, holder: str) -> None:

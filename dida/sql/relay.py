@@ -69,7 +69,10 @@ class Relay:
 
     @property
     def problem(self) -> str:
-        """Why the relay cannot send or clean up rows, or an empty string. A refused row stores its own error."""
+        """Why sending or cleaning up fails, or a warning about an outbox that no relay reads. Otherwise it is empty.
+
+        A refused row stores its own error. An outbox that another system owns is not reported here.
+        """
         return self._sending_problem or self._stray_rows.problem or self._cleanup_problem
 
     def run_round(self) -> float:

@@ -1,8 +1,8 @@
 """A worker's child process that runs a relay for each database of the application, to send its outbox rows.
 
 It imports the application, or inherits it through a fork. Each relay has a thread, so that a slow database does not
-delay another. The main thread sends heartbeats, from which the worker learns of a relay that is stuck or failing, and
-then restarts them all (`dida.worker.hosts.relay`). The process may be killed at any moment.
+delay another. The main thread sends heartbeats. If they show for a minute that a relay hangs or that its database
+fails, the worker restarts the process (`dida.worker.hosts.relay`). The process may be killed at any moment.
 """
 
 from __future__ import annotations
@@ -53,7 +53,10 @@ UNSAMPLED_PARENT = f"00-{1:032x}-{1:016x}-00"
 
 
 def _worker_access(source: CodeSource, environment: Mapping[str, str]) -> Access:
-    """Return the worker's own credentials, rather than an application's token, which may have other permissions."""
+    """Return the worker's own credentials, rather than an application's token, which may have other permissions.
+
+    If the worker has no certificate, the result has no credentials and no TLS.
+    """
     worker, _ = source.worker
     where = environment.get(TLS)
     if not where:
@@ -99,7 +102,11 @@ def _relay_forever(database: Database, source: CodeSource, access: Access, progr
 
 
 def keep_relaying(relay: Relay, name: str, progress: Event) -> NoReturn:
-    """Run the relay forever, and log its problems. Set `progress` after each round without a database failure."""
+    """Run the relay forever, and log its problems.
+
+    Set `progress` after each round, unless `relay.is_database_failing` is True. A failed cleanup of old rows still
+    counts as progress.
+    """
     _suppress_tracing()
     logged = ""
     with _hidden_from_sentry():

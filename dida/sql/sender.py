@@ -108,7 +108,7 @@ def new_key() -> str:
 def envelope_for(input: str, operator: str, members: Mapping[str, Any], creates_queue: bool = False) -> Envelope:
     """Build the outbox entry for a run of `operator`, with a new key and the extra request fields `members`.
 
-    Raises an error now for a request that no scheduler would ever accept.
+    Raises an error now if the name, the input or a field is invalid. The scheduler may still refuse the row later.
     """
     if not is_operator_name(operator):
         raise BadRequest(f"{shown(operator)} is not the name of a task")

@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 IDLE_SECONDS = 60.0
 """How long the transaction of a step without a timeout of its own may be idle."""
 MAX_TRANSACTIONS = 200
-"""The most transactions that one attempt tries. If the last one fails, the attempt fails with its error."""
+"""The most transactions that one attempt tries. If none of them yields a result, `commit` raises an error."""
 MAX_DISCONNECTS = 5
 FIRST_PAUSE, MAX_PAUSE = 0.005, 1.0
 
@@ -89,18 +89,21 @@ class StepTransaction:
         """The connection of the latest transaction."""
         self._disconnects: Counter[Phase] = Counter()
         self._commit_error: Exception | None = None
-        """An error from COMMIT after which the function is not run again.
+        """An error from COMMIT or from a commit hook, after which the function is not run again.
 
         Only the receipt shows whether the transaction committed despite it.
         """
         self._own: tuple[str, Any] | None = None
-        """The result of this attempt's latest call of the function, as JSON text and as a value."""
+        """The latest result that the function has produced in this attempt, as the receipt's text and as a value."""
 
     def commit(self) -> str:
         """Run the step's transaction, and return the committed result as text.
 
-        If another attempt has already committed, return that attempt's result. Conflicts and lost connections are
-        retried a limited number of times. Raises Unsettled if a later attempt has blocked this one from committing.
+        If another attempt has already committed, return that attempt's result, or raise NonRetryable if it had another
+        operator or input. Raises Unsettled if a later attempt has blocked this one from committing.
+
+        Conflicts and lost connections are retried a limited number of times, but not inside another transaction. Under
+        `dida debug`, the transaction is rolled back instead of committed.
         """
         self._check_outermost()
         row = None
@@ -126,7 +129,8 @@ class StepTransaction:
     def value_of(self, text: str) -> Any:
         """Turn the text that `commit` has returned into the function's return value.
 
-        If the function raised `dida.Stop`, raise that instead.
+        If the function raised `dida.Stop`, raise that instead. Raises NonRetryable if the result was erased, or if an
+        earlier attempt committed in the middle of the function.
         """
         if text.startswith(PENDING):
             raise NonRetryable(COMMITTED_EARLY)

@@ -38,9 +38,10 @@ class StrayOutbox(NamedTuple):
 
 
 def stray_outboxes(db: Database) -> Iterator[list[StrayOutbox]]:
-    """Yield the outboxes that no relay reads, in batches. Raises the ORM's errors.
+    """Yield batches of the outboxes that no relay reads. Raises the ORM's errors.
 
-    Each batch takes one query. There may be thousands of schemas to check, one for each tenant.
+    This finds them only on PostgreSQL, and only where the connection's role may read DIDA's tables. Each batch takes
+    one query. There may be thousands of schemas to check, one for each tenant.
     """
     schemas = [schema for (schema,) in db.rows(_OTHER_SCHEMAS)] if db.vendor == "postgresql" else []
     for start in range(0, len(schemas), PAGE_SCHEMAS):

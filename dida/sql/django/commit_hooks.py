@@ -64,7 +64,8 @@ def install() -> None:
 def warn_if_in_commit_hook(alias: str, task: str) -> None:
     """Warn, once per call site, if `task` is being sent from an `on_commit` hook of the database `alias`.
 
-    A hook of another database is fine, since an outbox row could not join that database's transaction.
+    Hooks that DIDA has registered are exempt. A hook of another database is fine too, since an outbox row could not
+    join that database's transaction.
     """
     for frame, _ in walk_stack(sys._getframe()):
         if frame.f_code.co_name == "run_and_clear_commit_hooks" and "func" in frame.f_locals:

@@ -35,7 +35,7 @@ T = TypeVar("T")
 _sessions: ContextVar[tuple[Any, ...]] = ContextVar("sessions", default=())
 """The sessions that `begin` has opened in this context."""
 _held_rows = HeldRows()
-"""The uncommitted outbox rows of all databases.
+"""Each thread's uncommitted outbox rows in SQLAlchemy's sessions.
 
 All `SQLAlchemy` objects share it. Several objects may stand for one database, and only one of them is registered.
 """

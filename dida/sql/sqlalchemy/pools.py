@@ -59,8 +59,8 @@ class Pools:
     ) -> AsyncIterator[None]:
         """Dispose of `copy`, an event loop's own copy of an engine, when that loop shuts down.
 
-        This is an async generator because asyncio has no shutdown hook. A loop's suspended generators are closed when
-        it shuts down, and also at the end of a test.
+        This is an async generator because asyncio has no shutdown hook. `asyncio.run` and the like close a loop's
+        suspended generators at the end. A bare `loop.close()` does not, so the copy is then not disposed of.
         """
         try:
             yield

@@ -50,8 +50,8 @@ class SentRow:
 def _is_in_transaction(connection: Connection) -> bool:
     """Return True if the connection has an open transaction.
 
-    The driver is asked if it can tell, because SQLAlchemy does not know of the driver's own autocommit or commits. If
-    it cannot, a transaction is assumed unless autocommit is on.
+    The drivers of SQLite, psycopg and PyMySQL are asked, because SQLAlchemy does not know of a driver's own autocommit
+    or commits. With other drivers, such as asyncpg, a transaction is assumed unless autocommit is on.
     """
     if connection.invalidated:
         return False
