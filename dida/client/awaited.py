@@ -42,7 +42,8 @@ class Drive(Protocol):
     def __call__(self, call: Call[T], /) -> Awaitable[T]:
         """Return an awaitable for a call's result.
 
-        Within a running asyncio loop, the call starts even before it is awaited, and can be cancelled.
+        Within a running asyncio loop, the call starts even before it is awaited. The awaitable can then be cancelled,
+        but a call that runs in a thread goes on.
         """
 
 
@@ -96,8 +97,8 @@ class Run(BaseRun[R], Awaited):
         """Continue a failed, cancelled or parked run, and return it.
 
         A parked run is a flow that could not be replayed. With `fresh`, the failed step ignores what its earlier
-        attempts recorded. A flow still reuses its finished calls, unless it has cleaned up since its failure. In that
-        case, `fresh` starts it over.
+        attempts recorded. A flow still reuses its successful calls, unless it has to start over. It starts over if, for
+        example, it has cleaned up since its failure, or its replay diverges.
 
         `continue_` resumes a flow at its failed call, even if it has since made clean-up calls, such as a refund.
         """

@@ -23,7 +23,8 @@ class _ClientBlobs:
     def put(self, source: Source, *, keep: bool = False) -> Call[Blob]:
         """Store bytes, or the rest of a binary file, and return a handle for them.
 
-        With `keep`, the blob stays until you delete it. Use that for a blob to which a record refers.
+        A Django file is read from its start. With `keep`, the blob stays until you delete it. Use that for a blob to
+        which a record refers.
         """
         from dida.blobs.store import chunks_of  # slow to import
 

@@ -183,9 +183,10 @@ class BaseRun(Generic[R]):
 
     @driven
     def signal(self, name: str, value: Any = None, *, key: str | None = None) -> Call[None]:
-        """Send a signal with a value to a flow. Raises `BadRequest` if the flow cannot accept it.
+        """Send a signal with a value to a flow. `key` is an idempotency key.
 
-        `key` is an idempotency key.
+        Raises `BadRequest` if the run has ended, for example, or if the flow rejects the value at once. The call waits
+        only briefly for the flow to read the signal, so a later rejection raises no error.
         """
         return signal(self._talk, self.id, name, value, key)
 
@@ -256,8 +257,8 @@ class BaseClient(QueuesAndSchedules, CodeDeployment):
     def delete_runs(self, *runs: str, all: bool = False, **filters: Unpack[RunFilters]) -> Call[int]:
         """Erase finished runs, and return how many were erased.
 
-        Select them by id, by the filters of the `runs` method, or with `all=True`. A flow's calls are erased with the
-        flow. This needs the admin role.
+        Select them by id, by the filters of the `runs` method (except `limit` and `start`), or with `all=True`. A
+        flow's calls are erased with the flow. This needs the admin role.
         """
         if filters.keys() & {"limit", "start"}:
             raise TypeError("delete_runs has no pages: narrow it with since and until, not limit or start")

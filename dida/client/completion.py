@@ -30,6 +30,9 @@ def as_completed(runs: Iterable[AnyRun], timeout: Duration | None = None) -> Ite
     """Iterate over runs as they succeed or fail. Call `value` on each one for its result.
 
     Raises `TimedOut` if some runs are still unfinished `timeout` seconds after this call (None: no limit).
+
+    A run that the scheduler no longer retains is yielded too. So is one that takes too long to arrive from the SQL
+    outbox.
     """
     seconds = inf if timeout is None else as_seconds(timeout, "timeout")
     by_system: dict[Hashable, dict[Started, AnyRun]] = {}

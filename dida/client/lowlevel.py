@@ -53,7 +53,7 @@ def deploy_with_queues(
 ) -> DeploymentInfo:
     """Deploy a folder like `Client.deploy`, together with the queue limits in `queues`.
 
-    The limits are applied only to queues that never had any.
+    The limits are applied only to existing queues that never had any.
     """
     from dida.client.deploying.deployments import deploy_folder  # a sender does without
 

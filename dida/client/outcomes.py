@@ -104,9 +104,10 @@ class Started(Struct, eq=False, weakref=True):
     is_queue_undeclared: bool = False
     """True if the scheduler has just created the run's queue, and holds the run until the queue is declared."""
     is_stored: bool = False
-    """True if a scheduler has confirmed that the run is stored durably, or if the run is part of a bulk send.
+    """True if the scheduler's reply to the start says that the run is durable, or for a bulk `enqueue`.
 
-    If the scheduler later reports such a run as unknown, the run has presumably finished.
+    It is False for a run that was looked up, or whose outcome came with that reply. If it is True and the scheduler
+    later reports the run as unknown, the run has presumably finished.
     """
     is_overdue: bool = False
     """True if the client gave up waiting for this run to be sent from the SQL outbox.
@@ -115,10 +116,11 @@ class Started(Struct, eq=False, weakref=True):
     the run's result then does not wait for the row again.
     """
     earlier: str | None = None
-    """The state (phase) of the run that an interrupted `map` had already started for the same input.
+    """The state (phase) of the run that an earlier call of the same `map` had started for this item.
 
-    It is empty if there was no such run, or if that run has been retried since. It is None if the reply lacks the field
-    `dida.protocols.wire.runs.EARLIER`, as with older schedulers and with runs that are not part of a `map`.
+    It is "dropped" if that run is no longer stored. It is empty if there was no such run, or if the current `map` has
+    retried it. It is None if the reply lacks the field `dida.protocols.wire.runs.EARLIER`, as with older schedulers and
+    with runs that are not part of a `map`.
     """
 
 

@@ -169,9 +169,11 @@ class QueuesAndSchedules:
     ) -> Call[None]:
         """Create or replace a schedule, with either `cron` or `every`. An `input` that is not a `str` becomes JSON.
 
+        A paused schedule stays paused when it is replaced.
+
         `declared` marks the schedule as coming from a `dida.toml`, and `declared_by` identifies that file, as
         HOST:PATH. If the file no longer has the schedule, `dida deploy` reports or deletes it, depending on the
-        `defaults` setting.
+        `defaults` setting. Under `dida up --local`, a new declared schedule starts paused.
         """
         whole = input_of(input)
         reply = yield from self._change(

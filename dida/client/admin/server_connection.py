@@ -20,7 +20,7 @@ _CONSECUTIVE = Ports(*range(5))
 def connect_to_server(address: Address, access: Access) -> Connection:
     """Return an authenticated connection to a server's process-creation service (PCS).
 
-    Raises UserError if the address does not belong to a server. Other DidaErrors are possible too.
+    Raises UserError if the address leads to a worker or a gateway, for example. Other DidaErrors are possible too.
     """
     wrong_port = UserError(f"{address} is not a server's PCS: set DIDA_URL to the servers, as dida invite names them")
     try:

@@ -95,7 +95,7 @@ class WorkerCertificate:
     def obtain(self) -> None:
         """Update the worker's certificate and revocation files from the first server that answers successfully.
 
-        Raises Unavailable, FolderFull, or the error with which a server refuses the worker.
+        Raises Unavailable, the error with which a server refuses the worker, or a UserError such as FolderFull.
         """
         self._restore_files()
         listed = [address for _, address in self.settings.on_servers("pcs")] if self._view else []

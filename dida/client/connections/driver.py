@@ -199,7 +199,10 @@ class Driver(ABC):
         return await self.blocking(lambda: step.work(store))
 
     async def blocking(self, work: Callable[[], T]) -> T:
-        """Call a blocking function without blocking the caller's event loop, if any, and return its result."""
+        """Call a blocking function, and return its result.
+
+        An awaitable client's driver normally uses another thread, so that its event loop is not blocked.
+        """
         from dida.functions.large import in_thread  # slow to import, and the blocking client does without
 
         return await in_thread(work)

@@ -234,9 +234,10 @@ def _exchange_servers(folder: MachineFolder, servers: ServerList) -> ServerList:
 
 
 def learn_servers(folder: MachineFolder, server: Address) -> None:
-    """Renew this machine's certificates at `server`, and fetch its list of servers. Raises DidaError.
+    """Renew this machine's certificates, and fetch the list of servers from `server`. Raises DidaError.
 
-    `server` need not be known here yet. The list is saved if it is newer than this machine's.
+    `server` need not be known here yet. It also issues the certificates, unless this machine is a server itself. The
+    list is saved if it is newer than this machine's.
     """
     renew(folder, server=server)
     access = Access.given(folder.certificate(folder.machine.own_id))

@@ -1,6 +1,7 @@
 """Handles a client whose project's system is stopped, or has restarted on other ports.
 
-While it is stopped, the default port belongs to someone else, so only projects with older `defaults` still try it.
+While it is stopped, another system may have the default port. So a client tries that port only if the project's
+`defaults` setting is old or missing.
 """
 
 from __future__ import annotations

@@ -132,7 +132,8 @@ def deploy_folder(
 ) -> Call[DeploymentInfo]:
     """Upload a folder's code, and make it the current version.
 
-    `queues` has queue limits that come with the code. They are applied only to queues that never had any limits.
+    `queues` has queue limits that come with the code. They are applied only to existing queues that never had any
+    limits.
     """
     from dida.protocols.wire import bundles
 
@@ -196,5 +197,5 @@ class CodeDeployment:
 
     @driven
     def clear_deployment(self) -> Call[DeploymentInfo]:
-        """Stop using deployed code, so that workers run the code in their own folders again, with hot reload."""
+        """Stop using deployed code, so that workers run the code in their own folders again."""
         return change(self._talk, Deploy("clear"))

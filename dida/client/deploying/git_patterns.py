@@ -1,7 +1,8 @@
 """Parses and matches `.gitignore` patterns, which `include` in `[app]` uses too.
 
-As in git, a pattern is compared with the bytes of a path, and a malformed one matches nothing. The Python libraries for
-this differ from git in bracket expressions such as `[[:digit:]]` and `[^a]`. Source: https://git-scm.com/docs/gitignore
+As in git, a pattern is compared with the bytes of a path, and a malformed line of a `.gitignore` matches nothing. The
+Python libraries for this differ from git in bracket expressions such as `[[:digit:]]` and `[^a]`. Source:
+https://git-scm.com/docs/gitignore
 """
 
 from __future__ import annotations

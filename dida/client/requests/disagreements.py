@@ -99,7 +99,10 @@ def differing_clocks(nodes: Sequence[Node]) -> Iterator[str]:
 
 
 def last_majority(nodes: Iterable[Node]) -> Iterator[str]:
-    """Yield a warning for each ready storage node whose group would stop if it lost one more member."""
+    """Yield a warning for each ready storage node whose group would stop if it lost one more member.
+
+    Only nodes with `majority` membership are checked.
+    """
     for node in nodes:
         if node.get("membership") == "majority" and node["state"] == "ready" and len(node["alive"]) < 3:
             yield f"no further loss is tolerated: keep {' and '.join(node['alive'])} running"

@@ -257,7 +257,7 @@ class Discovery:
         return Unreachable(f"cannot reach a DIDA node at {urls} ({problem}): {advice}")
 
     def _learn_servers(self, source: Address, nodes: KnownNodes) -> None:
-        """Adopt the list of servers in a reply, if `source` is a known server or an address that the user gave."""
+        """Adopt a newer list of servers from a reply, if `source` is a known server or one of `nodes.urls`."""
         servers = self.nodes.servers
         if nodes.servers is not None and source in (*self.nodes.urls, *servers.pcs):
             servers.learn(nodes.servers, source.port)

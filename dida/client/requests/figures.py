@@ -32,9 +32,10 @@ def failures(talk: Conversation, selection: ListRuns) -> Call[dict[str, Any]]:
 
 
 def operators(talk: Conversation, since: float) -> Call[dict[str, Any]]:
-    """Return statistics for each operator (task) that has run since the Unix time `since`.
+    """Return statistics for each operator (task), from the runs submitted since the Unix time `since`.
 
-    The result lists them under `operators`, the busiest first.
+    Only retained runs that have succeeded or failed count. The result lists the statistics under `operators`, the
+    busiest operator first.
     """
     total = TimesPage()
     request = OperatorTimes(since)
