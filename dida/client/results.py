@@ -43,7 +43,10 @@ class RunInfo(_Members):
     size: int
     start: float
     began: float | None
-    """The time at which an unfinished durable run first left its queue. A retry of the whole run resets it."""
+    """The time at which an unfinished durable run first left its queue.
+
+    A retry of the whole run resets it. It moves later if the run had to wait because a worker could not load its code.
+    """
     ms: float
     reason: str | None
     cause: str | None
@@ -141,7 +144,7 @@ class QueueInfo(_Members):
     """The label that a worker needs to execute the queue's runs."""
     paused: bool
     undeclared: bool | None
-    """True while the queue starts no runs, because it was created implicitly by a run and no worker has declared it."""
+    """True while the queue starts no runs, because a run has created it implicitly and nobody has declared it."""
     queued: int
     running: int
     oldest_wait: float
@@ -278,7 +281,7 @@ class UpgradeInfo(_Members):
     """The result of upgrading one flow to the current code, or of a dry run.
 
     `info["from"]` is the old version of the code, and `info.to` is the new one. None stands for code that was not
-    deployed.
+    deployed. Both keys, and `flow`, may be missing if the flow has finished meanwhile.
     """
 
     run: str

@@ -72,7 +72,7 @@ class DirectConversation(Conversation):
         return (yield from self._ask(self._find(), request, may_repeat=True))
 
     def ask_once(self, given: Address, request: Request) -> Call[Ok]:
-        """Send a request to the scheduler at the address `given`, and return its `ok` reply.
+        """Send a request to the scheduler at `given`, or to the leader that it has named, and return the `ok` reply.
 
         There are no retries, with one exception. If a standby refuses the request without forwarding it, the request is
         sent again to the leader.

@@ -31,7 +31,7 @@ class LogReader:
         """The run's traceback, if it had failed by the last round."""
         self._talk, self._run, self._follow = talk, run, follow
         self._cursors: dict[str, tuple[str, int]] = {}
-        """The read position at each worker: the worker's incarnation, and the number of lines read."""
+        """The read position at each worker: the worker's incarnation, and the number of the next line to read."""
         self._silent: set[str] = set()
         self._time = self._began = 0.0
         self._rounds = 0
@@ -79,9 +79,9 @@ class LogReader:
     def _forget_all_but(self, listed: set[str], used: set[str]) -> list[LogLine]:
         """Forget the workers that are no longer `listed`, and return notices about their lost log lines.
 
-        A notice is made once for each vanished `dida worker` that the run has `used`. If lines were already read from a
-        worker, its read position is retained. The worker may only be cut off, and its lines must not be repeated when
-        it returns.
+        A notice is made for each vanished `dida worker` that the run has `used`, unless it was already reported as
+        silent or gone. If lines were already read from a worker, its read position is retained. The worker may only be
+        cut off, and its lines must not be repeated when it returns.
         """
         gone = {id for id in used - listed if id and is_transient(id)}
         news = sorted(gone - self._silent)

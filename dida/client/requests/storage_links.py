@@ -52,7 +52,7 @@ def _fatal_restarts(serving: Sequence[Node]) -> Iterator[str]:
 
 
 def _separate_views(serving: Sequence[Node]) -> Iterator[str]:
-    """Yield a message if the nodes of one storage group disagree about who its members are.
+    """Yield a message if a serving storage node does not count another one of its group as a member.
 
     Each node reports a numbered list of members, called a view. A member that is missing only from an older view is
     ignored, because the nodes answer at different moments.

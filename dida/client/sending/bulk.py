@@ -33,8 +33,8 @@ def bulk() -> Iterator[None]:
     They wait while too many tasks are pending. A task with `key`, `unique` or `durable=False` may wait for its own
     submission. If the block raises an exception, the tasks sent before it are still stored.
 
-    If the system refuses a task, no later task is stored. The error is raised by a later send, or at the end of the
-    block. It says how many tasks are stored, and how many more may be.
+    If the system refuses a task whose send has already returned, no later task is stored. The error is raised by a
+    later send, or at the end of the block. It says how many tasks are stored, and how many more may be.
     """
     if outer := bulk_for_send():
         try:
@@ -138,7 +138,11 @@ class Bulk:
             raise
 
     def close(self) -> None:
-        """Tell the background thread to exit. Sends that are still pending, as after an interrupt, are dropped."""
+        """Tell the background thread to exit.
+
+        Sends that are still pending, as after an interrupt, are dropped. A batch that is already on its way may still
+        be stored.
+        """
         self._is_closed = True
         if os.getpid() == self._owner[0]:
             with self._changed:

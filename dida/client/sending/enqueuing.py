@@ -1,7 +1,7 @@
 """Implements the `enqueue` and `find` methods of tasks and flows, on the client that the whole process shares.
 
-Sending blocks, so the awaitable methods do it in a thread. Their runs then wait on asyncio's own connections, since a
-wait may be long, and must be cancellable.
+Sending blocks, so the awaitable methods do it in a thread. Under asyncio, their runs then normally wait on the event
+loop's own connections, since a wait may be long, and must be cancellable.
 """
 
 from __future__ import annotations
@@ -262,7 +262,7 @@ def _drive_on_asyncio(talk: Conversation, driver: Driver) -> awaited.Drive:
 
 
 def _drive_in_thread(drive: Driver, call: Call[T]) -> Awaitable[T]:
-    """Execute a client call in a thread, and return an awaitable for its result.
+    """Execute a client call with `off_loop`, and return an awaitable for its result.
 
     Under asyncio, the call starts even before it is awaited, like the calls of `dida.aio`.
     """

@@ -24,7 +24,8 @@ MAX_SHOWN_ARGUMENT_CHARACTERS = 200
 def name_item(problem: RunFailed, number: int, map_name: str, advice: str) -> None:
     """Prefix an error's message with the number and arguments of the item that has failed.
 
-    `advice` is given if the item failed in an earlier start of the map.
+    The arguments are left out if they are sensitive, or if the input is in the blob store. `advice` is given if the
+    item failed in an earlier start of the map.
     """
     members = problem.outcome.members
     parts = [f"item {number} of {map_name}"]

@@ -66,7 +66,7 @@ class Resumption:
         self.start = token_urlsafe(9) if self.key is not None else ""
         """A random id for this start of the map, with which the scheduler tells its runs from earlier ones.
 
-        It identifies this start's retries too.
+        It identifies this start's retries too. It is empty if the map has no key.
         """
         self._name = name
         self._changer = BatchChanger()

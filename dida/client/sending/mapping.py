@@ -218,7 +218,7 @@ class _Meanwhile:
 
     def __init__(self, window: MapWindow, may_block: bool) -> None:
         self.turn = Lock()
-        """The lock that the reader and the timer thread hold while they change the window."""
+        """The lock that stops the reader from adding an item while the timer thread is sending."""
         self._window = window
         self._may_block = may_block
         self._timer: Timer | None = None

@@ -47,7 +47,7 @@ class Enqueuer(Generic[F_co]):
 
         ``queue``, ``priority`` and ``delay`` say where and when a run starts. ``queue_key`` groups runs within their
         queue. ``deadline`` limits the whole run, and ``tags`` and ``application`` label it. With ``durable=False``, the
-        run is not stored.
+        run is normally not stored. A flow, or a run with queue options, is stored anyway.
 
         Repeating a call with the same ``key`` returns the same run, as long as the scheduler remembers the key. With
         other arguments, it raises `IdInUse`. Repeating a ``unique`` key returns the same run only while that run is

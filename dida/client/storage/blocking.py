@@ -38,7 +38,7 @@ DEADLINE_MARGIN_SECONDS = 2.0
 """Extra seconds that a blocking call waits past its deadline, so that the reactor's own error can arrive."""
 
 _starting = PerProcess(Lock)
-"""The lock that is held while the reactor is being started."""
+"""The lock that is held while the reactor is being started, or while a forked child reconnects."""
 _reactors: dict[int, Any] = {}
 """The running reactor by process id."""
 

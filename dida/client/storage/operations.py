@@ -1,12 +1,12 @@
 """The logic of the storage's client, without I/O: which replica to ask, and what its replies mean.
 
-A `ClientOperation` is one read, write or updateif from the first attempt to its end. `next` returns what to do now; the
-outcome of that is passed to `on_reply` or `on_no_reply`, until `on_reply` returns the result or `next` raises. The
-state that a client retains between operations is in `dida.client.storage.sessions`.
+A `ClientOperation` is one request, such as a read or a write, from the first attempt to its end. `next` returns what to
+do now. The outcome of that is passed to `on_reply` or `on_no_reply`, until `on_reply` returns the result or one of them
+raises. The state that a client retains between operations is in `dida.client.storage.sessions`.
 
 `dida.client.storage.replicas` knows the replicas. When one does not reply, or can't serve, the operation asks the next
-one on the ring with the same update id. An attempt gets only a part of the remaining time, so that a paused replica
-does not use it up.
+one, normally with the same update id. If there are several replicas, each attempt has its own timeout, so that a paused
+replica need not use up the remaining time.
 """
 
 from __future__ import annotations
@@ -230,7 +230,8 @@ class ClientOperation(ABC, Generic[_T]):
 class ReadOperation(ClientOperation[Record]):
     """Reads a record: `read KEY [VERSION]`.
 
-    A specific version counts as discarded only when all replicas of the key's group lack it.
+    If a replica lacks the wanted version, the other living replicas of the key's group are asked before it counts as
+    discarded. A reply that reports a deletion fails the read at once.
     """
 
     changes = False
@@ -282,7 +283,8 @@ class NoOther(Unavailable):
 class SecureOperation(ClientOperation[None]):
     """Makes a write reach a second replica, by reading the record at a replica other than the writer.
 
-    That replica then has every update that the client has seen.
+    That replica then has every update of its group that the client has seen. Nothing is copied if the writer is its
+    group's only replica.
     """
 
     def __init__(self, replicas: ReplicaDirectory, seen: CausalContext, key: str, ends: float, by: int) -> None:
@@ -484,8 +486,8 @@ class WatchOperation(ClientOperation[dict[str, Any]]):
 class NoteOperation(_Update[None]):
     """Stores a part of a run's journal, with the request `note KEY`.
 
-    The journal holds the results of the run's storage calls, for replay. Each attempt uses a new id, since duplicates
-    are harmless.
+    The journal holds the results of the run's storage calls, for replay. If an attempt may have arrived, the next one
+    uses a new id, since duplicates are harmless.
     """
 
     def _request(self, deadline: float) -> Request:
