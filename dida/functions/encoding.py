@@ -190,7 +190,8 @@ class Codec:
         """Return a decoded value and its factory-generated defaults, reusing the defaults of an earlier attempt.
 
         If defaults were `recorded`, `text` is decoded again with them. Otherwise the value's own defaults are returned
-        for the caller to record.
+        for the caller to record. `value` is returned unchanged, with no defaults, if this is a legacy codec or `text`
+        cannot be decoded.
         """
         if self.has_factories and not self._legacy:
             with suppress(InvalidValue, msgspec.DecodeError):  # a text need not be JSON

@@ -36,9 +36,10 @@ def _filter(record: logging.LogRecord) -> bool:
 
 
 def hide_error(record: logging.LogRecord) -> None:
-    """Remove the exception messages from a log record's traceback and arguments.
+    """Remove the exception messages from a log record's traceback, and from the arguments known to hold them.
 
-    Types and stack frames remain. So does any text that is already part of the record's own message.
+    Those are the exceptions among positional arguments, and Celery's named arguments `exc` and `traceback`. Types and
+    stack frames remain. So does the text of all other arguments, and of the record's own message.
     """
     if record.exc_info and record.exc_info[1] is not None:
         record.exc_text = hide_traceback("".join(format_exception(*record.exc_info)))

@@ -151,8 +151,9 @@ class MapWindow:
     def _room(self) -> int:
         """How many more inputs may be read now.
 
-        While the oldest item is unfinished, each later item that finishes normally makes room for a new one. Once the
-        oldest result is ready, unread results take up room too. So a slow consumer slows the map down.
+        While the oldest item is unfinished, each later item that finishes makes room for a new one, within the limits
+        `MAX_ITEMS_AHEAD` and `MAX_UNREAD_SIZE`. Once the oldest result is ready, unread results take up room too. So a
+        slow consumer slows the map down.
         """
         if not self._has_input or self._unsent_size >= MAX_UNSENT_SIZE:
             return 0

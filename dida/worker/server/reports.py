@@ -168,7 +168,11 @@ class ReportQueue:
                 self.tell(scheduler, report.message, report.request, at=report.at)
 
     def when_told(self, address: Address) -> Deferred[None]:
-        """Return a Deferred that fires once the reports now pending for a scheduler are acknowledged or dropped."""
+        """Return a Deferred that fires once the reports now pending for a scheduler are acknowledged or dropped.
+
+        Another call for that scheduler makes it wait for the reports that are pending then, too. It never fires if
+        `stop` comes first.
+        """
         scheduler = self._schedulers.get(address)
         if scheduler is None:
             return succeed(None)

@@ -174,7 +174,8 @@ class JobParts(ABC):
         """Create the `Backlog` that tracks a queue's runs.
 
         `last_start` is the latest time at which an earlier leader may have started a run. A rate limit waits for one
-        interval after that time, but for at most `MAX_FAILOVER_PAUSE_SECONDS`.
+        interval after that time, capped at `MAX_FAILOVER_PAUSE_SECONDS`. A slower limit also waits for a full interval
+        after its last stored start.
         """
         self.backlogs[queue.id] = Backlog(queue, last_start, self.labels, self.active)
 

@@ -37,7 +37,8 @@ class TaskQueues:
     def apply(self, job: Job) -> None:
         """Give a run the queue and priority that its first task declares, unless the run has its own.
 
-        Nothing happens until a worker has reported that task. The run must not be in a queue during this call.
+        Nothing happens until a worker has reported that task. If the declared queue cannot be created, the run keeps
+        its current one and gets a warning. The run must not be in a queue during this call.
         """
         declared = self._declared_for(job) if job.unset else None
         if declared is None:

@@ -453,7 +453,8 @@ class Revocation(Row, eq=False):
 class StoredResult(Row, eq=False):
     """A task result that is stored for a framework such as Celery (`dida.scheduler.ledger.ended.results`).
 
-    It expires at `until`, or never if that is 0. The row needs format 4.
+    It expires at `until`, or never if that is 0. In an unfinished `group`, it lasts until the group's latest expiry.
+    Any other result may be evicted earlier to make room. The row needs format 4.
     """
 
     value: str
