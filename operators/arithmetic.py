@@ -11,7 +11,7 @@ class AddOperator:
     """Adds one to the integer at key `input`, and also reads the key `input + 1`.
 
     The output is the new value. It is `int_conversion_failed` if the old value or `input` itself is not an integer.
-    Either way, the output is written at key `input`.
+    Either way, the output is written at key `input`. Reading a missing record fails the step.
     """
 
     def configure_storage(self, storage: IStorage) -> None:

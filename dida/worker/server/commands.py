@@ -1,4 +1,4 @@
-"""Runs remote commands on one worker. Each goes to the application's main process once, and its reply is cached."""
+"""Runs remote commands in the application's main process on one worker. It caches replies, and never retries."""
 
 from __future__ import annotations
 

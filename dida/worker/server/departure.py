@@ -69,7 +69,10 @@ class Draining:
     ) -> None:
         self.begun = False
         self.finishes_all = False
-        """If True, no step is interrupted, and the time limit applies to reporting the last outcomes."""
+        """If True, steps normally get unlimited time, and the time limit applies to reporting the last outcomes.
+
+        A deadlock still ends the wait, and `seconds_for` can limit a step that may never end.
+        """
         self._limit_seconds = 0.0
         self._ends = 0.0
         self._patience: Patience | None = None
@@ -77,7 +80,7 @@ class Draining:
         self._has_own_limit = True
         """False if the time limit `_limit_seconds` is only a default, which tasks may exceed."""
         self._has_waited = False
-        """True while the timer only polls for the end of steps that get extra time."""
+        """True if the last check found steps that get extra time, and so set the timer to poll for their end."""
         self._deadlocked: list[str] = []
         self._on_end: Callable[[], None] | None = on_end
         self._reactor = reactor

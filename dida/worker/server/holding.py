@@ -51,7 +51,7 @@ _log = Logger()
 class HeldSteps:
     """Periodically reports to schedulers how much time a worker's steps have left. Each report is a snapshot.
 
-    A scheduler's reply may name runs that have already finished. `cancel` is called for each such run.
+    A scheduler's reply may name runs that have already failed. `cancel` is called for each such run.
     """
 
     def __init__(

@@ -23,9 +23,9 @@ from dida.worker.runner.process.inspection import crash_of
 from dida.worker.runner.threads import TimedOut, within
 
 IMPORT_WAIT = 0.5
-"""How many seconds a request for the operator list waits for imports that reveal the operators' options.
+"""How many seconds a request with `needed` waits for imports that reveal the options of a folder's operators.
 
-The scheduler itself waits one second for the reply.
+The scheduler expects its reply within one second.
 """
 TRIAL_TIMEOUT = 20.0
 """The base timeout of a test import, in seconds. It is extended for a while if the import makes progress.
@@ -55,7 +55,7 @@ class OperatorNames:
     specs: Specs = field(factory=dict)
     """The declared options of each operator, whether or not this worker can execute it."""
     loading: bool = False
-    """True if code is being imported, so the names or the specs may be out of date."""
+    """True if an import is under way or will be retried, so the names or the specs may be out of date."""
     broken: bool = False
     """True if the application cannot run steps, because its import has failed or its `dida.toml` is invalid.
 
@@ -66,7 +66,7 @@ class OperatorNames:
     sensitive: Sequence[str] = ()
     """The names of an application's sensitive operators, and the `sensitive` patterns of `[app]`."""
     queues: Sequence[str] = ()
-    """The names of the queues that the code refers to."""
+    """The queues that are named in the operators' options, or in an application's framework settings."""
     imported_ahead: Collection[str] = ()
     """The operators of a folder that are imported before any run needs them."""
 

@@ -23,7 +23,7 @@ _log = Logger()
 
 
 class OlderSchedulers:
-    """Recognizes older schedulers by their `ListOperators` requests, and warns once of each ignored setting."""
+    """Recognizes older schedulers by their `ListOperators` requests, and warns of some settings that they ignore."""
 
     def __init__(self, now: Callable[[], float], is_reserved: bool, declaration: Declaration | None) -> None:
         self._now = now

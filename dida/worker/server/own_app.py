@@ -38,7 +38,10 @@ from dida.worker.server.bundles import MAX_LIVE_VERSIONS, VERSION_ADMISSION_TIME
 from dida.worker.server.listing import OperatorNames, names_in_manifest
 
 RESCAN_INTERVAL = 5.0
-"""The seconds between two scans of all files, for file systems that do not report changes."""
+"""The least seconds between two scans of all files that requests for the operator list start.
+
+These scans find changes that the file system does not report.
+"""
 RECHECK_WAIT = 0.25
 """How many seconds a request for the operator list waits while invalid operators are checked again.
 
@@ -288,7 +291,7 @@ class OwnApp:
 
     @property
     def manifest(self) -> Manifest:
-        """The manifest of the latest successful import."""
+        """The manifest of the latest successful import, or an empty one if there was none."""
         return self._current.runners.manifest or self._manifest
 
     async def names(self, detail: bool, shadowed: bool, from_scheduler: bool) -> OperatorNames:

@@ -1,4 +1,4 @@
-"""Makes a worker refuse new steps for a while after it has run out of descriptors, threads or memory."""
+"""Makes a worker refuse new steps for a while after it has run out of a resource, such as threads or memory."""
 
 from __future__ import annotations
 

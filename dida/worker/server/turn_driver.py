@@ -34,7 +34,7 @@ Members = Mapping[str, Any] | None
 
 @define(eq=False)
 class TurnDriver:
-    """Runs flows on one worker, a turn at a time, and executes their next atomic steps speculatively."""
+    """Runs the turns of flows on one worker, and may execute their next atomic steps speculatively."""
 
     reactor: Any
     state: WorkerState

@@ -53,7 +53,7 @@ class Versions:
 
     @property
     def all_runners(self) -> list[RunnerGroup]:
-        """The runner groups of every version of the code."""
+        """The runner groups of every version of the code, without the outbox relays."""
         return [*self.bundles.all_runners, *(self.app.all_runners if self.app else ()), self._operators.pool]
 
     def start(self) -> None:
@@ -167,7 +167,10 @@ class Versions:
 
     @property
     def manifest(self) -> Manifest | None:
-        """The manifest of the current code, or None if it is not known."""
+        """The manifest of the current code. None for the worker's own folder, or a deployment that is not imported.
+
+        The worker's own application has an empty manifest until an import succeeds.
+        """
         return self.bundles.current_manifest(self.app.manifest if self.app else None)
 
     @property
@@ -177,7 +180,7 @@ class Versions:
 
     @property
     def defaults(self) -> str:
-        """The `defaults` setting of the current code, or an empty string if it is not known."""
+        """The `defaults` setting of the current code, or an empty string if it is not set or not known."""
         manifest = self.manifest
         return manifest.defaults if manifest else ""
 

@@ -1,6 +1,6 @@
 """Serves a worker's work log to `dida up` and `dida logs --follow`.
 
-A follower keeps one `worklog` request open. Events are recorded only while there is such a request, and for LINGER
+A follower keeps one `worklog` request open. Events are recorded only while there is such a request, and for some
 seconds after it. They wait in one bounded buffer, so a slow follower misses some and delays nobody.
 """
 
