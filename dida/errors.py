@@ -59,7 +59,10 @@ STATUS = {
     SUPERSEDED: (409, 1),
     TIMED_OUT: (504, 4),
 }
-"""Maps error codes to their HTTP status and to the exit status of the `dida` command. Other codes get 500 and 1."""
+"""Maps error codes to their HTTP status and to the exit status of the `dida` command. Other codes get 500 and 1.
+
+`Damaged` has the code `bad-request`, but its exit status is 1.
+"""
 
 
 def exit_status(code: str) -> int:
@@ -251,7 +254,7 @@ class Unconfirmed(UnknownOutcome):
 
 
 class UnconfirmedUnavailable(Unconfirmed, Unavailable):
-    """A request may have been applied, and the last attempt to send it found the system unavailable."""
+    """A request may have been applied, but the system was unavailable and did not confirm it."""
 
 
 class UnconfirmedTimedOut(Unconfirmed, TimedOut):

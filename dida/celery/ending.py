@@ -46,7 +46,8 @@ SUPERSEDED = "another attempt, or a cancellation, has decided how the task ends"
 class Ending:
     """Records one attempt's outcome, and lets Celery act on it only if no other attempt has decided first.
 
-    Nothing is recorded if the run is not durable, or if the system still has nodes of release 0.4.
+    A success without side effects is not recorded. Nothing is recorded if the run is not durable, or if the system
+    still has nodes of release 0.4.
     """
 
     def __init__(self, task: Any, message: TaskMessage, context: Context, limits: TimeLimits) -> None:
@@ -181,7 +182,7 @@ class Ending:
 
     @property
     def _has_own_backend(self) -> bool:
-        """True if the task stores its result in the same DIDA system that runs it.
+        """True if the task's result backend is DIDA's `Backend`, with the broker's URL or just `dida://`.
 
         It is always False for a task that was called as a DIDA operator, since that call may come from another system.
         """
@@ -213,6 +214,8 @@ class Ending:
 
         `act` is one of the backend's `mark_as_*` methods. It stores the result, notifies the chord, and calls the
         errbacks of a failure. It is skipped if this attempt is not allowed to decide the outcome.
+
+        The errbacks are left out if a callback was already sent. So is the chord, if it would count the task twice.
         """
         if self.outcome is None and problem is not None:  # it was raised outside the body
             self.decide(Outcome.of_exception(self.task, problem))

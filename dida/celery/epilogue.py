@@ -30,7 +30,8 @@ from dida.protocols.wire.runs import SENT_BY
 def record_ending(app: Any, message: TaskMessage, context: Context) -> None:
     """Tell Celery that DIDA has cancelled a task's run or marked it as failed.
 
-    Otherwise a caller could wait for the task's result for ever.
+    Otherwise a caller could wait for the task's result for ever. A success that the result backend already has may be
+    left as it is.
     """
     task = app.tasks.get(message.name)
     with handling(task, message, context), intercepting(None), sent_once(f"{SENT_BY}{context.run}/end"):
@@ -71,7 +72,8 @@ def _record(app: Any, message: TaskMessage, kind: str, description: str) -> None
 def fail_successors(request: Any, problem: Exception) -> None:
     """Mark the rest of a revoked task's chain as revoked. The task's own chord has already been notified.
 
-    This also calls the task's errbacks, unless the default `revocation_calls_no_errbacks` applies.
+    The states are stored only if the task stores its errors. This also calls the task's errbacks, unless the default
+    `revocation_calls_no_errbacks` applies.
     """
     rest = RequestContext(vars(request._context), chord=None)
     if worker_of(request.task.app).defaults.revocation_calls_no_errbacks:

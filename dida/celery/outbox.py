@@ -76,7 +76,10 @@ def outbox_of(app: Any) -> Any:
 
 
 def send_through(outbox: Any, envelope: Envelope, task_id: str) -> None:
-    """Insert a task into the outbox. Waiting for its result within the same transaction then raises an error."""
+    """Insert a task into the outbox.
+
+    Waiting for its result within the same transaction then raises an error, if the database tracks the row (`holds`).
+    """
     _guard_results()
     outbox.send(envelope, task_id=task_id)
 

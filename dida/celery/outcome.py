@@ -46,7 +46,10 @@ class Outcome:
     token: str = Factory(lambda: os.urandom(12).hex())
     """A random seed for the idempotency keys and ids of the callbacks and other messages that the outcome triggers."""
     is_complete: bool = True
-    """False if some values were lost, because there was no room for them or they could not be decoded."""
+    """False if `decode` has lost values, because there was no room for them or they could not be decoded.
+
+    A value that `encode` has left out does not count.
+    """
 
     @classmethod
     def of_exception(cls, task: Any, problem: BaseException) -> Outcome:

@@ -37,7 +37,8 @@ from dida.worker.runner.code.integration import Integration
 def _find_application(name: str) -> Any:
     """Find an application as `celery -A` does. If none is found, raise any import error that Celery would hide.
 
-    Celery tries several module names, and treats an error inside a module as if the module did not exist.
+    Celery tries several module names, and may mistake an ImportError or AttributeError inside a module for a missing
+    module.
     """
     if ":" in name:
         return symbol_by_name(name)
@@ -79,7 +80,10 @@ class Project(Integration):
         if not isinstance(self.app, Celery):
             raise TypeError(f"{name} is not a Celery application: name it as for celery -A")
         self._earlier_modules = modules if "django" in modules and self.app not in apps else set()
-        """The modules that Django imported before the Celery application existed, as it would in a web server."""
+        """The modules that were imported before the Celery application was loaded, as they would be in a web server.
+
+        It is empty if Django was not among them, or if the application already existed.
+        """
         self._sender: PeriodicSender | None = None
         self.lifecycle = workers[self.app] = Worker(self.app, worker[0], is_forking)
 
@@ -143,7 +147,7 @@ class Project(Integration):
         return {"built_in": True} if is_built_in(name) else {}
 
     def prepare_debugging(self, say: Callable[[str], None]) -> None:
-        """Stub out the result backends and the brokers for `dida debug`."""
+        """Stub out the result backends, and the brokers other than DIDA, for `dida debug`."""
         isolate(self.app, workers[self.app].hostname, say)
 
     def queues(self) -> list[str]:

@@ -45,8 +45,9 @@ def queue_names(app: Any) -> list[str]:
 def rate_limit_of(task: Any) -> float:
     """Return a task's `rate_limit` in starts per second, or 0 for no limit. Raises UserError.
 
-    Celery has already applied `task_default_rate_limit` and the annotations to every task. Celery's built-in tasks are
-    exempt here, because a cluster-wide limit on them would delay every chord.
+    Celery has already applied `task_default_rate_limit` and the annotations to every task. The result is 0 with
+    `worker_disable_rate_limits`. It is also 0 for Celery's built-in tasks, because a cluster-wide limit on them would
+    delay every chord.
     """
     if is_built_in(task.name) or task.app.conf.worker_disable_rate_limits:
         return 0.0

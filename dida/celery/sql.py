@@ -139,7 +139,8 @@ class TaskStep(SqlStep):
     def _check_deliverable(self, result: object) -> None:
         """Raise EncodeError if the result cannot be serialized for the backend, the caller or the next task.
 
-        Otherwise that error would fail the task after its commit.
+        Otherwise that error would fail the task after its commit. A successor that is a group, chain or chord is not
+        checked.
         """
         task, request = self._task, self._task.request
         if result is None:

@@ -31,7 +31,7 @@ Value = str | bytes
 TEXT, BYTES = "t", "b"
 """The first character of a stored value."""
 MAX_INLINE_IN_GROUP = 16 * 1024
-"""The size in bytes above which a result in an unfinished chord goes to the blob store.
+"""The size in bytes above which a result in an unfinished chord goes to the blob store, if there is one.
 
 The limit is low because the scheduler cannot evict such results to make room.
 """

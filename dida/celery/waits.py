@@ -33,7 +33,7 @@ The later ones are reported in rotation.
 _UNFINISHED = "_dida_unfinished"
 """The name of the attribute in which a Celery result caches the unfinished tasks that it depends on.
 
-The cache is an `_Unfinished`. It is reused whenever a later result of the same canvas is polled.
+The cache is an `_Unfinished`. It is reused when a result that directly follows this one is polled.
 """
 _POLL_COUNTER = "_dida_turns"
 """The attribute that counts how often a result was polled."""

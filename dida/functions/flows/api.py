@@ -58,7 +58,10 @@ class FlowOptions(SingleRunOptions, total=False):
 
 
 def _awaited(method: M) -> M:
-    """Decorate a `Flow` method so that a call which is never awaited causes a warning with its line."""
+    """Decorate a `Flow` method so that a call which is never awaited causes a warning with its line.
+
+    The warning may be left out if the flow fails or is cancelled.
+    """
 
     @wraps(method)
     def tracked(self: Flow, /, *args: Any, **kwargs: Any) -> Coroutine[Any, Any, Any]:

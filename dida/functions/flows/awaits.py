@@ -12,7 +12,7 @@ from threading import Lock
 from typing import Any
 
 AST_LOCK = Lock()
-"""A lock that lets only one thread at a time parse or compile a syntax tree.
+"""A lock for threads that parse or compile a syntax tree, so that they take turns.
 
 Python 3.11 shares one recursion counter among threads, and raises SystemError on a mismatch
 (https://github.com/python/cpython/issues/106905).
@@ -91,7 +91,7 @@ def _collection_of(value: ast.AST, parents: dict[ast.AST, ast.AST]) -> ast.AST:
 
 
 def _uses(call: ast.AST, parents: dict[ast.AST, ast.AST]) -> list[ast.AST]:
-    """Return the nodes that read the variable to which a call is assigned, or the call itself if it is not assigned."""
+    """Return the nodes that read the plain variable to which a call is assigned, or else the call itself."""
     match parents[call]:
         case ast.Assign(targets=[ast.Name(id=name)]) | ast.AnnAssign(target=ast.Name(id=name)):
             names = (node for node in parents if isinstance(node, ast.Name))
