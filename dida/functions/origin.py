@@ -33,7 +33,7 @@ sending: StepVariable[Callable[[], AbstractContextManager[float]]] = StepVariabl
 """Holds a factory for the context manager that wraps a wait for DIDA to accept a request.
 
 In a step, the context manager pauses the step's timeout. Entering it yields the minimum number of seconds for which the
-sender should keep trying.
+sender should keep trying, unless the user has given the sender a timeout.
 """
 DescribeWait = Callable[[Iterable[str], float | None], None]
 awaiting_run: StepVariable[Callable[[], AbstractContextManager[DescribeWait | None]]] = StepVariable(

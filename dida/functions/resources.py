@@ -126,7 +126,8 @@ class Resource(Generic[T]):
         """Close the resource's value, so that the next call creates a new one.
 
         If the factory is a generator, it is resumed after its `yield`. Otherwise the value's own `close` is called. A
-        value that belongs to an event loop is closed only if that loop still runs, and its `aclose` is preferred.
+        value that belongs to an event loop is closed only if that loop still runs, and its `aclose` is preferred. An
+        `async def close` is skipped if the value was created outside an event loop.
         """
         with self._lock:
             closers, self._closers, self._values = self._closers, [], {}
@@ -169,8 +170,9 @@ def resource(factory: Callable[[], T], /) -> Resource[T]: ...
 def resource(factory: Callable[[], Any], /) -> Resource[Any]:
     """Evaluate a function once in each runner, on first use. Await the call if it is an ``async def``.
 
-    The value is closed on reload and at shutdown. If the function is a generator, it is resumed after its ``yield``.
-    Otherwise the value's ``close()`` is called, or the ``aclose()`` of a value that belongs to an event loop.
+    DIDA tries to close the value when its module is reloaded, and at shutdown. If the function is a generator, it is
+    resumed after its ``yield``. Otherwise the value's ``close()`` is called, or the ``aclose()`` of a value that
+    belongs to an event loop.
     """
     return Resource(factory, sys._getframe(1).f_globals)
 

@@ -130,8 +130,8 @@ def encode_untyped(args: Sequence[Any], kwargs: Mapping[str, Any], legacy: bool 
 class Signature:
     """Converts between a function's arguments and the input text of a step.
 
-    If the function has one parameter, the whole input is its argument. If it has several, the input is a JSON object of
-    named arguments, or a JSON array of positional ones.
+    If the function has one parameter, the whole input is normally its argument. If it has several, the input is
+    normally a JSON object of named arguments, or a JSON array of positional ones. `_readings` has the exceptions.
 
     A context parameter is not part of the input. The first parameter counts as the context if `has_context` is set, if
     it is named `ctx`, or if it is annotated as a context.
@@ -601,7 +601,8 @@ def _is_from_older_release(form: str, shape: str) -> bool:
 def _restore_unset(given: dict[str, Any], arguments: Mapping[str, _Argument], form: str, shape: Shape) -> None:
     """Restore which fields of the decoded Pydantic models are unset, as described by `shape`.
 
-    If `form` is empty, `shape` describes the whole input as one value, even if it was split into several arguments.
+    If `form` is empty, `shape` describes the whole input as one value, even if it was split into several arguments. A
+    description of `TOO_MANY` then causes a warning. With a `form`, it raises InvalidValue.
     """
     if form:
         restore_unset(list(given.values()), shape.unset)

@@ -108,5 +108,6 @@ class SqlStep:
         """Return the text that the committed attempt stored for this output, or else `output` unchanged.
 
         The two can differ, because a result without a type annotation may change when it is decoded and encoded again.
+        An output that carries blobs is returned unchanged.
         """
         return output if type(output) is Packed else self._original_outputs.get(output, output)

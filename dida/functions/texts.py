@@ -1,6 +1,6 @@
 """Turns an operator's exceptions and values into bounded text that is safe to store and send.
 
-A `str` subclass (a member of an enum, a numpy string, …) counts by its characters, whatever it prints as.
+In an output, a `str` subclass (a member of an enum, a numpy string, …) counts by its characters, whatever it prints as.
 `dida.functions.output` refuses an output that is not a string, or can't be encoded as UTF-8.
 """
 
@@ -28,7 +28,7 @@ MAX_TRACE = 8000
 """The length limit for a step's traceback, in characters. A longer one loses its middle."""
 MAX_FRAMES = 20
 MAX_REASON = 4000
-"""The length limit for a run's failure reason, in characters."""
+"""The length to which a failure reason is shortened, in characters. In a flow, it applies to a failed call's error."""
 _CALLERS = ("dida.worker.runner", "dida.functions", *(adapter.package for adapter in ADAPTERS))
 """The packages whose frames lie between the start of an attempt and the user's code."""
 

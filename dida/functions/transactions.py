@@ -134,8 +134,8 @@ async def transact(
     Raises timed-out after `MAX_CONFLICTS` tries, or once the conflicts have lasted for `seconds`. In a run, the step's
     timeout applies in place of `seconds`.
 
-    If `body` raises an exception after reading stale data, it is retried too. Storage errors and cancellations always
-    propagate.
+    If `body` raises an exception after reading stale data, it is retried too. It is not retried for a cancellation, or
+    for a storage failure that it does not catch.
     """
     snapshot: dict[str, Version | None] = {}
     ends = None

@@ -91,7 +91,10 @@ class Route:
     statuses: Mapping[int, str] = field(factory=dict)
     """The descriptions of the route's success statuses and of its special error statuses."""
     headers: Mapping[str, str] = field(factory=dict)
-    """The request headers that OpenAPI lists for the route, each with a pattern that is not enforced."""
+    """The request headers that OpenAPI lists for the route, each with a pattern that is not enforced.
+
+    A write that does not list `If-Match` refuses ETags in that header.
+    """
     form: str = JSON
     """The content type of the response."""
     open: bool = False

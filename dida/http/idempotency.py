@@ -94,7 +94,8 @@ def replay_header(is_replay: bool) -> dict[str, str]:
 def commit_once(talk: Conversation, commit: Commit, key: str) -> Call[tuple[Committed | None, bool]]:
     """Apply a commit at most once for an idempotency key. Return its result, and whether the key was used before.
 
-    The result is None if the key belongs to a different commit. Each storage group remembers its own keys.
+    The result is None if the key belongs to a different commit. Each storage group remembers its own keys, for a
+    limited time.
     """
     if not talk.nodes.replicas.knows_groups:
         yield from talk.find_groups()

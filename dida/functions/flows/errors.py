@@ -85,7 +85,7 @@ def causes(problem: BaseException) -> Iterator[BaseException]:
 def failure(problem: BaseException, file: str, **retry: Any) -> Command:
     """Return the command that ends a flow after an uncaught exception.
 
-    `retry` has the fields of the command that say where a retry resumes.
+    `retry` has the fields of the command that say where a retry resumes. It is ignored if the error `is_foreign`.
     """
     frames = list(traceback.walk_tb(problem.__traceback__))
     if is_foreign(problem):

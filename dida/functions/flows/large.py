@@ -37,9 +37,9 @@ def _errors_as_unavailable() -> Iterator[None]:
 
 
 def fetch(replay: Replay, turn: Turn) -> Turn:
-    """Load the blobs that the flow's input and the events refer to, and return the filled-in turn.
+    """Load the blobs that the flow's input and the turn's results refer to, and return the filled-in turn.
 
-    Raises Unavailable.
+    The input is updated in `replay`, not in the turn. Raises Unavailable.
     """
     with _errors_as_unavailable():
         replay.input = loaded(turn.blobs, replay.input, replay.references)

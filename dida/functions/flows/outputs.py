@@ -1,6 +1,6 @@
 """Buffers a flow's side outputs: stream items, published values, tags, replies and patch markers.
 
-None of these is a command, so adding or removing one never makes a replay diverge. A replay leaves out the items and
+None of these is a command, so a replay does not compare them with the history. A replay leaves out the items and
 replies of the events that the history has already `reached`.
 """
 
@@ -55,7 +55,10 @@ class Outputs:
 
     @property
     def is_replaying(self) -> bool:
-        """True while the flow handles an event that it has handled before, and once it has ended or is discarded."""
+        """True while the flow handles an event that it has handled before, and once it has ended or is discarded.
+
+        Repeated events are not recognized if the schedulers are too old to report the flow's progress.
+        """
         return self._closed or (self._progress is not None and self._event < self._progress.reached[0])
 
     def require(self, feature: str) -> None:

@@ -283,8 +283,8 @@ class Replay:
     def caused(self, error: E, task: Task | None = None) -> E:
         """Mark an exception as caused by the current event, and return the exception.
 
-        If it fails the flow, a retry rewinds the history to just before that event. This also records that `task` and
-        its ancestors may have seen the exception. The default is the current task.
+        If it fails the flow, a retry normally rewinds the history to just before that event. This also records that
+        `task` and its ancestors may have seen the exception. The default is the current task.
         """
         vars(error)["_dida_rewind"] = self._counts_before_event
         for each in lineage(task or self._current):

@@ -1,8 +1,8 @@
 """A worker's cache of suspended flows. Without it, each turn would replay the flow's whole history.
 
-The most recently used flows are cached, up to `MAX_CACHED_BYTES`. In a larger batch, that alone would evict each flow
+The most recently used flows are cached, up to `MAX_RECENT_FLOWS`. In a larger batch, that alone would evict each flow
 just before its turn. So older ones that wait for a call stay too, while there is room. These *extra* flows never
-displace a recent one.
+displace a recent one. All of them together must fit in `MAX_CACHED_BYTES`.
 
 A process seldom gets memory back from the flows that it evicts. So the cache tries to stop growing before the room runs
 out, and to reuse what it has from then on.
