@@ -47,7 +47,7 @@ MAX_LEASE_EXTENSION_SECONDS = 60.0
 Standbys wait that much longer before they take over.
 """
 COMMIT_DELAY = 0.005
-"""The longest time that a commit is delayed in order to collect more changes, in seconds.
+"""The seconds for which a commit may be delayed in order to collect more changes. `TURN_WAIT_SECONDS` may follow.
 
 The delay applies only if nobody is waiting for the commit's effects. Changes that have no effects at all may wait until
 the next heartbeat.
@@ -102,7 +102,7 @@ class Sleep(Struct, frozen=True):
 
 
 class RoleChanged(Struct, frozen=True):
-    """Yielded by a `Leadership` coroutine when `Leadership.ledger` or `Leadership.leader` has changed."""
+    """Yielded by a `Leadership` coroutine when this scheduler's role or the leader's term has changed."""
 
 
 T = TypeVar("T")
@@ -126,7 +126,10 @@ class Leadership:
 
     def __init__(self, url: str, life: str, environment: LedgerEnvironment) -> None:
         self.ledger: Ledger | None = None
-        """The loaded ledger while this scheduler leads, and otherwise None."""
+        """The loaded ledger, or None while this scheduler stands by or is loading it.
+
+        It may still be set after the lease has ended (see `certain`).
+        """
         self.leader: Leader | None = None
         self.loading: Loading | None = None
         """The progress of loading the ledger after a takeover, and None at other times."""

@@ -94,7 +94,7 @@ def _lost_turns(ledger: Ledger) -> list[str]:
 
 
 def _late_sendings(ledger: Ledger) -> list[str]:
-    """Return a problem message if any periodic task is overdue and still unsent, whatever the cause.
+    """Return a problem message if a run has not sent its periodic task within `LATE_PERIODIC_TASK_SECONDS`.
 
     Only the first such task is reported.
     """

@@ -1,7 +1,7 @@
 """Decides when a standby takes over, and for how long earlier leaders may then still act on their leases.
 
-Any takeover is safe for the ledger, since the leader row is its fence. So these rules only have to avoid deposing a
-leader that is merely slow. tests/models/test_handover_model.py checks the rules for leases.
+The leader row is the ledger's fence, so a takeover is safe unless a partition can split the storage. These rules mainly
+avoid deposing a leader that is merely slow. tests/models/test_handover_model.py checks the rules for leases.
 """
 
 from __future__ import annotations

@@ -13,7 +13,7 @@ from dida.scheduler.ledger.life.tasks import task_id_of
 def run_id_for(jobs: Jobs, name: str) -> str:
     """Return the id of the run that has the alias `name`, or else `name` itself.
 
-    If several runs share a task id, the newest is chosen. The run may already have been deleted from the ledger.
+    If several runs share a task id, the newest is chosen. The run may not exist yet, or may have been deleted.
     """
     key = key_of_handle(name)
     own = outbox_run_id(key) if key else name

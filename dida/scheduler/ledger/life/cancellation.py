@@ -25,7 +25,7 @@ A forced cancellation runs none of the flow's code.
 
 
 class Cancellation:
-    """Cancels runs: a queued run ends at once, a running step is interrupted, and a flow receives an event."""
+    """Cancels runs. Normally a queued run ends at once, a running step is interrupted, and a flow receives an event."""
 
     def __init__(self, jobs: Lifecycle, flows: Flows, compensations: Compensations) -> None:
         self._jobs, self._families, self._flows, self._compensations = jobs, jobs.families, flows, compensations

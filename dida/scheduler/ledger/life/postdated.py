@@ -27,14 +27,14 @@ The search is repeated because a flow's timer may be set again.
 """
 
 Timer = tuple[Any, ...]
-"""An entry of `Jobs.timers`: the due time, the run's id, and possibly a command number or `DEADLINE_TIMER`."""
+"""An entry of `Jobs.timers`: the due time, the run's id, and possibly a command number or a negative marker."""
 
 
 class PostdatedTimers:
     """Finds the timers that were set while the wall clock was ahead, and makes sure that they still fire.
 
     Each such timer gets a second deadline (its *limit*) on the monotonic clock. The search runs when a leader takes
-    over or the clock goes back.
+    over or the clock goes back, and is repeated while it finds any.
     """
 
     def __init__(self, jobs: Lifecycle, flows: Flows) -> None:

@@ -190,7 +190,7 @@ class Retries:
     def _check_calls(self, job: Job, continue_: bool) -> None:
         """Raise BadRequest if a retry would rely on calls of a flow that may have been undone.
 
-        The message tells the user to retry with --fresh or --continue.
+        With `continue_`, this happens only if calls were compensated.
         """
         for each in self._resumed(job):
             if self._is_undone(each):

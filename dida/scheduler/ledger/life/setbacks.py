@@ -23,7 +23,7 @@ class Setbacks(Transitions):
     """The transitions for a step that does not succeed. They end the run, or lead to a relaunch of the step."""
 
     def on_failure(self, job: Job, failure: Failure, epoch: int, updates: int) -> None:
-        """Record that the job's current step has failed.
+        """Handle the failure of the job's current step: end the run, or first find out the step's true outcome.
 
         The storage now rejects the step's updates from executions below `epoch`. `updates` is the number of storage
         updates that the step has made.

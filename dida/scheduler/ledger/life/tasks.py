@@ -82,8 +82,9 @@ class Tasks:
     def revoke(self, request: Revoke) -> dict[str, list[str]]:
         """Revoke task ids, and cancel their runs. Raises BadRequest.
 
-        An active run, such as an executing step or a started flow, is cancelled only with `request.terminate`. The
-        result lists the ids whose runs were interrupted (`terminated`), and the ids that match no open run (`unknown`).
+        An active run, such as an executing step or a started flow, is cancelled only with `request.terminate`. With
+        `request.spare_native`, DIDA's own runs are ignored. The result lists the ids whose runs were interrupted
+        (`terminated`), and the ids that match no open run (`unknown`).
         """
         if not self._jobs.environment.may_postpone:
             raise BadRequest(f"revoke {NEEDS_FORMAT}")

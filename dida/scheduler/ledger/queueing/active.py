@@ -126,7 +126,7 @@ class ActiveQueues(Generic[Q]):
         return backlog
 
     def let_rest(self, room: int, now: float) -> None:
-        """Stop visiting the queues that have nothing to do. `room` is the total number of worker threads."""
+        """Stop visiting the queues that are blocked for now. `room` is the total number of worker threads."""
         for backlog in self.awake:
             if (rest := backlog.rest(room, now)) is not None:
                 self._begin_rest(backlog, rest)

@@ -1,11 +1,11 @@
-"""Counts the steps that need a labelled worker or a pool process, so that no more start than the workers have room for.
+"""Counts the steps that need a labelled worker or a pool process, to limit their starts to the workers' capacity.
 
 Steps without room stay in their queue without a slot, as do runs that wait until a worker has their operator
 (`Catalog.is_awaited`), or until its rate allows another start.
 
 A run whose operator the workers lack, and that does not wait for it, is *stranded*. It fails unless the operator
-returns before the scheduler's deadline. It holds no slot meanwhile, but a queue strands no more runs at once than it
-has slots, so that a bad deployment does not fail a whole backlog. Nothing here is stored.
+returns before the scheduler's deadline. It holds no slot meanwhile, but a queue limits how many such runs it launches
+at once, so that a bad deployment does not fail a whole backlog. Nothing here is stored.
 """
 
 from __future__ import annotations
@@ -244,7 +244,10 @@ class LabelledSteps:
         return has_loaded and not catalog.of(code).able(operator, workers)
 
     def need_of(self, job: Job) -> Need | None:
-        """Return the worker label, process pool and rate limit that apply to a run's current step, if any."""
+        """Return the worker label, process pool and rate limit that apply to a run's current step, if any.
+
+        A step that sends a periodic task gets only `is_sending`.
+        """
         if job.schedule and sends_periodic_task(job):
             return Need("", False, is_sending=True)
         on, known = self.of_queue(job), self._environment.catalog.declared
