@@ -169,7 +169,7 @@ _running: ContextVar[_Running] = ContextVar("task")
 class _Signals:
     """The hooks that send Django's `task_finished` signal with an attempt's actual outcome.
 
-    An attempt that raises `dida.Retry`, or whose arguments are invalid, sends no signal.
+    It is not sent for an attempt that raises `dida.Retry`, or whose arguments are invalid.
     """
 
     def __init__(self, signature: _TaskSignature) -> None:

@@ -62,7 +62,10 @@ class Project(Integration):
         ]
 
     def deployment_problem(self, directory: str) -> str:
-        """Return an error text if an SQLite database would lie inside the deployment and be lost, or else ""."""
+        """Return an error text if an SQLite database would lie inside the deployment and be lost, or else "".
+
+        Only absolute paths are checked.
+        """
         temporary = Path(directory).resolve().parent
         for alias, database in settings.DATABASES.items():
             name = str(database.get("NAME", ""))
@@ -124,8 +127,8 @@ class Project(Integration):
 
         If a task's function also has `@dida.operator`, the task's operator replaces that declaration.
 
-        This also fills `hints`, which gives the operator names of tasks that share a function name. Except in tests, it
-        prepares the database and cache connections.
+        This also fills `hints` and `aliases`, which lead from a task's other names to its operator name. Except in
+        tests, it prepares the database and cache connections.
         """
         if not self._testing:
             databases.enable_health_checks()

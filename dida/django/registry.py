@@ -32,7 +32,7 @@ def tasks_in(modules: Iterable[object]) -> list[Any]:
 
 
 def imported_tasks() -> list[Any]:
-    """Return the Django tasks in all imported modules, except test modules."""
+    """Return the Django tasks in the imported modules, except tests, migrations and `__main__`."""
     from dida.worker.runner.code.modules import is_imported  # slow to import, and a sender does without
 
     names = (name for name in sys.modules.copy() if all(map(is_imported, name.split("."))))
@@ -80,7 +80,7 @@ def given_name(task: Any) -> str:
 def operator_name(task: Any) -> str:
     """Return a task's operator name: the one from `@dida.operator(name=...)`, or else its function's name.
 
-    If several apps have a task with that function name, its dotted path is used, with underscores for the dots.
+    If several tasks in the apps' `tasks` modules share a function name, `full_name` takes the place of that name.
     """
     is_shared = task.name in _shared_names() and task.module_path in _app_tasks()
     return given_name(task) or (full_name(task) if is_shared else str(task.name))

@@ -58,7 +58,7 @@ def worker_ids(last: str, attempts: int) -> list[str]:
 
 
 def local_time(moment: datetime) -> datetime:
-    """Return an aware datetime in the form that `timezone.now` uses: naive local time unless `USE_TZ` is set."""
+    """Convert an aware datetime to naive local time, unless `USE_TZ` is set. This matches `timezone.now`."""
     return moment if settings.USE_TZ else timezone.make_naive(moment)
 
 
@@ -114,7 +114,8 @@ def _class_path(problem: BaseException) -> str:
 def _error_in(library: api.Library, run: Mapping[str, Any]) -> Any:
     """Return the `TaskError` for a failed run.
 
-    A run that timed out, was cancelled or lost its process has no exception, so its reason becomes a `dida.RunFailed`.
+    If the traceback has no note from `note_class` and is not that of an exception group, the error is a
+    `dida.RunFailed`. That is so after a timeout, for example.
     """
     from dida.protocols.wire.tracebacks import CLASS_NOTE  # a process that only sends never loads it
 

@@ -104,8 +104,8 @@ class FunctionCall:
     async def _encoded(self, result: object, limit: int = MAX_INLINE) -> str:
         """Encode the function's result.
 
-        A large `bytes` result must be hashed, which is done off the event loop. Other results are encoded on the loop,
-        so that no other task can change them meanwhile.
+        In an `async def` step, a large `bytes` result is hashed off the event loop. Other results are encoded on the
+        loop, so that no other task can change them meanwhile.
         """
         encode = partial(self._signature.result.encode_large, result, "result", limit)
         return await self._blocking(encode) if type(result) is bytes and len(result) > MAX_INLINE else encode()

@@ -57,7 +57,7 @@ class CallRule(NamedTuple):
     shape: str
     """The call's `Shape` as JSON. It is empty unless the input comes from a Python call in release 0.8 or later."""
     as_written: bool
-    """Whether the arguments are passed as the caller wrote them.
+    """Whether the arguments are passed as the caller wrote them, where that is known.
 
     If False, they go by position where possible, and all Pydantic fields count as set. There is a warning where that
     may matter.

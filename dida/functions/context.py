@@ -54,7 +54,10 @@ class BaseContext:
         """The id of the flow that has called this step, or None."""
         self._input = input
         self.storage = storage
-        """Low-level access to the stored records: their values as text, with their versions."""
+        """Low-level access to the stored records: their values as text, with their versions.
+
+        In an atomic step or an SQL step, its calls raise InvalidValue.
+        """
         self._link = link
         self._uuids = 0
 
@@ -130,7 +133,7 @@ class Context(BaseContext):
 
     @property
     def state(self) -> State:
-        """Reads and writes the stored records as typed values."""
+        """Reads and writes the stored records as typed values. An SQL step cannot use it."""
         return State(self._state or AsyncState(awaitable(self.storage.call)))
 
     @cached_property
@@ -181,7 +184,7 @@ class AsyncContext(BaseContext):
 
     @property
     def state(self) -> AsyncState:
-        """Reads and writes the stored records as typed values. Its calls are awaited."""
+        """Reads and writes the stored records as typed values. Its calls are awaited. An SQL step cannot use it."""
         return self._state or AsyncState(self.storage.call)
 
     @cached_property

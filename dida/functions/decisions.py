@@ -26,10 +26,10 @@ from dida.protocols.wire.live import BEGUN, DECISION, DELIVERED
 from dida.protocols.wire.messages import FIRST
 
 MAX_TRIES = 360
-"""How many times a step tries to read or write its start or outcome at the leading scheduler.
+"""The most tries for one request to read or write a step's start or outcome at the leading scheduler.
 
 One try may last long, since the worker itself waits for a missing leader. The number is high because a write may be
-stored without a reply. A step that gave up on such a write would fail.
+stored without a reply. A step that gave up on such a write would fail. The tries stop once the attempt is asked to end.
 """
 
 
@@ -48,8 +48,9 @@ class Decision(NamedTuple):
 def begin(context: Context, timeout: float | None, is_repeatable: bool) -> bool:
     """Announce that the step's real work is about to start, and return True if it may.
 
-    Return False if `is_repeatable` is false and an earlier attempt has recorded its start. If this attempt is lost
-    after the call, the worker passes the cause to its next attempt in `StepLink.ending`. Raises DidaError.
+    Return False if `is_repeatable` is false and an earlier attempt has recorded its start. Starts are recorded only
+    with `Durability.LIVE`. If this attempt is lost after the call, the worker passes the cause to its next attempt in
+    `StepLink.ending`. Raises DidaError.
     """
     link = link_of_context(context)
     if not is_repeatable and link.durability == Durability.LIVE:

@@ -1,4 +1,4 @@
-"""Keeps the field defaults that factories generate during decoding, such as ids and times, the same in every attempt.
+"""Tries to keep the field defaults that factories generate, such as ids and times, the same in every attempt.
 
 Decoding the same text twice would give two values. So the first decoding lists what was generated. That list is
 recorded, and every attempt or replay adds it to the text before it decodes.

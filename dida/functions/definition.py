@@ -187,7 +187,7 @@ def _check_name(name: str) -> None:
 def _seconds(duration: Duration, option: str, name: str) -> Duration:
     """Convert a duration option to seconds. Raises TypeError if it is invalid.
 
-    An invalid `timeout` only causes a warning, and is returned unchanged.
+    An invalid `timeout` causes a warning instead, and is returned unchanged. The worker rejects it later.
     """
     try:
         return as_seconds(duration, f"{option} of {name}")
@@ -252,7 +252,8 @@ class Definition:
     tolerates_invalid_hook = False
     """Whether `checked` accepts an invalid `on_failure` hook.
 
-    It is True for a function that another decorator wraps, because release 0.7 did not check the hooks of such tasks.
+    It is True for a Django task, and for a function with another decorator on top of DIDA's. Release 0.7 did not check
+    the hooks of such tasks.
     """
     expected: tuple[type[BaseException], ...] = ()
     """The exceptions that mark a failure as expected."""
@@ -295,7 +296,7 @@ class Definition:
         self.spec = self._take_spec()
         """The options that the cluster needs to know, such as queue and rate.
 
-        `dida.worker.runner.code.specs` validates them.
+        `dida.worker.runner.code.specs` adds further ones, such as the engine.
         """
 
     def _take_spec(self) -> TaskSpec:

@@ -1,6 +1,7 @@
 """Encodes typed values as text and decodes them.
 
-A `str` is unchanged, and other types are JSON that msgspec validates. Pickle is never used.
+A value that is annotated as `str` is unchanged. Most others are JSON, which msgspec or pydantic validates. Pickle is
+never used.
 
 The sender decodes what it has encoded, and normally refuses a value that would not arrive equal. A value that its own
 class changes only once, as by rounding, gets a warning instead. Results and untyped values are checked less strictly.
@@ -279,7 +280,7 @@ class Codec:
     def _is_normal_form(self, found: Difference, received: Any) -> bool:
         """Return True if a difference is only a normalization by the annotation's own rules, such as `to_lower`.
 
-        A second round trip must leave the value unchanged.
+        The annotation must contain no record class, and a second round trip must leave the value unchanged.
         """
         if self._classes or not self.by_pydantic or type(found.sent) is not type(found.received):
             return False

@@ -27,9 +27,10 @@ Such an attempt still stores its result in the database. But it never blocks ear
 """
 
 Record = Callable[[str, str], Awaitable[str | None]]
-"""A function that stores a value under a name in the scheduler's ledger, and returns the first value stored there.
+"""A function that reports the state of a step's transaction to the scheduler's ledger, with a token.
 
-It raises DidaError.
+For `IN_DOUBT`, it returns the token of the attempt that has put the step in doubt, which may be an earlier one. It
+raises DidaError.
 """
 Fence = Callable[[str], Awaitable[str | None]]
 """A function that returns the step's committed result from the database, or None if no attempt has committed.

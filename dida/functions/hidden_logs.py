@@ -17,9 +17,9 @@ _TYPE = re.compile(r"(?:Retry (?:in|at) [^A-Z]+: )?[\w.]+(?=\()")
 
 
 def hiding_errors(loggers: Iterable[str], is_sensitive: bool) -> AbstractContextManager[object]:
-    """Return a context manager in which the named loggers omit exception messages, if `is_sensitive`.
+    """Return a context manager in which `hide_error` edits the records of the named loggers, if `is_sensitive`.
 
-    They still log the exceptions' types and stack frames.
+    They still log the exceptions' types and stack frames. Their child loggers are not covered.
     """
     block = ExitStack()
     if is_sensitive:

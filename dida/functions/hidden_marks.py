@@ -48,9 +48,10 @@ def refuse_hidden_mark(function: Any) -> None:
 
 
 def refuse_unmarked_task(function: Any) -> None:
-    """Raise NonRetryable if a decorator has hidden the function's `@db.transaction` marker from its task.
+    """Raise NonRetryable if the function's name refers to a task that has lost its `@db.transaction` marker.
 
-    Such a task runs as an ordinary step, without protection against committing twice.
+    A decorator has then hidden the marker. Such a task runs as an ordinary step, without protection against committing
+    twice.
     """
     bound = _bound_to_name_of(function)
     if (definition := getattr(bound, "__dida__", None)) is not None:

@@ -29,7 +29,7 @@ NO_ARRAYS = "has no JSON form: send it as bytes or a dida.Blob"
 MASK = "**********"
 """The text that pydantic writes in place of a secret."""
 SCALARS = frozenset({str, int, bool, type(None)})
-"""The types whose values always survive a JSON round trip."""
+"""The scalar types whose values a JSON round trip does not change."""
 MIN_CHARACTERS_FOR_COLUMNS = 1000
 """The minimum length of a JSON text for which the fast check `is_written_as_is` is tried first."""
 

@@ -34,7 +34,7 @@ T = TypeVar("T")
 Members = Callable[[str], Iterable[Reference]]
 
 may_block: ContextVar[bool] = ContextVar("may_block", default=False)
-"""Whether `in_thread` calls its function directly. True in the steps of a test, which may have no event loop."""
+"""If True, `in_thread` always calls its function directly. Tests set it, since their steps may have no event loop."""
 
 
 def store_at(location: str) -> BlobStore:
@@ -106,7 +106,10 @@ def loaded(location: str, text: str, members: Members = no_members) -> str:
 
 
 def is_small(link: StepLink, output: object, limit: int = MAX_INLINE) -> bool:
-    """Return True if an output can stay inline as it is, so that `stored` need not be called."""
+    """Return True if an output is sure to stay inline as it is, so that `stored` need not be called.
+
+    This is a quick check. An output for which it returns False may still fit.
+    """
     return not isinstance(output, str) or (
         len(output) <= min(limit, link.room or limit) // MAX_ESCAPED_CHARACTER_BYTES and not output.startswith(PREFIX)
     )
@@ -115,7 +118,7 @@ def is_small(link: StepLink, output: object, limit: int = MAX_INLINE) -> bool:
 def stored(link: StepLink, output: Any, limit: int = MAX_INLINE) -> Any:
     """Save a large output in the blob store and return its reference, or return a small output unchanged.
 
-    Without a store, the whole output is returned. It blocks until the blob is durable.
+    If `link.room` is 0, as without a store, the whole output is returned. The call blocks until the blob is durable.
     """
     if is_small(link, output, limit):
         return output
@@ -156,7 +159,7 @@ class Blobs(_StepBlobs):
         return self._put(source, keep)()
 
     def delete(self, blob: Blob) -> None:
-        """Release a blob that was stored with `keep`.
+        """Release a blob that was stored with `keep`. In an atomic step, this raises InvalidValue.
 
         Its content is removed after a grace period, once no run refers to it and no other kept blob has the same
         content.

@@ -138,7 +138,7 @@ class StepLink:
         self.sql_attempt: Any = None
         """The `SqlAttempt` that guards this attempt's transaction.
 
-        It is None until `dida.functions.decisions.sql_attempt` creates it.
+        It is None until `dida.functions.decisions.sql_attempt` creates it, and again once the attempt is done.
         """
         self.awaited_mark: object = None
         """The `@db.transaction` marker of the function that this SQL step has yet to call, or else None."""

@@ -25,7 +25,7 @@ from dida.protocols.wire.live import MAX_ONCE_BYTES, MAX_VALUE, NEEDS_DURABLE, N
 from dida.protocols.wire.messages import Request
 
 LEADER_TRIES = 6
-"""How many times `ctx.once` tries a request to the leading scheduler.
+"""The most tries that `ctx.once` gives one request while the leading scheduler is unavailable.
 
 One try may last long, since the worker itself waits for a missing leader.
 """
@@ -45,7 +45,8 @@ class Wait(Exception):
 class RecordOnce(Request, frozen=True):
     """A request to record a value under a name, where the first write wins.
 
-    The reply is the recorded value, or None if there is none. A request without a value only reads.
+    The reply is the recorded value, or None if there is none. A request without a value reads. With `failed`, it
+    invalidates the stream items that the failed call has emitted.
 
     Like `AwaitChange`, this is not a message between nodes. A step gives it to its worker in place of a storage call.
     """

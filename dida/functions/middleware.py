@@ -28,8 +28,8 @@ def middleware(function: M, /) -> M:
     take the step's context as its only parameter. Middleware needs ``[app]`` in ``dida.toml``.
 
     If the step raises an error, the ``yield`` raises it too. Catching it does not make the step succeed. ``dida.Stop``,
-    ``dida.Wait`` and ``dida.Retry`` are not errors, so the ``yield`` returns normally. If the step returns after its
-    timeout, the ``yield`` raises ``TimeoutError``.
+    ``dida.Wait`` and ``dida.Retry`` are not errors, so the ``yield`` returns normally. If the step returns or raises
+    after its timeout, the ``yield`` raises ``TimeoutError`` instead.
 
     :raises TypeError: for anything but a generator function with at most one parameter.
     """
@@ -62,8 +62,8 @@ def on_abort(function: A, /) -> A:
     """Register a function to be called when an attempt loses its process, or hangs after a timeout or cancellation.
 
     Middleware cannot see the outcome of such an attempt. The function is called with ``(ctx, error)`` in a healthy
-    runner process of the same worker. It is not called if the step's SQL transaction is found to have committed. It
-    needs ``[app]`` in ``dida.toml``.
+    runner process of the same worker, so the call is lost if that worker dies. It is not called if the step's SQL
+    transaction is found to have committed. It needs ``[app]`` in ``dida.toml``.
 
     :raises TypeError: for anything but a function that takes these two arguments.
     """

@@ -48,7 +48,8 @@ class Owners:
     def own(self, owner: str, deadline: float) -> Deferred[None]:
         """Handle a keep-alive request: count the owner as alive until the returned Deferred fires.
 
-        The Deferred fires after `deadline` seconds, or when it is cancelled.
+        The Deferred fires after `deadline` seconds, or when it is cancelled. Raises Unavailable if MAX_OWNERS requests
+        are already open.
         """
         if self._held.total() >= MAX_OWNERS:
             raise Unavailable(f"too many owners (limit {MAX_OWNERS})")
@@ -76,7 +77,7 @@ class Owners:
         self.watch(owner)
 
     def watch(self, owner: str) -> None:
-        """Start the timer that declares an owner gone, unless it has an open `own` request."""
+        """Start the timer that declares an owner gone, unless it is running or the owner has an open `own` request."""
         if owner and not self._held[owner]:
             del self._held[owner]
             if owner not in self._orphans and not self._ended:
@@ -88,7 +89,7 @@ class Owners:
         self._on_gone(owner)
 
     def end(self) -> None:
-        """Cancel all timers, so that no owner is declared gone from now on."""
+        """Stop declaring owners gone. Open `own` requests stay open."""
         self._ended = True
         for orphan in self._orphans.values():
             orphan.cancel()

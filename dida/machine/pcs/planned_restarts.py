@@ -10,7 +10,7 @@ from attrs import define
 from dida.machine.pcs.messages import NodeEntry
 
 MAX_RESTART_GAP_SECONDS = 10.0
-"""How long after its exit a node counts as restarting, if no new process has been started.
+"""The longest time after its exit that a node counts as restarting, if no new process has been started.
 
 Workers are exempt from this limit. It is short because senders wait for a restarting node, and the command that was to
 restart it may have died.
@@ -35,7 +35,7 @@ class PlannedRestarts:
         self._restarts: dict[str, _Restart] = {}
 
     def on_stop(self, entry: NodeEntry, back_within: float | None) -> None:
-        """Record that a node is being stopped, and should be running again within `back_within` seconds.
+        """Record that a node is being stopped, and should be running again within `back_within` seconds of its exit.
 
         None means that the node is not coming back, and cancels any planned restart.
         """
