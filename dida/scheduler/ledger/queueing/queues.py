@@ -2,7 +2,7 @@
 
 Each due run has one entry, which moves to wherever the run has to wait: for its key, for the rate of its key, or for
 what it needs of a worker (a `Need`). So a run that cannot start is not examined again until that may have changed.
-Nothing here is stored: a new leader rebuilds it all from the jobs.
+The entries are not stored: a new leader rebuilds them from the jobs.
 """
 
 from __future__ import annotations
@@ -127,7 +127,7 @@ class Backlog:
         return not (self._lines or self.running or self.returning or self.resuming or self._key_rates.is_in_use)
 
     def may_start_runs(self) -> bool:
-        """Return True if any run has yet to start or regain a slot, or if per-key rate limits still need tracking."""
+        """Return True if any run is queued or waits to regain a slot, or if per-key rate limits need tracking."""
         return bool(self.queued or self._lines or self.returning or self.resuming or self._key_rates.is_in_use)
 
     def on_change(self) -> None:
@@ -378,10 +378,10 @@ class Backlog:
             self._rate.store_if_slow()
 
     def _consider_booking(self, job: Job, now: float) -> None:
-        """Reserve all of a run's rate limits at once, if the run has missed too many chances to start.
+        """Try to reserve all of a run's rate limits at once, if the run has missed too many chances to start.
 
         The run must have a limit on its operator, and another on its queue or key. Without an operator's limit, no
-        other queue competes with it.
+        other queue competes with it. Nothing is reserved while the queue is paused, or no worker could execute the run.
         """
         if not ((self.settings.rate or self.settings.per_key_rate) and self._labels.rate_of(job)):
             return

@@ -65,7 +65,7 @@ class Proposal:
         return self.steps.checks.keys() | self.steps.writes.keys()
 
     def note_versions(self, versions: Mapping[str, Sequence[str]]) -> None:
-        """Add to each step's run the record versions that the step's commit has created.
+        """Add to each step's run the record versions that the step's commit has created, where they are known.
 
         The runs change only in memory. The archive copies the versions from there later.
         """

@@ -186,9 +186,9 @@ class Commands:
 
 
 def _reason_parts(flow: str, end: Command) -> ReasonParts | None:
-    """Return where a flow has failed, and where the error's own text begins in the failure reason.
+    """Return where a flow has failed, and where the error's own text begins in the reason, or None if unknown.
 
-    The reason consists of the flow's name, a space and `end.value`.
+    The failure reason begins with the flow's name, a space and `end.value`.
     """
     if end.error_start <= 0:
         return None

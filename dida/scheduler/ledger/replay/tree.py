@@ -140,7 +140,8 @@ def _unread(history: History) -> dict[str, Any]:
 def _step(job: Job, history: History) -> dict[str, Any]:
     """Return the `step` field of a `tree` reply: the flow's position and name in its run's chain of operators.
 
-    If the flow has already returned, its step is recognized by the history's start time.
+    A run with a single operator gets no such field. If the flow has already returned, its step is recognized by the
+    history's start time.
     """
     if len(job.operators) == 1 or history.start is None:
         return {}

@@ -61,9 +61,9 @@ class Turns:
         """The flows that get no turn for now, each with the time at which that ends."""
 
     def pause(self, job: Job) -> None:
-        """Stop advancing a flow for a while, so that its history stops changing.
+        """Give a flow no new turns until `resume` is called, or for `TURN_DEADLINE_SECONDS`.
 
-        The pause ends with `resume`, or after `TURN_DEADLINE_SECONDS`.
+        Its history can still grow, through a turn in flight, signals, timeouts and the outcomes of calls.
         """
         self._paused[job] = self._jobs.environment.now() + TURN_DEADLINE_SECONDS
 
@@ -361,7 +361,8 @@ class Turns:
 def _awaits_build(job: Job) -> bool:
     """Return True if a parked flow may be replayed when a new build (worker image version) appears.
 
-    A flow that crashes its workers is excluded. Otherwise each worker restart would wake the flow again.
+    A flow that is pinned to a deployment is excluded. So is one that crashes its workers, since each worker restart
+    would wake it again.
     """
     if job.code:
         return False

@@ -57,9 +57,9 @@ class PostponedSteps:
         return wait.input is None and kind_of(wait) == WaitKind.BACKOFF
 
     def wait_for_code(self, job: Job, wall: float) -> float:
-        """Return how many seconds a run has waited because a worker could not load its first step's code.
+        """Return the seconds since a run's latest wait began, if that wait was for its first step's code to load.
 
-        Return 0 if the run has no such wait. These seconds count as time in the queue.
+        Otherwise return 0. These seconds count as time in the queue.
         """
         wait = self._rows.get(job.id)
         if wait is None or job.steps or kind_of(wait) != WaitKind.IMPORT:

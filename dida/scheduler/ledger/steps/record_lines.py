@@ -10,7 +10,7 @@ Steps with the same keys, queue, operator and code form a group, of which one at
 start, neither could the rest of its group, so the turn passes to another group.
 
 A turn expires, so that a stalled step does not block the line. A step that was merely slow keeps its place, and its
-next turn is twice as long as its longest try.
+next turn is at least twice as long as its longest try.
 
 In a queue with `concurrency = 1`, a step keeps its slot so that the queue keeps its order. It is a group of its own,
 because another step of its queue could not start before it.

@@ -59,12 +59,12 @@ class LedgerEnvironment:
     is_urgent: Callable[[], bool] = lambda: True
     """Tells whether somebody is waiting for the next commit (`dida.scheduler.core.urgency`)."""
     has_worker_token: Callable[[], bool] = lambda: False
-    """Tells whether a token exists with which a `dida worker` can join."""
+    """Tells whether a token for `dida worker` exists, even an expired one."""
     is_plain_run_open: Callable[[str], bool] = lambda id: False
     is_server_removed: Callable[[str], bool] = lambda url: False
     """Tells whether the machine of the scheduler at a given URL has been removed from the storage cluster."""
     stalled_after: float = 120.0
-    """Seconds after which the status reports a queue as stalled, if due runs wait in it and none of its runs ends."""
+    """Seconds after which the status may report a queue as stalled, if due runs wait in it and none ends."""
     pack_rows: int = 100
     """How many ledger items are compressed into `Pack` rows at a time. They may fill several such rows."""
     loose_rows: int = LOOSE_ROWS
@@ -183,7 +183,10 @@ class Answered(Struct, frozen=True):
 
 
 class ResultStored(Struct, frozen=True):
-    """Effect: announce that a framework's result is stored under `key`, as are all results up to `revision`."""
+    """Effect: announce that a framework's results are committed up to `revision`.
+
+    The result under `key` may have been stored or deleted.
+    """
 
     key: str
     revision: int

@@ -29,8 +29,8 @@ The extra copies of the arguments are truncated. So with a longer input, they ar
 MAX_COMPRESSION_RATIO = 3
 """The largest compression ratio. A row that shrinks further is padded with spaces.
 
-This protects the leader's memory, where rows are uncompressed. Only the storage's memory limit stops a backlog from
-growing.
+This protects the leader's memory, where rows are uncompressed. It is the storage's memory limit that bounds a backlog's
+size in bytes.
 """
 WIDE_BYTES_PER_CHARACTER = 1.5
 """The average UTF-8 bytes per character above which a row is not escaped to ASCII.

@@ -67,7 +67,10 @@ class Doubt(Struct, frozen=True, omit_defaults=True, gc=False):
     token: str
     """An id for this marker. It is chosen by the first attempt that may have committed."""
     has_committed: bool = False
-    """True once a later attempt has found proof of the commit (a receipt) in the database."""
+    """True once a later attempt has found proof of the commit (a receipt) in the database.
+
+    Like `tries`, it is reset when the run fails or is cancelled.
+    """
     tries: int = 0
     """How many executions have tried and failed to find out whether the transaction has committed."""
 
@@ -97,7 +100,7 @@ class Job(Row, eq=False):
     """The run's time limit, in seconds from `began`."""
     schedule: str = ""
     serial: bool = False
-    """True if the run must wait for the earlier runs of its series.
+    """True if the runs of this run's series must execute one at a time.
 
     A series is the runs of one schedule, the runs with one unique key, or the compensations of one `owner`.
     """
@@ -112,7 +115,8 @@ class Job(Row, eq=False):
     code: str | None = None
     """The deployment that the run is pinned to: empty for the workers' own code, and None if it is not pinned yet.
 
-    A run is pinned when it starts. A call or compensation gets its parent's code as soon as it is queued.
+    A run is pinned when it starts. A call or compensation gets its parent's code as soon as it is queued. The pin can
+    change later, for example through a retry or an upgrade.
     """
     steps: tuple[Step, ...] = ()
     generation: int = 0
@@ -238,11 +242,11 @@ class Job(Row, eq=False):
     unset: tuple[str, ...] = ()
     """Which of the options `queue` and `priority` were left unset, and may still change.
 
-    They get their values from the task's declaration, once a worker has reported the task. This field is then emptied.
-    See `dida.scheduler.ledger.life.task_queues`.
+    They get their values from the task's declaration, once a worker has reported the task. This field is emptied then,
+    or when the run starts. See `dida.scheduler.ledger.life.task_queues`.
     """
     undo_unset: tuple[str, ...] = ()
-    """The names of the options that this call's compensation does not inherit from the call.
+    """Which of the options `queue` and `priority` this call's compensation does not inherit from the call.
 
     They come from the declaration of the compensating task instead. Releases up to 0.7 ignore this field and `unset`.
     """
@@ -411,9 +415,9 @@ class LatestAttempt(Row, eq=False):
     rank: tuple[int, Epoch, int]
     """The sort key that orders attempts: the job's generation, the execution's epoch, and the attempt number."""
     after: int
-    """The stream's last offset before this attempt."""
+    """The stream's last offset before this attempt first emitted items or used a `once` record."""
     began: int
-    """The stream's last offset before the step's first attempt."""
+    """The value of `after` for the first attempt that this row has tracked."""
     count: int = 0
     """How many stream items this attempt has emitted, whether they were stored or dropped."""
 
@@ -625,9 +629,12 @@ class Schedule(Row, eq=False):
     last_run: str = ""
     skipped: int = 0
     outcome: LastOutcome | None = None
-    """The outcome for the latest scheduled time whose run has ended."""
+    """The latest outcome among the schedule's runs, including runs on demand, going by their due times.
+
+    If the schedule submits a periodic task, this is normally that task's outcome.
+    """
     manual: bool = False
-    """True if the schedule is known never to have been declared in a `dida.toml`."""
+    """True if the schedule is known never to have been declared, whether in a `dida.toml` or in code."""
     declared_by: str = ""
     """The file or application that last declared the schedule. It is cleared when a user sets the schedule directly.
 
@@ -676,7 +683,7 @@ class BundlePart(Row, eq=False):
 
 
 class Rollout(Row, eq=False):
-    """The history of deployments, which says which version is current. There is one such row."""
+    """The history of deployments, which says which version is current. There is at most one such row."""
 
     history: tuple[str, ...] = ()
     """The recently deployed versions, with the current one last. A rollback removes the last one.

@@ -88,7 +88,10 @@ class Builds:
             self._refused_by.setdefault(job, set()).add(worker)
 
     def on_progress(self, job: Job, build: str) -> None:
-        """Record that a build has replayed a flow's history successfully, and has advanced the flow further."""
+        """Record that a build has replayed a flow's history successfully, and has advanced the flow further.
+
+        Nothing is recorded if no builds are involved, or if the flow is pinned to a deployment.
+        """
         if not self._uses_builds(job, build):
             return
         self.forget(job)
@@ -98,7 +101,10 @@ class Builds:
             self._jobs.table.put(job)
 
     def try_another(self, job: Job, failed: str) -> bool:
-        """Record that the build `failed` could not replay a flow. Return True if an untried build still has workers."""
+        """Record that the build `failed` could not replay a flow. Return True if an untried build still has workers.
+
+        If no builds are involved, or the flow is pinned to a deployment, record nothing and return False.
+        """
         self._last_scan = None
         if not self._uses_builds(job, failed):
             return False

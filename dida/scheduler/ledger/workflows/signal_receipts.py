@@ -1,6 +1,7 @@
 """Receipts for the signals and requests that a flow has read.
 
-Until they expire, they identify a duplicate even after the flow's history and replies have dropped the original.
+They identify a duplicate even after the flow's history and replies have dropped the original. They expire, and may be
+dropped early or left out for lack of room.
 """
 
 from __future__ import annotations
