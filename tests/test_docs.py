@@ -132,7 +132,7 @@ def test_every_public_name_has_a_summary_without_sphinx():
     summaries = dict(re.findall(r"(?m)^\| `(dida\.\S+)` \| (.+\.) \|$", page))
     assert list(summaries) == re.findall(r"(?m)^\.\. \S+:: (.+)", page)
     assert summaries["dida.task"] == "Make a function a task, which the workers run."
-    assert summaries["dida.testing.Records"] == "A storage, or the records of a new one."
+    assert summaries["dida.testing.Records"] == "A `MemoryStorage`, or the initial records for a new one."
 
 
 @pytest.mark.parametrize("path", [CLIENT, PACKAGE], ids=lambda path: path.name)

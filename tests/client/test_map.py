@@ -429,7 +429,7 @@ def test_no_more_is_sent_while_too_much_is_unread(dida_client, monkeypatch):
 def test_as_many_items_as_the_concurrency_are_sent_however_much_is_unread(dida_client, monkeypatch):
     monkeypatch.setattr(map_window, "MAX_UNREAD_SIZE", 1)
     for module in (map_window, mapping):
-        monkeypatch.setattr(module, "READING_TIME", 0.0)
+        monkeypatch.setattr(module, "MAX_READING_SECONDS", 0.0)
     results = late_text.map([1000] + [0] * 20, concurrency=4)
     assert len(next(results)) == 10_000
     assert len(dida_client.runs().runs) == 4

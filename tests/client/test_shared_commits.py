@@ -67,7 +67,7 @@ def test_runs_that_have_ended_or_gone_since_the_listing_are_told_apart(dida_clie
 @pytest.mark.parametrize(("unknown", "expected"), [((), (1, 0)), (("retry-runs",), (1, 10))])
 def test_retrying(dida_client, requests, monkeypatch, unknown, expected):
     for module in (map_window, mapping):
-        monkeypatch.setattr(module, "READING_TIME", 60)
+        monkeypatch.setattr(module, "MAX_READING_SECONDS", 60)
     requests.unknown = unknown
     keyed = check.options(key="k")
     list(keyed.map("x" * 10, return_exceptions=True))

@@ -109,7 +109,7 @@ def test_a_dask_that_is_away(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each attempt to reach it leaves nothing behind."""
     module = pytest.importorskip("dida.worker.engines.dask")
     pytest.importorskip("distributed", reason="no dask here: make engine")
-    monkeypatch.setattr(module, "CONNECT", 0.2)
+    monkeypatch.setattr(module, "CONNECT_TIMEOUT_SECONDS", 0.2)
     dask = module.Dask(f"tcp://127.0.0.1:{free_port()}", execute, look)
     threads = set()
     for _ in range(4):

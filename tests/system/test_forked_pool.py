@@ -230,19 +230,19 @@ def test_children_can_use_s3_after_their_parent_has(tmp_path):
     pytest.importorskip("obstore")
     steps = """
 import dida, pytest
-from dida.blobs.objects import PART, Bucket
+from dida.blobs.objects import UPLOAD_PART_BYTES, Bucket
 from dida.blobs.store import FileStore
 from dida.errors import Unavailable
 
 store = FileStore(Bucket("s3://media"))
-reference = store.put_file([bytes(PART), b"end"], "")
+reference = store.put_file([bytes(UPLOAD_PART_BYTES), b"end"], "")
 assert store.open(reference).read().endswith(b"end")
 with pytest.raises(Unavailable):
     Bucket("s3://forbidden").touch("a")
 
 @dida.operator(isolation="pool")
 def read() -> str:
-    return store.open(reference).read()[PART:].decode()
+    return store.open(reference).read()[UPLOAD_PART_BYTES:].decode()
 """
     write(tmp_path, {"dida.toml": '[app]\nmodules = ["steps"]\nfork = true', "steps.py": steps})
     with FakeS3() as s3, System(tmp_path) as system:
