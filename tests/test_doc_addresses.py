@@ -11,9 +11,12 @@ from tools.doc_tables import DOCS
 
 SITE = runpy.run_path(str(DOCS / "conf.py"))
 PUBLISHED = {
-    "contributors": "architecture benchmarks chains decisions disks extend index ledger protocol replication testing",
+    "contributors": """
+        architecture benchmarks chains decisions disks extend index ledger protocol replication terms testing
+        """,
     "daemons": """
-        console experiments how-it-works index keep-records operator-classes puppetmaster start-by-hand telnet tls
+        console experiments groups how-it-works index keep-records operator-classes puppetmaster start-by-hand telnet
+        tls
         """,
     "explanation": """
         alternatives architecture chains concepts control decisions disks ledger performance reliability replication
@@ -38,7 +41,7 @@ PUBLISHED = {
         """,
     "tutorial": "puppetmaster telnet web-shop",
 }
-"""The pages of all releases up to 0.11.0, by folder."""
+"""The pages of all releases up to 0.12.0, by folder."""
 
 
 def test_a_published_page_exists_or_redirects():

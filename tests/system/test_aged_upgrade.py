@@ -28,6 +28,7 @@ from tests.system.test_upgrade import (  # noqa: F401 - journal is a fixture
     journal,
     scheduler_versions,
     upgrade,
+    watching_transfers,
 )
 from tools.harness.nodes import free_port, until
 
@@ -60,7 +61,8 @@ class AgedProject:
     """The directory of a stopped machine of the previous release, and the tasks that have ended on it."""
 
     def __init__(self, folder):
-        self.prefix = ["env", f"PYTHONPATH={install_release(PREVIOUS.commit, folder)}"]
+        self.tree = install_release(PREVIOUS.commit, folder)
+        self.prefix = ["env", f"PYTHONPATH={self.tree}"]
         self.ports = free_port()
         machine = Machine(folder / "aged", prefix=self.prefix)
         machine.patience = STUCK
@@ -116,14 +118,15 @@ def old_tasks(machine):
 
 
 @contextmanager
-def orders_from(machine, journal):  # noqa: F811
-    """Place orders with the previous release's client meanwhile, and check that each action took place once."""
+def orders_from(machine, journal, old_tree):  # noqa: F811
+    """Place orders with the previous release's client meanwhile, watch them, and check that each acted once."""
     command = [sys.executable, "customer.py"]
     unmarked = {MARK: ""}  # so that a stop of the machine does not wait for it
     with running(machine.popen(command, unmarked, stdin=subprocess.PIPE, stdout=subprocess.PIPE)) as customer:
         await_orders(journal, customer)
-        yield lambda: await_orders(journal, customer)
-        output, _ = customer.communicate(timeout=STUCK)
+        with watching_transfers(machine, old_tree):
+            yield lambda: await_orders(journal, customer)
+            output, _ = customer.communicate(timeout=STUCK)
     assert customer.returncode == 0
     expected = Counter(actions_for(int(output)))
     until("the errbacks have run", lambda: len(journal.read_text().splitlines()) >= expected.total(), STUCK)
@@ -145,7 +148,7 @@ def assert_nothing_is_lost(machine, aged):
 def test_one_machine(aged, machines, journal):  # noqa: F811
     machine = machines[0]
     machine("up --detach")
-    with orders_from(machine, journal) as await_more_orders:
+    with orders_from(machine, journal, aged.tree) as await_more_orders:
         with chapter("back up"):
             machine(f"backup create {machine.root / 'backups'}")
         with chapter("upgrade"):
@@ -173,7 +176,7 @@ def test_three_servers(aged, machines, journal):  # noqa: F811
         first("deploy")
         first.becomes("healthy", seconds=STUCK)
     assert scheduler_versions(first) == [(PREVIOUS.version, PREVIOUS.format)] * 3
-    with orders_from(first, journal) as await_more_orders:
+    with orders_from(first, journal, aged.tree) as await_more_orders:
         with chapter("back up"):
             first(f"backup create {first.root / 'backups'}")
         for server in machines:

@@ -5,6 +5,9 @@ import subprocess
 import sys
 from collections import Counter, namedtuple
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from tempfile import NamedTemporaryFile
 from threading import Event
 
 import pytest
@@ -12,15 +15,15 @@ import pytest
 import dida
 from dida import __version__
 from dida.protocols.wire.live import LEDGER_FORMAT
-from tests.support.machines import Machine
+from tests.support.machines import MARK, Machine
 from tools.bank import check_out
 from tools.harness.clusters import StorageCluster
 from tools.harness.nodes import ROOT, free_port, until
 
 pytestmark = [pytest.mark.system, pytest.mark.long, pytest.mark.timeout(900)]
 Release = namedtuple("Release", "commit version format")
-PREVIOUS = Release("b201ddc5", "0.10.0", 7)
-OLDER = Release("4cc3a09e", "0.9.0", 7)
+PREVIOUS = Release("ea2b78c6", "0.11.0", 7)
+OLDER = Release("b201ddc5", "0.10.0", 7)
 """The release before the previous one, from which test_aged_upgrade.py does not start."""
 OLDEST = Release("2460b0fb", "0.6.0", 6)
 PROJECT = ROOT / "tests/support/upgrade"
@@ -89,6 +92,40 @@ def await_orders(journal, customer):
     until("more orders have ended", has_progressed, 90)
 
 
+@contextmanager
+def watching(machine, old_tree, key, read, urls=()):
+    """Watch a counter meanwhile, with the client in `old_tree` and with this one. Both must end on `read()`."""
+
+    def start(tree):
+        output = stack.enter_context(NamedTemporaryFile())
+        command = ["env", f"PYTHONPATH={tree}", sys.executable, PROJECT / "watcher.py", key, *urls]
+        unmarked = {MARK: ""}  # so that a stop of the machine does not wait for it
+        watcher = stack.enter_context(machine.popen(command, unmarked, stdout=output))
+        stack.callback(watcher.kill)
+
+        def values():
+            assert watcher.poll() is None, "a watch has failed"
+            return [int(line) for line in Path(output.name).read_text().splitlines()]
+
+        return values
+
+    with ExitStack() as stack:
+        old, new = start(old_tree), start(ROOT)
+        until("both watches have seen a change", lambda: old() and new())
+        yield
+        last = read()
+        until("both watches have the last value", lambda: old()[-1] == new()[-1] == last)
+        assert new() == sorted(new())
+
+
+def watching_transfers(machine, old_tree):
+    def read():
+        with machine.connect() as client:
+            return client.state.get("transfers", int)
+
+    return watching(machine, old_tree, "transfers", read)
+
+
 def actions_for(orders):
     return [
         f"{action} {number}"
@@ -149,17 +186,18 @@ def send(numbers):
 
 
 @pytest.mark.parametrize(
-    ("release", "order"),
+    ("release", "order", "client_code"),
     [
-        (OLDEST.commit, "install restart down up"),
-        (OLDER.commit, "install down up"),
-        (OLDER.commit, "install restart down up"),
-        (PREVIOUS.commit, "down install up"),
-        (PREVIOUS.commit, "install down up"),
-        (PREVIOUS.commit, "install restart down up"),
+        (OLDEST.commit, "install restart down up", "old"),
+        (OLDER.commit, "install down up", "old"),
+        (OLDER.commit, "install restart down up", "old"),
+        (PREVIOUS.commit, "down install up", "old"),
+        (PREVIOUS.commit, "down install up", "new"),
+        (PREVIOUS.commit, "install down up", "old"),
+        (PREVIOUS.commit, "install restart down up", "old"),
     ],
 )
-def test_one_machine_with_an_outbox_loses_nothing(journal, tmp_path, release, order):
+def test_one_machine_with_an_outbox_loses_nothing(journal, tmp_path, release, order, client_code):
     """The package is replaced in place, as by pip. The guide stops the system first, but not everybody does."""
     old = install_release(release, tmp_path)
     installed = shutil.copytree(old / "dida", tmp_path / "installed/dida")
@@ -181,7 +219,8 @@ def test_one_machine_with_an_outbox_loses_nothing(journal, tmp_path, release, or
         shutil.copytree(ROOT / "dida", installed)
 
     steps = {"install": install, "up": lambda: machine("up --detach")}
-    client = ["env", f"PYTHONPATH={old}", sys.executable, "customer.py"]  # a web process that keeps the old release
+    client_tree = old if client_code == "old" else ROOT  # of a web process that is not restarted
+    client = ["env", f"PYTHONPATH={client_tree}", sys.executable, "customer.py"]
     try:
         send()
         machine("up --detach")
@@ -206,7 +245,8 @@ def test_one_machine_with_an_outbox_loses_nothing(journal, tmp_path, release, or
 
 def test_three_daemons_that_were_started_by_hand_upgrade_under_load(tmp_path):
     """No acknowledged write or compare-and-swap is lost, in any mix of the two releases."""
-    variables = {"PYTHONPATH": str(install_release(PREVIOUS.commit, tmp_path))}
+    old = install_release(PREVIOUS.commit, tmp_path)
+    variables = {"PYTHONPATH": str(old)}
     cluster = StorageCluster(tmp_path, 3, more=variables, disks=True)
     acknowledged, is_over = [], Event()
 
@@ -228,16 +268,18 @@ def test_three_daemons_that_were_started_by_hand_upgrade_under_load(tmp_path):
             d.storage.write("counter", "0")
             loading = thread.submit(load, d.storage)
             try:
-                variables["PYTHONPATH"] = str(ROOT)
-                for number in cluster.ports:
+                with watching(Machine(tmp_path / "watchers"), old, "counter", lambda: len(acknowledged), urls):
+                    variables["PYTHONPATH"] = str(ROOT)
+                    for number in cluster.ports:
+                        await_progress()
+                        cluster.stop(number)
+                        await_progress()
+                        cluster.start(number)
                     await_progress()
-                    cluster.stop(number)
-                    await_progress()
-                    cluster.start(number)
-                await_progress()
+                    is_over.set()
+                    loading.result()
             finally:
                 is_over.set()
-            loading.result()
             cluster.wait_equal(1, 2, 3)
             assert {node.status()["release"] for node in cluster.nodes.values()} == {__version__}
             assert d.storage.read("counter").value == str(len(acknowledged))
