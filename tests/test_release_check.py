@@ -6,6 +6,7 @@ import signal
 import subprocess
 
 import pytest
+from attrs import evolve
 
 from tools.release import check, ci_result
 from tools.release.check import ReleaseCheck
@@ -141,14 +142,29 @@ def test_the_sweeps_come_first_and_no_other_stage_repeats_the_enumerations():
     assert commands["test-release"] == commands["enumerations"].replace("TESTS=", "TESTS=--ignore=")
 
 
-@pytest.mark.parametrize("change", ["none", "during", "afterwards", "narrowed"])
+@pytest.mark.parametrize("change", ["none", "during", "page during", "afterwards", "narrowed"])
 def test_a_pass_of_ci_counts_only_for_all_tests_on_the_same_files(project, monkeypatch, change):
     monkeypatch.setattr(os, "environ", {"PATH": os.environ["PATH"]} | ({"TESTS": "a"} if change == "narrowed" else {}))
     digest = ci_result.begin(project.root)
     project.write("dida/a.py", "changed" if change == "during" else "")
+    project.write("docs/a.md", "changed" if change == "page during" else "")
     ci_result.record_pass(project.root, digest, 7)
     project.write("dida/a.py", "changed" if change == "afterwards" else "")
     assert project.check([stage("ci", reads=ci_result.STAGE.reads)]) == (True, [] if change == "none" else ["ci"])
+
+
+@pytest.mark.parametrize("change", ["none", "committed", "uncommitted", "failed"])
+def test_a_stage_is_left_out_if_others_have_run_its_tests_on_the_same_commit(project, change):
+    pages = evolve(stage("pages", reads=tuple(Part)), included_in=("a", "b"))
+    stages = [stage("a"), stage("b", "false" if change == "failed" else "true"), pages]
+    if change == "uncommitted":
+        project.write("docs/a.md", "first draft")
+    project.check(stages, ["a", "b"])
+    if change in ("committed", "uncommitted"):
+        project.write("docs/a.md", "second draft")
+    if change == "committed":
+        project.commit()
+    assert project.check(stages, ["pages"]) == (True, [] if change == "none" else ["pages"])
 
 
 def test_a_stuck_stage_fails(project, monkeypatch):

@@ -30,6 +30,7 @@ EXIT_TIMEOUT = 60.0
 """Seconds that an interrupted stage gets to end its own processes."""
 POLL_INTERVAL = 0.02
 SHOWN_LINES = 20
+UNCOMMITTED = "with uncommitted changes"
 NODE_LOG = re.compile(r"\.(log|output)(\.\d+)?$")
 NARROWING = re.compile(
     "MAKEFLAGS|MAKELEVEL|PYTEST_ADDOPTS|HYPOTHESIS_PROFILE|PYTHON"
@@ -88,6 +89,10 @@ class ReleaseCheck:
         digest = digest_of(self._root, stage.reads)
         if self._is_stopping or self._results.has_passed(stage.name, digest):
             return
+        if self._is_included(stage):
+            self._results.add(Attempt(stage.name, digest, commit_of(self._root), passed=True, seconds=0))
+            _say(f"passed   {stage.name} as part of {' and '.join(stage.included_in)}")
+            return
 
         running = self._start(stage, digest)
         try:
@@ -101,6 +106,13 @@ class ReleaseCheck:
         finally:
             _end(running.process)
             shutil.rmtree(running.temporary, ignore_errors=True)
+
+    def _is_included(self, stage: Stage) -> bool:
+        """Return True if other stages have run all tests of `stage` on exactly today's files."""
+        commit = commit_of(self._root)
+        if not stage.included_in or commit.endswith(UNCOMMITTED):
+            return False
+        return all(self._results.has_passed_on_commit(name, commit) for name in stage.included_in)
 
     def _start(self, stage: Stage, digest: str) -> Running:
         name = f"{stage.name}-{digest}"
@@ -151,7 +163,7 @@ class ReleaseCheck:
 def commit_of(root: Path) -> str:
     """Return a work tree's commit, with a note if the files differ from it."""
     commit = git(root, "rev-parse", "--short=8", "HEAD").strip()
-    return f"{commit} with uncommitted changes" if git(root, "status", "--porcelain") else commit
+    return f"{commit} {UNCOMMITTED}" if git(root, "status", "--porcelain") else commit
 
 
 def _end(process: subprocess.Popen[bytes]) -> None:

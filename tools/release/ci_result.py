@@ -13,27 +13,28 @@ from pathlib import Path
 from dida import __version__
 from tools.release.check import NARROWING, RESULTS, ROOT, commit_of
 from tools.release.results import Attempt, Results
-from tools.release.stages import digest_of, stages_of
+from tools.release.stages import Part, digest_of, stages_of
 
 (STAGE,) = (stage for stage in stages_of(__version__) if stage.name == "ci")
 UNCOUNTED = "uncounted"
 
 
 def begin(root: Path) -> str:
-    """Return the hash of the files, or `UNCOUNTED` outside a git work tree and if a variable narrows the tests."""
+    """Return the hash of all files, or `UNCOUNTED` outside a git work tree and if a variable narrows the tests."""
     if any(map(NARROWING.fullmatch, os.environ)):
         return UNCOUNTED
     try:
-        return digest_of(root, STAGE.reads)
+        return digest_of(root, Part)
     except (OSError, subprocess.CalledProcessError):
         return UNCOUNTED
 
 
 def record_pass(root: Path, digest: str, seconds: int) -> None:
     """Record that CI has passed, if the files still have the hash that `begin` returned."""
-    if digest != UNCOUNTED and digest == digest_of(root, STAGE.reads):
+    if digest != UNCOUNTED and digest == digest_of(root, Part):
         (root / RESULTS).parent.mkdir(parents=True, exist_ok=True)
-        Results(root / RESULTS).add(Attempt(STAGE.name, digest, commit_of(root), passed=True, seconds=seconds))
+        attempt = Attempt(STAGE.name, digest_of(root, STAGE.reads), commit_of(root), passed=True, seconds=seconds)
+        Results(root / RESULTS).add(attempt)
 
 
 if __name__ == "__main__":

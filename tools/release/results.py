@@ -47,6 +47,11 @@ class Results:
         attempts = self.attempts(stage, digest)
         return bool(attempts) and attempts[-1].passed
 
+    def has_passed_on_commit(self, stage: str, commit: str) -> bool:
+        """Return whether the last attempt of a stage on that commit has passed."""
+        attempts = [each for each in self._attempts if (each.stage, each.commit) == (stage, commit)]
+        return bool(attempts) and attempts[-1].passed
+
     def table(self, digests: Mapping[str, str]) -> str:
         """Return a row for each stage, given the hash of what each reads. A pass does not hide an earlier failure."""
         rows = [("stage", "result", "seconds", "attempts", "commit")]

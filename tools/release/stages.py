@@ -57,6 +57,8 @@ class Stage:
     name: str
     command: str
     reads: tuple[Part, ...] = TESTED
+    included_in: tuple[str, ...] = ()
+    """The stages that together run all its tests. It counts as passed if they have passed on the current commit."""
 
 
 def seeds_of(version: str) -> range:
@@ -103,9 +105,9 @@ def stages_of(version: str) -> list[Stage]:
         ),
         Stage("ci", ".ci/run", all_tests),
         Stage("parity-5.5", "make parity-5.5", (*TESTED, Part.DOCUMENTATION)),
-        # Other stages run some of these tests too, but this one runs all that read a page.
+        # After a change to the pages alone, this runs all tests that read one.
         # Ruff checks the format of the pages' code blocks.
-        Stage("documentation", "make lint test-docs STRICT=1", everything),
+        Stage("documentation", "make lint test-docs STRICT=1", everything, included_in=("ci", "test-release")),
     ]
 
 
