@@ -6,7 +6,7 @@ On Twisted, its calls return Deferreds.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, Protocol, TypeVar, overload
 
@@ -21,7 +21,7 @@ from dida.client.requests.conversation import Call, Conversation, Operator
 from dida.client.requests.live import StreamItem, StreamReader
 from dida.client.requests.logs import LogReader
 from dida.client.requests.streams import DEFAULT_CONCURRENCY, Map, map_concurrency
-from dida.client.requests.watches import AwaitedChanges, Watch
+from dida.client.requests.watches import Watch
 from dida.errors import DidaError
 from dida.functions.state import AsyncState
 from dida.functions.storage import AsyncListableStorage
@@ -79,9 +79,9 @@ class Storage(AsyncListableStorage):
         """
         watch = Watch(self._talk, key, on_disconnect)
         await self._drive(watch.start())
-        return AwaitedChanges(key, self._changes(watch, on_gap))
+        return self._changes(watch, on_gap)
 
-    async def _changes(self, watch: Watch, on_gap: Callable[[str], object] | None) -> AsyncGenerator[Change, None]:
+    async def _changes(self, watch: Watch, on_gap: Callable[[str], object] | None) -> AsyncIterator[Change]:
         while True:
             changes, gap = await self._drive(watch.poll())
             if gap and on_gap is not None and isinstance(result := on_gap(gap), Awaitable):

@@ -15,7 +15,7 @@ from __future__ import annotations
 import os
 import threading
 from collections import deque
-from collections.abc import Awaitable, Callable, Generator, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from contextvars import copy_context
 from types import TracebackType
@@ -38,7 +38,7 @@ from dida.client.requests.live import StreamItem, StreamReader
 from dida.client.requests.logs import LogReader
 from dida.client.requests.restarts import find_system
 from dida.client.requests.streams import DEFAULT_CONCURRENCY, Map, Mapped, map_concurrency
-from dida.client.requests.watches import Changes, Watch
+from dida.client.requests.watches import Watch
 from dida.errors import DidaError
 from dida.functions.state import AsyncState, State, awaitable
 from dida.functions.storage import ListableStorage
@@ -87,9 +87,9 @@ class Storage(ListableStorage):
         """
         watch = Watch(self._talk, key, on_disconnect)
         self._drive(watch.start())
-        return Changes(key, self._changes(watch, on_gap))
+        return self._changes(watch, on_gap)
 
-    def _changes(self, watch: Watch, on_gap: Callable[[str], object] | None) -> Generator[Change, None, None]:
+    def _changes(self, watch: Watch, on_gap: Callable[[str], object] | None) -> Iterator[Change]:
         while True:
             changes, gap = self._drive(watch.poll())
             if gap and on_gap is not None:

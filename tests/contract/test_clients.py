@@ -6,7 +6,7 @@ import asyncio
 import inspect
 import subprocess
 import sys
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import count, islice
 from pathlib import Path
@@ -72,7 +72,7 @@ class Waited:
             self._wait(made.aclose)
 
     def _wrapped(self, result: Any) -> Any:
-        if isinstance(result, AsyncIterator):
+        if inspect.isasyncgen(result):
             return self._iterate(lambda: result)
         return Waited(result, self._wait) if type(result).__module__ == "dida.client.awaited" else result
 

@@ -6,7 +6,7 @@ watch then reports how those differ from what it has reported before, which incl
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable, Generator, Iterable
+from collections.abc import Callable, Iterable
 from itertools import islice
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -38,7 +38,6 @@ The pause is about `SKIP_FACTOR` times the duration of the failed poll, and at m
 
 SKIPPED = "some versions were skipped"
 LISTED = "changes may have been missed or undone, so the current records follow"
-INTERRUPTED = "the watch of {!r} was interrupted by a cancellation or an exception: begin a new one"
 
 
 class Batch(NamedTuple):
@@ -190,53 +189,6 @@ class Watch:
         if self._is_connected and self._on_disconnect:
             self._on_disconnect(problem)
         self._is_connected = False
-
-
-class Changes:
-    """The blocking iterator of a watch.
-
-    After an exception, further use raises RuntimeError, whereas a bare generator would stop silently.
-    """
-
-    def __init__(self, key: str, changes: Generator[Change, None, None]) -> None:
-        self._key, self._changes, self._is_closed = key, changes, False
-
-    def __iter__(self) -> Changes:
-        return self
-
-    def __next__(self) -> Change:
-        try:
-            return next(self._changes)
-        except StopIteration:
-            if self._is_closed:
-                raise
-            raise RuntimeError(INTERRUPTED.format(self._key)) from None
-
-    def close(self) -> None:
-        self._changes.close()
-        self._is_closed = True
-
-
-class AwaitedChanges:
-    """The async iterator of a watch. After an exception or a cancellation, further use raises RuntimeError."""
-
-    def __init__(self, key: str, changes: AsyncGenerator[Change, None]) -> None:
-        self._key, self._changes, self._is_closed = key, changes, False
-
-    def __aiter__(self) -> AwaitedChanges:
-        return self
-
-    async def __anext__(self) -> Change:
-        try:
-            return await anext(self._changes)
-        except StopAsyncIteration:
-            if self._is_closed:
-                raise
-            raise RuntimeError(INTERRUPTED.format(self._key)) from None
-
-    async def aclose(self) -> None:
-        await self._changes.aclose()
-        self._is_closed = True
 
 
 def _changes(rows: Iterable[list[Any]]) -> list[Change]:
