@@ -44,6 +44,8 @@ T = TypeVar("T")
 
 CONNECT_TIMEOUT = 3.0
 """How many seconds a host gets to accept a connection. It is also the minimum timeout of a handshake with a node."""
+READ_BYTES = 2**18
+"""The most bytes of a gateway's response that one read returns. The request's timeout applies to each read."""
 
 
 class _Connection(asyncio.Protocol):
@@ -96,8 +98,8 @@ class _Connection(asyncio.Protocol):
                 future.set_exception(self._problem or Unavailable(f"lost the connection to {self._address}"))
         self._waiting.clear()
 
-    async def ask(self, request: Request, seconds: float) -> Reply:
-        """Send a request and return the reply."""
+    async def ask(self, request: Request, seconds: float, transfer_time: float = 0.0) -> Reply:
+        """Send a request and return the reply. `transfer_time` is as in `Ask`."""
         self._last += 1
         tag = str(self._last)
         line = grammar.encode(request, tag)
@@ -105,6 +107,8 @@ class _Connection(asyncio.Protocol):
         self._transport.write(line + b"\r\n")  # an HTTP server waits for both
         chunks = self._chunks
         try:
+            if transfer_time:
+                return await self._wait_while_receiving(future, seconds, seconds + transfer_time)
             return await asyncio.wait_for(future, seconds)
         except TimeoutError:
             if self._chunks == chunks:  # as after a NAT has forgotten it, which TCP notices only after many minutes
@@ -115,6 +119,18 @@ class _Connection(asyncio.Protocol):
             self._waiting.pop(tag, None)
             if self.lost:
                 self.close_if_idle()
+
+    async def _wait_while_receiving(self, future: asyncio.Future[Reply], seconds: float, longest: float) -> Reply:
+        """Return a reply. Raise TimeoutError after `longest`, or once `seconds` have added nothing to a begun line."""
+        async with asyncio.timeout(longest):
+            received = len(self._buffer.unfinished)
+            while True:
+                try:
+                    return await asyncio.wait_for(asyncio.shield(future), seconds)
+                except TimeoutError:
+                    if len(self._buffer.unfinished) in (0, received) and not future.done():
+                        raise
+                    received = len(self._buffer.unfinished)
 
     def close_if_idle(self) -> None:
         """Close the connection unless a request is waiting for its reply."""
@@ -163,7 +179,8 @@ class _Driver(Driver):
             connection = await (asyncio.wait_for(connecting, step.timeout) if step.is_brief else connecting)
         except TimeoutError:
             raise Unreachable(f"cannot connect to {step.address}: no connection within {step.timeout:g} s") from None
-        return await connection.ask(step.request, after_handshake(step.timeout, monotonic() - began))
+        seconds = after_handshake(step.timeout, monotonic() - began)
+        return await connection.ask(step.request, seconds, step.transfer_time)
 
     async def post(self, address: Address, data: bytes, timeout: float) -> bytes:
         reader = asyncio.StreamReader()
@@ -173,7 +190,10 @@ class _Driver(Driver):
         try:
             with connection_errors(address, timeout):
                 transport.write(data)
-                return await asyncio.wait_for(reader.read(), timeout)
+                response = bytearray()
+                while chunk := await asyncio.wait_for(reader.read(READ_BYTES), timeout):
+                    response += chunk
+                return bytes(response)
         finally:
             transport.abort()
 

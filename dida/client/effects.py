@@ -38,6 +38,11 @@ class Ask(Struct, frozen=True):
     """
     ahead: tuple[Ask, ...] = ()
     """Read-only requests that the call will probably make next, which a driver may send in advance."""
+    transfer_time: float = 0.0
+    """The most seconds beyond `timeout` that a reply may take while its bytes keep arriving, as on a slow link.
+
+    The blocking driver needs no such allowance, since its timeout applies to each read.
+    """
 
 
 class Pause(Struct, frozen=True):

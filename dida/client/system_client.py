@@ -75,11 +75,35 @@ class Connections(Driver, LinkListener):
             raise Unreachable(f"no connection to {address}: {problem}") from None
         transport: Any = request.transport
         try:
-            return await request.response.addTimeout(timeout, self._reactor)
-        except defer.TimeoutError:
-            raise DidaError(TIMED_OUT, f"no reply from {address} within {timeout:g} s") from None
+            return await self._while_receiving(request.response, address, timeout, request.count_received_bytes)
         finally:
             transport.abortConnection()
+
+    async def _while_receiving(
+        self, reply: Deferred[T], address: Address, timeout: float, count_bytes: Callable[[], int]
+    ) -> T:
+        """Return a reply, or raise `timed-out` once a whole `timeout` has added nothing to its bytes."""
+        has_stalled = False
+        timer: IDelayedCall
+
+        def check(earlier: int) -> None:
+            nonlocal timer, has_stalled
+            has_stalled = count_bytes() in (0, earlier)
+            if has_stalled:
+                reply.cancel()
+            else:
+                timer = self._reactor.callLater(timeout, check, count_bytes())
+
+        timer = self._reactor.callLater(timeout, check, count_bytes())
+        try:
+            return await reply
+        except CancelledError:
+            if has_stalled:
+                raise DidaError(TIMED_OUT, f"no reply from {address} within {timeout:g} s") from None
+            raise
+        finally:
+            if timer.active():
+                timer.cancel()
 
     def begin(self, work: Callable[[], Coroutine[Any, Any, Reply | DidaError]]) -> Deferred[Any]:
         def on_cancelled(failure: Failure) -> DidaError:
@@ -106,7 +130,10 @@ class Connections(Driver, LinkListener):
         """
         client, sent_at = link.client, link.clock.seconds()
         try:
-            return await link.ask(step.request, step.timeout)
+            if client is None or not step.transfer_time:
+                return await link.ask(step.request, step.timeout)
+            reply = link.ask(step.request, step.timeout + step.transfer_time)
+            return await self._while_receiving(reply, step.address, step.timeout, client.count_unfinished_bytes)
         except TimedOut:
             if link.client is not None and client in (None, link.client) and link.client.heard_at <= sent_at:
                 link.retire_connection()

@@ -202,6 +202,10 @@ class LineClient(Protocol):
         """True if no request is waiting for its reply."""
         return not self._waiting
 
+    def count_unfinished_bytes(self) -> int:
+        """Return how many bytes have arrived of a reply that is not complete yet."""
+        return len(self._buffer.unfinished)
+
     def flush(self) -> None:
         """Write the buffered requests now, instead of in the next reactor iteration."""
         self._end_line()
@@ -415,6 +419,9 @@ class OneRequest(Protocol):
 
     def dataReceived(self, data: bytes) -> None:
         self._received += data[: self._most - len(self._received)]
+
+    def count_received_bytes(self) -> int:
+        return len(self._received)
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
         self.response.callback(bytes(self._received))

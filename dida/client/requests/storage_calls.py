@@ -103,7 +103,11 @@ class StorageCalls(BlobCalls):
         """
         from dida.client.storage.operations import WatchOperation
 
-        return self._storage(lambda _: WatchOperation(self._group(group), self.seen, self._now() + seconds, request))
+        def begin(ends: float) -> WatchOperation:
+            return WatchOperation(self._group(group), self.seen, self._now() + seconds, request)
+
+        # Its attempts have short timeouts of their own, which a large reply must be able to outlast.
+        return self._storage(begin, transfer_time=self.deadline)
 
     def newest_records(self, prefix: str, group: int | None, after: Timestamp) -> Call[list[Change]]:
         """Return the newest version of every record in a replica group whose key begins with `prefix`.
@@ -131,16 +135,16 @@ class StorageCalls(BlobCalls):
             raise BadRequest("the storage has been replaced by one with fewer groups: start the watch again")
         return groups[number]
 
-    def _storage(self, make: Callable[[float], ClientOperation[T]]) -> Call[T]:
+    def _storage(self, make: Callable[[float], ClientOperation[T]], transfer_time: float = 0.0) -> Call[T]:
         if self._now() >= self.nodes.servers.refresh_at:
             yield from self._refresh_servers()
         if self.nodes.replicas.unknown:
             yield from self.find()
             if self.nodes.replicas.unknown:
                 raise Unavailable("this system has no storage node: start one, or try dida up")
-        return (yield from self._carry_out(make(self._now() + self.deadline)))
+        return (yield from self._carry_out(make(self._now() + self.deadline), transfer_time))
 
-    def _carry_out(self, operation: ClientOperation[T]) -> Call[T]:
+    def _carry_out(self, operation: ClientOperation[T], transfer_time: float = 0.0) -> Call[T]:
         try:
             while True:
                 informant = operation.take_informant()
@@ -152,7 +156,7 @@ class StorageCalls(BlobCalls):
                     yield from self._find_again()
                     continue
                 try:
-                    reply = yield Ask(step.member.address, step.request, step.timeout)
+                    reply = yield Ask(step.member.address, step.request, step.timeout, transfer_time=transfer_time)
                 except BadRequest:
                     raise
                 except DidaError as problem:
