@@ -152,3 +152,38 @@ def test_a_watch_of_a_prefix_covers_all_groups(groups):
         call(Write(key, "w"))
     batches = [groups.result(driver.drive(watch.poll())) for _ in range(10)]
     assert sorted(change.key for batch in batches for change in batch.changes) == KEYS
+
+
+def test_a_watch_begins_while_a_group_is_down_and_lists_that_group_when_it_answers(groups):
+    ports, outages = dict(groups.ports), []
+    for id in ("s3", "s4"):
+        del groups.ports[address_of(id)]
+    watch, driver = Watch(groups.talk(), "k*", outages.append), Connections(groups)
+    groups.result(driver.drive(watch.start()))
+    assert not any(groups.result(driver.drive(watch.poll())).changes for _ in range(4))
+    assert len(outages) == 1
+
+    groups.ports.update(ports)
+    batches = [groups.result(driver.drive(watch.poll())) for _ in range(30)]
+    ((changes, gap),) = [batch for batch in batches if batch.changes]
+    assert gap
+    assert [change.key for change in changes] == [key for key in KEYS if Shards((1, 2, 3, 4), 2).of_key(key) == 1]
+
+
+def test_a_watch_does_not_begin_while_no_group_answers(groups, monkeypatch):
+    def refuse(*arguments):
+        raise Unavailable("nobody answers")
+
+    talk = groups.talk()
+    monkeypatch.setattr(talk, "poll_changes", refuse)
+    with pytest.raises(Unavailable, match="nobody answers"):
+        groups.result(Connections(groups).drive(Watch(talk, "k*", None).start()))
+
+
+def test_the_reply_to_a_watch_may_take_the_clients_deadline_to_arrive(groups, monkeypatch):
+    talk, driver, steps = groups.talk(), Connections(groups), []
+    watch = Watch(talk, "k*", None)
+    groups.result(driver.drive(watch.start()))
+    monkeypatch.setattr(driver, "ask", lambda step, ask=driver.ask: steps.append(step) or ask(step))
+    groups.result(driver.drive(watch.poll()))
+    assert [step.transfer_time for step in steps] == [talk.deadline]

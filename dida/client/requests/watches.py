@@ -56,6 +56,8 @@ class _Feed:
         self.position: Timestamp | None = None
         self.failing_since: float | None = None
         self.rests_until = 0.0
+        self.is_late = False
+        """True if the group did not answer when the watch began, so that its first answer may come after changes."""
         self._talk = talk
         self._key = key
         self._reported: dict[str, tuple[Version, int | None]] = {}
@@ -71,9 +73,9 @@ class _Feed:
         changes, has_gap = _changes(reply["changes"]), reply.get("gap", False)
         # An older gateway drops `paged` without saying so.
         is_unpaged = "paged" in reply.get("ignored", ()) or (has_gap and "records" not in reply)
-        if is_unpaged and (has_gap or self._next_key is not None):
+        if self.is_late or (is_unpaged and (has_gap or self._next_key is not None)):
             try:
-                batch = self._compare((yield from self._list_at_older_node(changes, has_gap, reply["after"])))
+                batch = self._compare((yield from self._list_separately(changes, has_gap, reply["after"])))
             except LostUpdate:  # the node has died since its reply, so the next poll asks another
                 return Batch([])
         elif has_gap or self._next_key is not None:
@@ -82,6 +84,7 @@ class _Feed:
             batch = Batch(changes, SKIPPED if reply.get("skipped") else "")
 
         self.position = reply["after"]
+        self.is_late = False
         self._remember(batch.changes)
         return batch
 
@@ -97,11 +100,10 @@ class _Feed:
             self._next_key = reply.get("next")
         return self._compare(self._listed.values()) if self._next_key is None else Batch([])
 
-    def _list_at_older_node(self, changes: list[Change], has_gap: bool, position: Timestamp) -> Call[list[Change]]:
-        """List all watched records, when the storage node runs release 0.11.
+    def _list_separately(self, changes: list[Change], has_gap: bool, position: Timestamp) -> Call[list[Change]]:
+        """List all watched records, with separate requests for a prefix.
 
-        After missed changes (a gap), such a node sends only the first page of the records. So a watched prefix is
-        listed with separate requests.
+        A late feed needs this. So does a gap at a node of release 0.11, which sends only the first page of the records.
         """
         if has_gap and not self._key.endswith("*"):
             return changes
@@ -143,14 +145,20 @@ class Watch:
         self._is_connected = True
 
     def start(self) -> Call[None]:
-        """Find the starting point in every group. Raises unavailable."""
+        """Find the starting point in every group. Raises unavailable if no group answers."""
         count = 1
         if self._key.endswith("*"):
             yield from self._talk.find_groups()
             count = len(self._talk.nodes.replicas.groups)
         self._feeds = [_Feed(self._talk, self._key, group if count > 1 else None) for group in range(count)]
         for feed in self._feeds:
-            yield from feed.poll(self._talk.deadline)
+            began = self._talk.now()
+            try:
+                yield from feed.poll(self._talk.deadline if count == 1 else min(self._talk.deadline, POLL_SECONDS))
+            except Unavailable as problem:
+                feed.is_late, feed.failing_since = True, began
+                if isinstance(problem, Untrusted) or all(each.is_late for each in self._feeds):
+                    raise
 
     def poll(self) -> Call[Batch]:
         """Wait a limited time for changes in one storage group, and return them.
