@@ -5,7 +5,8 @@ prefers the machine, and then the worker, where its step has failed least.** It 
 *failing* worker, whose latest attempt at that operator has failed.
 
 It waits only for a worker that is not failing, and that has been sent work lately. Without that condition, it would
-hold up healthy systems. No worker is ever expelled, since bad input would expel good ones.
+hold up healthy systems. For the same reason, a step does not wait after its first failure if the attempt before it on
+that worker has succeeded. No worker is ever expelled, since bad input would expel good ones.
 """
 
 from __future__ import annotations
@@ -35,8 +36,8 @@ class StepFailures:
 
     by_worker: Counter[str] = Factory(Counter)
     by_machine: Counter[str] = Factory(Counter)
-    expires: bool = False
-    """True if the step's next attempt must begin by some deadline. That attempt never waits for a better worker."""
+    may_wait: bool = True
+    """False if the next attempt must begin by some deadline, or if a single failure is all the evidence."""
 
 
 class RetryPlaces:
@@ -65,12 +66,13 @@ class RetryPlaces:
 
         `total` counts all failures of the step, including those that a worker has retried by itself.
         """
+        was_failing = operator in self._failing.get(worker, ())
         self._failing.setdefault(worker, set()).add(operator)
         step = self._steps.setdefault(run, StepFailures())
         new = max(1, total - step.by_worker.total())
         step.by_worker[worker] += new
         step.by_machine[machine] += new
-        step.expires = expires
+        step.may_wait = not expires and (was_failing or step.by_worker.total() > 1)
         if len(self._steps) > MAX_STEPS:
             self._steps.popitem(last=False)
 
@@ -93,7 +95,7 @@ class RetryPlaces:
             return able
 
         good = [worker for worker in able if operator not in self._failing.get(worker, ())]
-        may_wait = now < waits_until and not step.expires
+        may_wait = now < waits_until and step.may_wait
         if may_wait and any(now < self._sent_at.get(worker, -inf) + RECENT_WORK_SECONDS for worker in good):
             candidates = list(filter(is_free, good))
         else:

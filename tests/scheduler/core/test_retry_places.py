@@ -51,7 +51,7 @@ def test_a_retry_waits_only_while_the_good_worker_has_lately_been_sent_work():
     fleet.run(10)
     assert fleet.machine.term.views.get(run).durable.waiting_for == "a free worker on which a is not failing"
     fleet.run(40)
-    assert times_of_attempts(fleet) == [0, 30, 32, 36]
+    assert times_of_attempts(fleet) == [0, 1, 30, 34]
 
 
 def test_a_run_with_its_own_deadline_never_waits():
@@ -66,7 +66,7 @@ def test_a_worker_that_has_succeeded_again_gets_retries_at_once():
     fleet.case = fleet.case._replace(broken=(), seconds=(0.1,))
     fleet.send("healed")
     fleet.run(1)
-    assert times_of_attempts(fleet) == [0, 5]
+    assert times_of_attempts(fleet) == [0, 1, 5]
 
 
 def choice(places, free=WORKERS, waits_until=30.0):
@@ -84,11 +84,22 @@ def test_another_machine_comes_before_another_worker():
 def test_a_success_ends_a_workers_failing_and_a_task_that_expires_never_waits(expires):
     places = RetryPlaces()
     places.on_sent("w3", 0.0)
-    places.on_retry("r1", "a", "w1", "a", 1, expires)
+    places.on_retry("r1", "a", "w1", "a", 2, expires)
     assert choice(places, free={"w1"}) == ({"w1"} if expires else None)
     assert choice(places, free={"w1"}, waits_until=0.0) == {"w1"}
     places.on_success("r2", "a", "w1")
     assert choice(places, free={"w1"}) == {"w1"}
+
+
+def test_a_single_failure_on_a_healthy_worker_delays_no_retry():
+    places = RetryPlaces()
+    places.on_sent("w3", 0.0)
+    places.on_retry("r1", "a", "w1", "a", 1, expires=False)
+    assert choice(places, free={"w1"}) == {"w1"}
+
+    places.on_last_failure("r1", "a", "w1")
+    places.on_retry("r1", "a", "w1", "a", 1, expires=False)
+    assert choice(places, free={"w1"}) is None
 
 
 @pytest.mark.parametrize(
