@@ -98,6 +98,10 @@ class LineCutter:
         if level not in self._redrawn:
             self._redrawn[level] = RedrawnLine(MAX_LINE)
         redrawn = self._redrawn[level]
+        if len(data) > MAX_LINE and not redrawn.is_open:  # one long text with carriage returns is no progress bar
+            self._whole_line(data, level)
+            return b""
+
         state = redrawn.add(data, monotonic())
         if redrawn.is_overlong:
             return redrawn.end(b"")

@@ -60,8 +60,9 @@ class RedrawnLine:
         """Add output that has no line break. Return the line's current state if one is due to be shown, or else b""."""
         if not self._text:
             self._due = now + self._interval
-        is_due = now >= self._due and b"\r" in data
-        self._is_reduced |= is_due or len(self._text) >= self._max_bytes
+        is_redraw = b"\r" in data
+        is_due = is_redraw and now >= self._due
+        self._is_reduced |= is_due or (is_redraw and len(self._text) >= self._max_bytes)
         self._text += data
         self._ends_in_text = not data.startswith(b"\r")
         if not self._is_reduced:

@@ -80,3 +80,10 @@ def test_a_bar_below_another_one_does_not_flood_the_log(output, has_outer_bar):
     assert output.lines[-2:] == ["text", ""]
     assert len(output.lines) < 10
     assert "\x1b" not in "".join(output.lines)
+
+
+@pytest.mark.parametrize("size", [100, MAX_LINE - 12, MAX_LINE, 3 * MAX_LINE - 12])
+def test_a_printed_text_with_carriage_returns_is_kept(output, size):
+    pieces = ["received", " ", ("record\r" * size)[:size], " ", "from", " ", "the lab"]
+    output.write(*pieces, "\n")
+    assert "".join(output.lines) == "".join(pieces)
