@@ -16,6 +16,8 @@ from dida.functions.leaves import JSON_LEAVES, is_leaf
 
 MIN_ITEMS_FOR_COLUMNS = 10
 """The minimum length of a container for which the fast comparison `are_identical` is tried first."""
+MAX_NESTED_TRIES = 2
+"""How often `are_identical` may fail on the way to a part. Each try can read everything below it."""
 _SEQUENCES = (list, tuple, deque)
 _BINARY = (bytes, bytearray, memoryview)
 _JSON_TYPES = (str, int, float, list, dict)
@@ -80,9 +82,11 @@ def differences(sent: Any, received: Any, annotation: Any, classes: Container[ty
     as the same.
     """
     # One iterator for each level, since an entry for each item of a long list would keep the garbage collector busy.
-    levels: list[Iterator[_Pair]] = [iter([(None, (annotation, ""), sent, received)])]
+    # Each level also has the number of times that `are_identical` has failed above it.
+    levels: list[tuple[Iterator[_Pair], int]] = [(iter([(None, (annotation, ""), sent, received)]), 0)]
     while levels:
-        pair = next(levels[-1], None)
+        pairs, tries = levels[-1]
+        pair = next(pairs, None)
         if pair is None:
             levels.pop()
             continue
@@ -92,10 +96,12 @@ def differences(sent: Any, received: Any, annotation: Any, classes: Container[ty
             same = sent == received
         elif type(sent) is not type(received) and _is_other_member(place, sent, received):
             same = False
-        elif _is_long(sent) and are_identical(sent, received, _is_unchanged):
+        elif tries < MAX_NESTED_TRIES and _is_long(sent) and are_identical(sent, received, _is_unchanged):
             continue
         elif (parts := _parts(sent, received, place, classes)) is not None:
-            levels.append(_parts_to_compare(parts, path, place, received))
+            if _is_long(sent):
+                tries += 1
+            levels.append((_parts_to_compare(parts, path, place, received), tries))
             continue
         else:
             same = _same_leaf(builtin(sent), received)

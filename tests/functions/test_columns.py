@@ -54,3 +54,15 @@ def test_a_difference_among_them_is_found(sent, received):
     theirs = [*ours[:-1], replace(ours[-1], more=received)]
     found = list(differences(ours, theirs, list[Item], {Item}))
     assert found and all(each.path.startswith("[50].more") for each in found)
+
+
+def test_a_change_deep_in_a_value_does_not_make_each_level_read_all_below_it(monkeypatch):
+    def nested(value):
+        for _ in range(50):
+            value = [*range(10), value]
+        return value
+
+    tries = []
+    monkeypatch.setattr(comparison, "are_identical", lambda *arguments: tries.append(arguments) or False)
+    assert len(list(comparison.differences(nested(1), nested(2), list, ()))) == 1
+    assert len(tries) == comparison.MAX_NESTED_TRIES
