@@ -97,7 +97,7 @@ def watching(machine, old_tree, key, read, urls=()):
     """Watch a counter meanwhile, with the client in `old_tree` and with this one. Both must end on `read()`."""
 
     def start(tree):
-        output = stack.enter_context(NamedTemporaryFile())
+        output = stack.enter_context(NamedTemporaryFile())  # noqa: SIM115 - the stack closes it
         command = ["env", f"PYTHONPATH={tree}", sys.executable, PROJECT / "watcher.py", key, *urls]
         unmarked = {MARK: ""}  # so that a stop of the machine does not wait for it
         watcher = stack.enter_context(machine.popen(command, unmarked, stdout=output))
