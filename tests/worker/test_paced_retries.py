@@ -5,11 +5,12 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 
-from dida.protocols.wire.chains import Parent
+from dida.protocols.wire.chains import Parent, ReportTo
+from dida.protocols.wire.messages import Ok
 from dida.protocols.wire.records import Meta
 from dida.worker.core.attempts import Attempts
 from dida.worker.core.budget import Budget
-from dida.worker.core.effects import Pause, RunnerLost, StepFailed
+from dida.worker.core.effects import Ask, Attempt, Pause, RunnerLost, StepFailed
 from dida.worker.core.state import WorkerState
 from tests.support.runs import step_request
 
@@ -43,3 +44,39 @@ def test_a_stopping_worker_leaves_the_next_attempt_to_another():
 
 def test_a_runner_that_a_stop_ends_is_not_counted_in_the_ledger():
     assert fail_once(leaving=True, kind=RunnerLost) == Pause(0.0)
+
+
+def begin(**parent):
+    request = replace(step_request(Meta("r1", "host:2")), parent=Parent("r1", 1, **parent), upgraded=True)
+    worker = WorkerState("w1", "life", lambda: 0.0, Mock())
+    work = Attempts(worker, request, Budget(request, 0.0)).execute()
+    next(work)
+    return worker, work
+
+
+def fail(work):
+    failure = StepFailed("no")
+    failure.retries, failure.backoff, failure.max_backoff = 10, 0.1, 0.1
+    return work.throw(failure)
+
+
+def test_only_so_many_short_backoffs_stay_on_the_worker():
+    _, work = begin(local_retries=4)
+    for _ in range(4):
+        assert fail(work) == Pause(0.1)
+        next(work)
+    with pytest.raises(StepFailed) as caught:
+        fail(work)
+    assert caught.value.postponement.failures == 5
+
+
+@pytest.mark.parametrize("has_new_leader", [False, True])
+def test_a_permit_counts_only_under_the_leader_that_gave_it(has_new_leader):
+    worker, work = begin(limited=True)
+    fail(work)
+    assert isinstance(next(work), Ask)
+    assert work.send(Ok(("1.5",))) == Pause(1.5)
+    if has_new_leader:
+        worker.leader.on_report(ReportTo("host:3", term=2))
+        next(work)
+    assert isinstance(next(work), Ask if has_new_leader else Attempt)
