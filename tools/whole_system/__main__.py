@@ -9,6 +9,7 @@ from collections import Counter
 from functools import partial
 from multiprocessing import get_context
 
+from tools.whole_system import full_storage
 from tools.whole_system.faults import FAULTS
 from tools.whole_system.seeds import Result, play
 from tools.whole_system.users import USERS
@@ -38,12 +39,15 @@ def main() -> int:
     parser.add_argument("seeds", type=seeds_in, help="one seed, or FIRST-LAST")
     parser.add_argument("--only", nargs="+", choices=USERS, default=(), metavar="USER", help="run only these users")
     parser.add_argument("--fault", choices=FAULTS, default="", help="inject only this kind of fault")
+    parser.add_argument("--full-storage", action="store_true", help="fill a small storage, instead of running users")
     parser.add_argument("--trace", action="store_true", help="print the faults and findings as they happen")
     parser.add_argument("--jobs", type=int, default=os.cpu_count())
     options = parser.parse_args()
 
     broken, calls = Counter[str](), Counter[str]()
     play_one = partial(play, only=options.only, fault=options.fault, is_traced=options.trace)
+    if options.full_storage:
+        play_one = partial(full_storage.play, is_traced=options.trace)
     with get_context("fork").Pool(options.jobs, maxtasksperchild=1) as pool:  # a world needs a process of its own
         for result in pool.imap(play_one, options.seeds):
             report(result)

@@ -10,7 +10,8 @@ import tempfile
 import time
 import warnings
 from collections import Counter
-from collections.abc import Collection
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager
 from random import Random
 from typing import NamedTuple
 
@@ -53,19 +54,26 @@ def users_of(seed: int) -> list[str]:
 
 def play(seed: int, only: Collection[str] = (), fault: str = "", is_traced: bool = False) -> Result:
     """Play a seed with some of the users, or `only` with these."""
-    began = time.process_time()
+    with trying(lambda: Trial(seed, fault, is_traced, groups_of(seed))) as trial:
+        trial.play([(name, USERS[name].use) for name in sorted(only or users_of(seed))])
+    description = " and ".join(trial.kinds) + (f" with {trial.groups} groups" if trial.groups > 1 else "")
+    return result_of(seed, trial, description)
+
+
+@contextmanager
+def trying(build: Callable[[], Trial]) -> Iterator[Trial]:
+    """Prepare this process for a trial that repeats exactly, and yield the trial."""
     gc.disable()  # a collection would end abandoned coroutines at a time that the seed does not determine
     logging.getLogger("dida").disabled = True
     warnings.simplefilter("ignore")
     sys.unraisablehook = lambda unraisable: None
-    names = sorted(only or users_of(seed))
-
     with tempfile.TemporaryDirectory() as folder:
         os.chdir(folder)  # a storage node saves the updates that it discards there
-        trial = Trial(seed, fault, is_traced, groups_of(seed))
+        trial = build()
         globalLogBeginner.beginLoggingTo([trial.on_log_event], redirectStandardIO=False)
-        trial.play([(name, USERS[name].use) for name in names])
+        yield trial
 
-    description = " and ".join(trial.kinds) + (f" with {trial.groups} groups" if trial.groups > 1 else "")
-    findings, seconds = dict(trial.findings), time.process_time() - began
-    return Result(seed, trial.fingerprint, description, findings, trial.calls, trial.verbs, seconds)
+
+def result_of(seed: int, trial: Trial, description: str) -> Result:
+    seconds = time.process_time()
+    return Result(seed, trial.fingerprint, description, dict(trial.findings), trial.calls, trial.verbs, seconds)

@@ -41,7 +41,9 @@ def is_in_doubt(problem: DidaError) -> bool:
 class Trial(World):
     """A world with two kinds of fault, or only with `fault`."""
 
-    def __init__(self, seed: int, fault: str = "", is_traced: bool = False, groups: int = 1) -> None:
+    def __init__(
+        self, seed: int, fault: str = "", is_traced: bool = False, groups: int = 1, max_memory: int | None = None
+    ) -> None:
         self.findings: defaultdict[str, list[str]] = defaultdict(list)
         """For each broken promise, the cases."""
         self.calls: Counter[str] = Counter()
@@ -51,7 +53,7 @@ class Trial(World):
         self.write_hooks: list[Callable[[Pipe, bytes], None]] = [self._note_verbs]
         self._is_traced = is_traced
         self._unfinished: list[str] = []
-        super().__init__(seed, groups)
+        super().__init__(seed, groups, max_memory)
         self.on_write = self._on_write
         self.kinds = [fault] if fault else Random(f"{seed} faults").sample(sorted(FAULTS), 2)
         self._faults_end = self.now + FAULTY_SECONDS

@@ -54,12 +54,13 @@ current: World
 class World(Network):
     """Groups of three storage nodes under `majority`, and two each of schedulers, workers and gateways."""
 
-    def __init__(self, seed: int, groups: int = 1) -> None:
+    def __init__(self, seed: int, groups: int = 1, max_memory: int | None = None) -> None:
         global current  # noqa: PLW0603 - the tasks of the application have no other way to their world
         current = self
         super().__init__(random.Random(seed))
         numbers = range(1, groups * GROUP_SIZE + 1)
         self.groups = groups
+        self.max_memory = max_memory
         self.storage = tuple(f"s{number}" for number in numbers)
         self.node_ids = (*self.storage, *SCHEDULERS, *WORKERS)
         self.nodes: dict[str, Any] = {}
@@ -103,7 +104,8 @@ class World(Network):
             return WorkerNode(host, me, operators, schedulers=list(map(address_of, SCHEDULERS)), drain=DRAIN_SECONDS)
 
         number = int(host.id[1:])
-        config = Config(majority=True, replication_factor=GROUP_SIZE if self.groups > 1 else None)
+        factor = GROUP_SIZE if self.groups > 1 else None
+        config = Config(majority=True, replication_factor=factor, max_memory=self.max_memory)
         member = Member(f"{number}:{life}", number, host.id, str(me.address))
         return StorageNode(host, member, config, self._named, DRAIN_SECONDS, die=_on_broken_invariant)
 

@@ -1,14 +1,15 @@
 """Frees space in a nearly full storage by deleting ended runs early, and reports that.
 
-Successes are deleted first. A failure may still need a person, so failures are deleted last, and only if they are many
-and take a noticeable share of the storage.
+Successes are deleted first, and then cancelled runs, so that a purge always frees memory. A failure may still need a
+person, so failures are deleted last, and only if they are many and take a noticeable share of the storage.
 """
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from math import inf
 
-from dida.scheduler.ledger.ended.retention import Retention
+from dida.scheduler.ledger.ended.retention import CROWDED_AGE, Retention
 from dida.scheduler.ledger.store.effects import LedgerEnvironment
 from dida.scheduler.ledger.store.rows import Job
 
@@ -27,8 +28,9 @@ DROP_REPORT_SECONDS = 600.0
 class Crowding:
     """Deletes ended runs early while the storage is nearly full, and warns about that in the log and the status."""
 
-    def __init__(self, retention: Retention, environment: LedgerEnvironment) -> None:
+    def __init__(self, retention: Retention, environment: LedgerEnvironment, unsaved: Collection[Job]) -> None:
         self._retention = retention
+        self._unsaved = unsaved
         self._environment = environment
         self._successes = self._failures = 0
         """The numbers of dropped runs that the current warning reports."""
@@ -49,8 +51,21 @@ class Crowding:
         successes, jobs = self._retention.drop_successes(wall)
         if successes:
             self._report(now, successes, 0)
-        elif jobs := self._retention.drop_failures(wall, FAILURES_AT_ONCE, backlog, FAILURE_SHARE * limit):
+            return jobs
+
+        jobs = self._retention.drop_cancelled(wall, CROWDED_AGE, self._unsaved)
+        jobs = jobs or self._retention.drop_failures(wall, FAILURES_AT_ONCE, backlog, FAILURE_SHARE * limit)
+        if jobs:
             self._report(now, 0, len(jobs))
+        return jobs
+
+    def drop_cancelled_now(self, wall: float) -> list[Job]:
+        """Delete cancelled runs however recent they are, and return them.
+
+        A cancellation enlarges its run, and may add an epilogue. So a purge would otherwise overfill a full storage.
+        """
+        if jobs := self._retention.drop_cancelled(wall, -inf, self._unsaved):
+            self._report(self._environment.now(), 0, len(jobs))
         return jobs
 
     def _report(self, now: float, successes: int, failures: int) -> None:

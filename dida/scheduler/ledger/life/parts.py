@@ -69,7 +69,7 @@ class JobParts(ABC):
         self.storage_limit = 0
         """The storage's limit in bytes while it is nearly full, or 0 if that is unknown."""
         self.halted = False
-        """True while the storage is so full that no run may start and no flow may advance."""
+        """True while the storage is so full that only the runs in the `SlowLane` go on."""
         self.open = 0
         self.by_start = StartOrder()
         self.number = 0
@@ -81,6 +81,7 @@ class JobParts(ABC):
         """Called with a new run that another run has sent, before it is stored."""
 
         self.capacity = Capacity(self.all, environment)
+        self.capacity.can_drain = self._can_drain
         self.parked: set[Job] = set()
         self.unsaved: Counter[Job] = Counter()
         """Jobs whose end is not committed yet."""
@@ -88,7 +89,7 @@ class JobParts(ABC):
         self.labels = LabelledSteps(environment, lambda: self.code, table[Queue], operator_starts)
         self.retention = Retention(table, environment, self.packed)
         self.receipts = Receipts(table, environment, self.retention)
-        self.crowding = Crowding(self.retention, environment)
+        self.crowding = Crowding(self.retention, environment, self.unsaved)
         self.backlogs: dict[str, Backlog] = {}
         self.active = ActiveQueues[Backlog](self.labels)
         for queue in {DEFAULT_QUEUE: Queue(DEFAULT_QUEUE), **table[Queue]}.values():
@@ -196,6 +197,11 @@ class JobParts(ABC):
     def check_room(self, sender: str = "") -> None:
         """Raise Unavailable if no new run is accepted. `sender` is the run that sends it, if any."""
         self.capacity.check(self.open, self.crowded, sender)
+
+    def _can_drain(self) -> bool:
+        """Return True if some open runs are free to finish at their usual pace."""
+        busy = (backlog for backlog in self.backlogs.values() if backlog.queued or backlog.started)
+        return not self.halted and not all(backlog.settings.paused for backlog in busy)
 
     def activate(self, job: Job, inherited: bool = True) -> None:
         """Count a new, loaded or retried run as open, and queue or continue it according to its phase."""

@@ -6,7 +6,7 @@ Running tasks get some headroom, because the backlog shrinks only if they can se
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 from dida.errors import Unavailable
 from dida.scheduler.ledger.store.effects import LedgerEnvironment
@@ -25,6 +25,8 @@ class Capacity:
     """Refuses new runs while the backlog or the storage is full. `jobs` are the ledger's runs by id."""
 
     def __init__(self, jobs: Mapping[str, Job], environment: LedgerEnvironment) -> None:
+        self.can_drain: Callable[[], bool] = lambda: True
+        """A hook that returns whether the backlog shrinks without anybody's help."""
         self._jobs = jobs
         self._environment = environment
         self._refused: OrderedDict[str, float] = OrderedDict()
@@ -48,7 +50,10 @@ class Capacity:
                 self._refused.popitem(last=False)
         if open_runs >= limit:
             raise Unavailable(f"the backlog is full ({open_runs} runs): try again later, or raise --max-backlog")
-        advice = "let the queues drain, purge one, or raise --max-memory"
+        if self.can_drain():
+            advice = "let the queues drain, purge one, or raise --max-memory"
+        else:
+            advice = "purge a queue, cancel or delete runs, delete records, or raise --max-memory"
         raise Unavailable(f"the storage is nearly full, so it takes no new durable runs: {advice}")
 
     def problems(self) -> list[str]:

@@ -15,8 +15,8 @@ Entry = tuple[float, int, int, Job]
 
 The lowest rank starts first. A run gets a new ticket number whenever it is queued, so stale entries can be recognized.
 """
-Place = tuple[float, int, int]
-"""The sort key of a priority queue's first entry: (rank, round-robin position of its key, arrival number).
+Place = tuple[float, int, int, int]
+"""The sort key of a priority queue's first entry: (rank, round-robin position of its key, arrival number, ticket).
 
 It decides which of several priority queues has the next run to start.
 """
@@ -86,8 +86,8 @@ class ArrivalLine:
 
     def place(self) -> Place:
         """Return the sort key of the first entry."""
-        rank, number, _, _ = self._entries[0]
-        return rank, 0, number
+        rank, number, ticket, _ = self._entries[0]
+        return rank, 0, number, ticket
 
     def pop(self) -> Entry:
         """Remove and return the first entry."""
@@ -130,8 +130,8 @@ class FairLine:
 
     def place(self) -> Place:
         """Return the sort key of the first entry."""
-        rank, number, _, _ = self.first()
-        return rank, self._order[0][1], number
+        rank, number, ticket, _ = self.first()
+        return rank, self._order[0][1], number, ticket
 
     def pop(self) -> Entry:
         """Remove and return the first entry."""

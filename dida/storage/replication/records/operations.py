@@ -197,7 +197,7 @@ def _commit(request: Commit) -> ReplicaRequest:
         earlier = {stored_key(key): values[:-1] for key, values in request.user_writes.items() if len(values) > 1}
     if not count:  # it still needs a queue and a lock, which no other update shares
         checks[(LEDGER if ledger else "") + LOCK_ONLY + (request.id or "")] = None
-    transaction = Transaction(checks, writes, earlier)
+    transaction = Transaction(checks, writes, earlier, isinstance(request, LedgerCommit) and request.overdraw)
     if not writes and request.journal is None:  # like a read, it is safe to repeat and needs no id
         return ReplicaRequest(verb="commit", key=transaction.first_key, after=request.after, transaction=transaction)
     return _update(request, "commit", None, transaction=transaction)

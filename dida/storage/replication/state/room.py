@@ -28,10 +28,12 @@ for a while.
 LEDGER_RESERVE = 1.15
 """The memory limit for commits that grow the scheduler's own data (its ledger), as a multiple of `--max-memory`.
 
-It is above 1 so that accepted runs can finish even if the store is full.
+It is above 1 so that accepted runs can finish even if the store is full. A leader whose commit is refused could not
+even cancel a run, so it may overdraw this reserve. It limits its own growth then
+(`dida.scheduler.ledger.life.slow_lane`).
 """
 LEDGER_BRAKE = 1.1
-"""The memory use at which the scheduler starts no more work, as a multiple of `--max-memory`.
+"""The memory use at which the scheduler lets only a few runs go on at a time, as a multiple of `--max-memory`.
 
 This leaves the scheduler room to store outcomes and cancellations.
 """
@@ -85,6 +87,8 @@ def update_refusal(state: ReplicaState, op: ReplicaRequest) -> str:
     writes = op.transaction.writes
     if not op.ledger:
         return next(filter(None, (refusal(state, key, value) for key, value in writes.items())), "")
+    if op.transaction.overdraws:
+        return ""
     if taken < LEDGER_RESERVE * most or sum(_growth(state.store, key, value) for key, value in writes.items()) <= 0:
         return ""
     return _out_of_memory(state, taken, most)
@@ -110,7 +114,7 @@ def with_capacity(state: ReplicaState, op: ReplicaRequest, reply: Reply) -> Repl
     if most is not None and (taken := used(state)) >= most:
         flags |= {"crowded": True, "limit": most}
         if taken >= LEDGER_BRAKE * most:
-            flags["brimming"] = True
+            flags |= {"brimming": True, "stored": state.store.bytes}
     return Ok((), {**reply.object, **flags}) if flags else reply
 
 
