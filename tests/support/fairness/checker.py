@@ -123,6 +123,9 @@ class Checker:
         own = [other for other in others if other.queue == task.queue]
         if limits.get("per_key") and any(each.key == task.key and self._holds_key(each) for each in own):
             return False
+        last = self._last_started.get(task.queue, task)
+        if limits.get("concurrency") == 1 and last is not task and last.due <= world.now():  # it keeps its order
+            return False
         holders = list(filter(self._holds_slot, own))
         if len(holders) >= limits.get("concurrency", inf):
             return False
@@ -150,9 +153,6 @@ class Checker:
 
     def _lose_turn(self, task, winner):
         limits = self._workload.limits[winner.queue]
-        is_serial = limits.get("concurrency") == 1 and winner.queue == task.queue
-        if is_serial and self._last_started.get(winner.queue) is winner:  # such a queue keeps its order
-            return
         is_overbooked = any(each.where == "in a worker" for each in self._workload.tasks if each.queue == task.queue)
         if is_overbooked or (winner.has_kept_slot and "concurrency" in limits):  # see `KNOWN`
             return
@@ -167,6 +167,8 @@ class Checker:
             cause = self._cause_of_idling(task, waiting) if self._is_ready(task) else ""
             if not cause or (cause in WAITING_RETRY and all(map(self._has_suspect, waiting))):
                 self._idle[task] = max(0.0, self._idle[task] - seconds)
+                if not self._idle[task]:
+                    self._causes.pop(task, None)
                 continue
             self._idle[task] += seconds
             self._causes[task][cause] += 1
