@@ -71,6 +71,11 @@ def digests_in(text: str) -> set[str]:
     return {found[2] for found in _REFERENCE.finditer(text)} if PREFIX in text else set()
 
 
+def references_in(text: str) -> set[Reference]:
+    """Return all references in a text."""
+    return {Reference(found[1], found[2], int(found[3]), found[4] or "") for found in _REFERENCE.finditer(text)}
+
+
 class Packed(str):
     """A string that is or contains references, and carries the contents of those blobs in `contents`."""
 

@@ -57,13 +57,15 @@ def show_progress(line: str) -> None:
 def create(dest: str, url: str | None, form: str) -> None:
     """Back up the running system to DEST, a directory or s3://BUCKET/PREFIX.
 
-    Keys and tokens are included, encrypted, if DIDA_BACKUP_PASSPHRASE is set.
+    Keys and tokens are included, encrypted, if DIDA_BACKUP_PASSPHRASE is set. The exit status is 1 if the backup has
+    gaps, for example because no scheduler answered. It is saved all the same.
     """
     from dida.client.connections.membership import renewing
     from dida.client.connections.sockets import Connections
     from dida.protocols.security.client import Access
     from dida.supervisor.backup.creation import Creation
     from dida.supervisor.backup.encryption import PASSPHRASE
+    from dida.supervisor.backup.health import has_gaps
     from dida.supervisor.backup.progress import Progress
     from dida.supervisor.backup.repository import Repository
     from dida.supervisor.backup.source import Source
@@ -81,6 +83,8 @@ def create(dest: str, url: str | None, form: str) -> None:
         warn(warning)
     if owner is not None and os.path.isdir(repository.where) and os.stat(repository.where).st_uid != owner.uid:
         warn(f"the project's account does not own {dest}: to let it read the backup, run chown -R {owner.uid} on it")
+    if problem := has_gaps(manifest, dest):
+        raise Damaged(problem)
 
 
 def _project_owner(url: str | None) -> Owner | None:
@@ -103,7 +107,8 @@ def _project_owner(url: str | None) -> Owner | None:
 @click.argument("dest")
 @connection.with_form
 def list_backups(dest: str, form: str) -> None:
-    """List the complete backups in DEST, oldest first."""
+    """List the backups in DEST, oldest first."""
+    from dida.supervisor.backup.gaps import described
     from dida.supervisor.backup.repository import Repository
     from dida.supervisor.backup.summary import members, moment
 
@@ -115,24 +120,34 @@ def list_backups(dest: str, form: str) -> None:
         rows.append((it.name, moment(it.time), *counts, "yes" if it.secrets else "no", made, it.setup.system))
     found = {"backups": [members(it) for it in manifests]}
     emit(form, found, as_table(rows, right=(2, 3, 4)), [it.name for it in manifests], rows="backups")
+    for it in manifests:
+        if it.gaps:
+            warn(f"{it.name} {described(it.gaps)}")
 
 
 @backup.command()
 @click.argument("dest")
 @click.option("--at", metavar="NAME", help="the backup to verify (default: all)")
+@click.option(
+    "--rehearse", is_flag=True, help="also build the newest one's records and history in a temporary directory"
+)
 @connection.with_form
-def verify(dest: str, at: str | None, form: str) -> None:
-    """Read every byte of the backups in DEST; exit status 1 if one cannot be recovered whole.
+def verify(dest: str, at: str | None, rehearse: bool, form: str) -> None:
+    """Read every byte of the backups in DEST; exit status 1 if one is damaged, or the newest has gaps.
 
-    If DIDA_BACKUP_PASSPHRASE is set, it must open their keys.
+    Their settings are checked as a recovery would check them. If DIDA_BACKUP_PASSPHRASE is set, so are their keys.
     """
     from dida.base.text import escape_controls
     from dida.supervisor.backup.encryption import PASSPHRASE
     from dida.supervisor.backup.progress import Progress
     from dida.supervisor.backup.repository import Repository
-    from dida.supervisor.backup.verification import WRONG_PASSPHRASE, verify_backups
+    from dida.supervisor.backup.verification import WRONG_PASSPHRASE, is_newest_with_gaps, verify_backups
+    from dida.supervisor.recovery.rehearsal import rehearsed
 
-    verdicts = list(verify_backups(Repository(dest), at, secret_from(PASSPHRASE), Progress(show_progress)))
+    repository, progress = Repository(dest), Progress(show_progress)
+    verdicts = list(verify_backups(repository, at, secret_from(PASSPHRASE), progress))
+    if rehearse and verdicts:
+        verdicts[-1] = rehearsed(repository, verdicts[-1], progress)
     lines = [escape_controls(line) for verdict in verdicts for line in verdict.lines()]
     intact = [verdict.name for verdict in verdicts if verdict.ok]
     emit(form, {"backups": verdicts}, lambda page: lines, intact, rows="backups")
@@ -141,6 +156,9 @@ def verify(dest: str, at: str | None, form: str) -> None:
         if any(verdict.summary == WRONG_PASSPHRASE for verdict in verdicts):
             raise Damaged(f"{what}: set {PASSPHRASE} to the passphrase that they were made with, and verify again")
         raise Damaged(f"{what}: bring their files back, or delete the damaged ones and make a new backup")
+    for verdict in verdicts:
+        if is_newest_with_gaps(repository, verdict):
+            raise Damaged(f"the newest backup, {verdict.name}, has gaps: correct their cause, and make a new backup")
 
 
 @click.command()

@@ -77,6 +77,8 @@ class StateFolder:
     """A marker file that exists while a recovery is moving directories. It remains if that is interrupted."""
     system_id = _Entry("system-id")
     """The file with the name that identifies a one-machine system in its backups."""
+    valid_config = _Entry("valid.toml")
+    """The last valid content of `dida.toml`, which backups take while that file is invalid."""
     backup_state = _Entry("backup.json")
     """The outcome of the scheduled backups."""
 

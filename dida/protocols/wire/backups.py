@@ -77,6 +77,8 @@ class Setup(Struct, frozen=True):
     """The certificate of the system's CA, if it uses TLS."""
     cluster: ClusterSettings | None = None
     generation: Generation = Generation()
+    config_problem: str = ""
+    """Why `dida.toml` is invalid, if `config` is its last valid text instead."""
 
 
 class Secrets(Struct, frozen=True):

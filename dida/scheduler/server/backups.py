@@ -84,7 +84,7 @@ class BlobExport:
         files = store_at(location).files
         if request.action == "hold":
             files.touch(BACKUP_HOLD_PREFIX + request.id)
-            return {"grace": self._grace}
+            return {"grace": self._grace, "time": files.touched(BACKUP_HOLD_PREFIX + request.id)}
         if request.action == "lease":
             return {"time": files.touched(request.name + LEASE)}
         if request.action == "release":

@@ -44,3 +44,21 @@ def decrypt(encrypted: bytes, passphrase: str, authority: str) -> Secrets:
         return decoding.decode(cipher.decrypt(NONCE, encrypted[SALT_BYTES:], authority.encode()), type=Secrets)
     except InvalidTag:
         raise UserError(f"{PASSPHRASE} is the wrong passphrase for this backup: correct it, {otherwise}") from None
+
+
+def is_key_of(authority: str, key: str) -> bool:
+    """Return True if `key` is the private key of one of the certificates in `authority`. Both are in PEM."""
+    require_tls()
+    from cryptography import x509
+    from cryptography.exceptions import UnsupportedAlgorithm
+    from cryptography.hazmat.primitives.serialization import load_pem_private_key
+
+    try:
+        certificates = x509.load_pem_x509_certificates(authority.encode())
+    except ValueError:  # then nothing speaks against the key
+        return bool(key)
+    try:
+        public_key = load_pem_private_key(key.encode(), None).public_key()
+    except (TypeError, ValueError, UnsupportedAlgorithm):
+        return False
+    return any(each.public_key() == public_key for each in certificates)

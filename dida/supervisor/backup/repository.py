@@ -62,8 +62,19 @@ class Group(Struct, frozen=True):
     """The number of versions that it keeps of each record."""
 
 
+class Gap(Struct, frozen=True):
+    """Something that the system should have had, and that a backup could not copy."""
+
+    kind: str
+    """One of the constants in `dida.supervisor.backup.gaps`."""
+    text: str
+    """What the backup lacks and why, as a phrase that follows the word "lacks"."""
+    files: list[str] = []
+    """The names of the first of the blob store's files that it concerns."""
+
+
 class Manifest(Struct, frozen=True, kw_only=True):
-    """The description of a complete backup."""
+    """The description of a backup whose files have all been written."""
 
     name: str
     time: float
@@ -83,6 +94,8 @@ class Manifest(Struct, frozen=True, kw_only=True):
     vanished_example: str = ""
     first_backup: str = ""
     """The name of the system's first backup here, which may have been pruned. Release 0.4 does not record it."""
+    gaps: list[Gap] | None = None
+    """What it lacks. It is None if that is unknown, since releases up to 0.12 do not record it."""
 
     @property
     def records(self) -> int:
@@ -211,11 +224,11 @@ class Repository:
             draft.commit(file)
         return digest.hexdigest()
 
-    def read_lines(self, file: str) -> Iterator[Any]:
-        """Yield the decoded values of a backup's gzipped file of JSON lines."""
+    def read_lines(self, file: str, having: bytes = b"") -> Iterator[Any]:
+        """Yield the decoded values of a backup's gzipped file of JSON lines, or only of those that contain `having`."""
         with _opened(self.files, file) as stream, gzip.GzipFile(fileobj=stream, mode="rb") as lines:
             try:
-                yield from map(msgspec.json.decode, lines)
+                yield from (msgspec.json.decode(line) for line in lines if having in line)
             except (gzip.BadGzipFile, EOFError, zlib.error, msgspec.DecodeError):
                 raise Damaged(f"{self.where}/{file} is damaged") from None
 

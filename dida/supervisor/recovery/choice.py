@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 
 from dida.errors import UserError
+from dida.supervisor.backup import gaps
 from dida.supervisor.backup.creation import first_backup
+from dida.supervisor.backup.references import Unsaved
 from dida.supervisor.backup.repository import Manifest, Repository, sequence_of
 from dida.supervisor.backup.summary import contents, counted, moment
 from dida.supervisor.reporter import Reporter
@@ -65,6 +67,19 @@ def alternatives(chosen: Manifest, backups: Sequence[Manifest], wants_keys: bool
             f"the storage began afresh after the backup of {moment(before_loss.time)} ({contents(before_loss)}): if it"
             f" had lost its data, recover with --at {before_loss.name}"
         )
+
+
+def gap_warnings(
+    repository: Repository, chosen: Manifest, unsaved: Unsaved, backups: Sequence[Manifest]
+) -> Iterator[str]:
+    """Yield warnings about what the chosen backup lacks. `backups` are those of the same system, newest first."""
+    found = gaps.gaps_of(chosen, unsaved)
+    if found:
+        whole = gaps.newest_whole(repository, backups)
+        advice = f": for the whole one of {moment(whole.time)}, recover with --at {whole.name}" if whole else ""
+        yield f"the backup {chosen.name} {gaps.described(found)}{advice}"
+    if unsaved.blobs and not any(gap.kind == gaps.STORE for gap in found):
+        yield f"the backup lacks {unsaved}"
 
 
 def _lineages(manifest: Manifest) -> list[str]:
