@@ -22,7 +22,7 @@ from tools.whole_system.users import USERS
 
 USERS_PER_SEED = {1: 12, 2: 8, 3: 5}
 """By the number of groups. More would take longer than ten CPU seconds."""
-USERS_OF_GROUPS = ("books", "lists")
+USERS_OF_GROUPS = ("books", "lists", "backups")
 """These are in every seed with several groups."""
 
 
