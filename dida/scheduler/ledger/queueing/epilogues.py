@@ -18,6 +18,7 @@ from dida.protocols.wire.exemptions import is_ending, is_exempt, is_sending
 from dida.protocols.wire.options import LEFT_TO_TASK
 from dida.protocols.wire.run_ids import computed
 from dida.protocols.wire.runs import CallInfo
+from dida.scheduler.ledger.store.origins import is_epilogue
 from dida.scheduler.ledger.store.rows import CANCELLED, FAILED, Job, Postponed
 
 PRIORITY = 1_000_000
@@ -97,11 +98,6 @@ def sends_periodic_task(job: Job) -> bool:
 def is_for_any_worker(job: Job) -> bool:
     """Return True for a run that any worker may take (`dida.protocols.wire.exemptions`)."""
     return is_exempt(job.operators[0] if job.schedule else "", job.call)
-
-
-def is_epilogue(job: Job) -> bool:
-    """Return True if a run is an epilogue: an `on_failure` hook, or a framework's record of how a task ended."""
-    return records_ending(job) or (job.call is not None and job.call.form == FAILURE_FORM)
 
 
 def would_loop(epilogue: Job, lineage: Iterable[Job]) -> bool:
