@@ -267,7 +267,7 @@ class History:
         return {"warning": self.archiver.incomplete} if self.archiver and self.archiver.incomplete else {}
 
     async def delete(self, request: DeleteRuns) -> Ok:
-        """Delete one page of ended runs, together with the runs that they have called.
+        """Delete one page of ended runs, together with their calls and epilogues.
 
         Runs are deleted from memory before the archive, so that no retry can restart them.
 
@@ -309,10 +309,11 @@ class History:
             now = round(self._ended.wall() * 1000)
             inner_first = reversed((erased if complete else calls).items())  # a call is found through its flow
             await self.archiver.spread([Entry(id, place, DELETED, 0, now) for id, place in inner_first])
-        await self._sweeper.erase(uses)
+        await self._sweeper.erase(uses, parts_too=True)
         if not complete:
             return Ok((), {"deleted": 0, "next": request.from_})
-        return Ok((), {"deleted": len(places)} | ({"next": page["next"]} if "next" in page else {}) | self.warning)
+        following = {"next": page["next"]} if "next" in page else {}
+        return Ok((), {"deleted": len(places), **following, **self._ended.left_open(erased), **self.warning})
 
     async def _erase_from_ledger(self, calls: dict[str, int], request: DeleteRuns) -> None:
         """Delete the runs in `calls` from the ledger, the scheduler's table of durable runs.
@@ -325,7 +326,7 @@ class History:
         uses = last_uses(self._machine, calls)
         self._ended.erase(calls)
         await self._driver.run(self._machine.requests.await_erasure(request))
-        await self._sweeper.erase(uses)
+        await self._sweeper.erase(uses, parts_too=True)
 
     async def _to_delete(self, request: DeleteRuns) -> dict[str, Any]:
         """Return the listing of the runs that a request names or matches."""
@@ -340,12 +341,34 @@ class History:
             ids = [self._machine.run_id(name) for name in request.runs]
             entries = await archiver.read(lambda: [_entry_named(archiver, id, False) for id in ids])
         if not request.runs:
-            return await self.listing(request)
+            return await self._with_unarchived(request, await self.listing(request))
         named = zip(request.runs, entries, strict=True)
         return {"runs": [run for name, entry in named for run in self._ended.named(name, entry)]}
 
+    async def _with_unarchived(self, request: DeleteRuns, page: dict[str, Any]) -> dict[str, Any]:
+        """Add to the last page of a deletion the runs that are still in memory, and that the archive has dropped."""
+        if self.archiver is None or "next" in page or request.key is not None:
+            return page
+        archived_since = await self.archiver.read(self.archiver.archive.oldest_ends)
+        found = {run["run"]: run for run in page["runs"]}
+        more: dict[str, object] = {}
+
+        def search() -> Iterator[None]:
+            for view in self._ended.unarchived(request, archived_since):
+                if view is None:
+                    yield
+                elif view.id not in found and self._ended.deletable([run := listed(view, request)]):
+                    found[view.id] = run
+                    if len(found) >= len(page["runs"]) + MAX_PAGE:
+                        more["next"] = request.from_  # those that are deleted now will not be found again
+                        return
+
+        for _ in (work := search()):  # usually it ends without a pause
+            await coiterate(work)
+        return page | more | {"runs": list(found.values())}
+
     async def _archived_calls(self, flows: list[str], orphans: bool) -> tuple[dict[str, int], bool]:
-        """Find the archived runs that the workflows in `flows` have called, directly or indirectly.
+        """Find the archived calls and epilogues of the runs in `flows`, and those of these in turn.
 
         Return a map from run id to archive position, and a flag that is True if all such runs were found.
 

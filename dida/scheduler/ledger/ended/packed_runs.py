@@ -17,6 +17,7 @@ from msgspec import Struct
 from dida.protocols.wire.records import short_id
 from dida.protocols.wire.runs import TASK_ID
 from dida.scheduler.ledger.store.effects import LedgerEnvironment
+from dida.scheduler.ledger.store.origins import source_of
 from dida.scheduler.ledger.store.packs import Packs
 from dida.scheduler.ledger.store.rows import Chunk, HeldSignal, Job, Pack, Published, RequestReply, Segment
 from dida.scheduler.ledger.store.table import Table
@@ -68,6 +69,8 @@ def _names_of_run(run: PackedRun) -> list[str]:
         names.append(f"key {job.client_id}")
     if task := job.options.get("tags", {}).get(TASK_ID):
         names.append(f"task {task}")
+    if job.call and job.call.sent_by and (source := source_of(job)):
+        names.append(f"epilogue {source}")
     return names
 
 
@@ -141,6 +144,10 @@ class PackedRuns:
     def calls_of(self, flow: str) -> Iterator[Job]:
         """Yield the calls and compensations of a flow."""
         return self._find(self.calls, f"parent {flow}")
+
+    def epilogues_of(self, run: str) -> Iterator[Job]:
+        """Yield the epilogues of a run, apart from those that a release up to 0.12 has packed."""
+        return self._find(self.runs, f"epilogue {run}")
 
     def packs(self) -> list[Pack]:
         """Return all packs, newest first."""
