@@ -10,15 +10,13 @@ Receipts are `Key` rows, which earlier releases retain until they expire.
 from __future__ import annotations
 
 from base64 import urlsafe_b64encode
-from collections import OrderedDict
 from collections.abc import Iterable, Iterator
 from hashlib import sha256
-from itertools import islice
 from math import inf
 
+from dida.scheduler.ledger.ended.key_series import KeySeries
 from dida.scheduler.ledger.ended.retention import KEY_AGE, MAX_DELETIONS_PER_TICK, RECEIPT_PREFIX, Retention
 from dida.scheduler.ledger.store.effects import LedgerEnvironment
-from dida.scheduler.ledger.store.packs import Packs
 from dida.scheduler.ledger.store.rows import Key
 from dida.scheduler.ledger.store.slices import for_each, in_order
 from dida.scheduler.ledger.store.table import Table
@@ -29,8 +27,6 @@ MAX_BYTES = 2**25
 """The size limit (budget) for all receipts together."""
 CROWDED_SHARE = 1 / 64
 """The largest share of the storage's memory that receipts may take while the storage is nearly full."""
-ROW_BYTES = 400
-"""The bytes of overhead per uncompressed receipt, which count towards `MAX_BYTES` along with its text."""
 REPORTED_SECONDS = 3600.0
 """How long the status reports that receipts were dropped before they expired."""
 
@@ -41,67 +37,6 @@ def receipt_id(is_generated: bool, *parts: str) -> str:
     """Return a receipt's id, given the `parts` that identify its request. The id is a hash, so it hides them."""
     digest = sha256("\0".join(parts).encode(errors="surrogatepass")).digest()
     return (_GENERATED if is_generated else _KEYED) + urlsafe_b64encode(digest[:15]).decode()
-
-
-class _Series:
-    """The receipts that have the same lifetime, so that they expire in the order in which they were made."""
-
-    def __init__(self, table: Table, environment: LedgerEnvironment, kind: str, seconds: float) -> None:
-        self.seconds = seconds
-        self.packs = Packs(table, environment, kind, Key, lambda key: (key.id,), lambda key: key.until)
-        self._table = table
-        self._environment = environment
-        self._rows: OrderedDict[str, Key] = OrderedDict()
-        """The receipts that are not packed yet, oldest first. All are newer than those in packs."""
-        self._row_bytes = 0
-
-    @property
-    def bytes(self) -> int:
-        return self._row_bytes + self.packs.bytes
-
-    @property
-    def oldest(self) -> float:
-        """The creation time of the next receipt to drop, or infinity. A pack has the time of its newest receipt."""
-        if pack := self.packs.oldest():
-            return pack.time - self.seconds
-        return next((row.until - self.seconds for row in self._rows.values()), inf)
-
-    def find(self, id: str) -> Key | None:
-        return self._rows.get(id) or next(self.packs.find(id), None)
-
-    def index(self, row: Key) -> None:
-        self._rows[row.id] = row
-        self._row_bytes += ROW_BYTES + len(row.run)
-
-    def add(self, row: Key) -> None:
-        if row.id in self._rows:
-            self._remove(self._rows[row.id])
-        self.index(row)
-        self._table.put(row)
-
-    def _remove(self, row: Key) -> None:
-        del self._rows[row.id]
-        self._row_bytes -= ROW_BYTES + len(row.run)
-        self._table.remove(row)
-
-    def pack(self) -> None:
-        """Compress the oldest rows, if there are enough."""
-        count = self._environment.pack_rows
-        for _ in range(max(1, MAX_DELETIONS_PER_TICK // count)):
-            if not self.packs.is_due(len(self._rows)):
-                break
-            rows = list(islice(self._rows.values(), count))
-            for row in rows:
-                self._remove(row)
-            self.packs.add(rows)
-
-    def drop_oldest(self) -> int:
-        """Delete the oldest pack or row, and return the number of its receipts."""
-        if pack := self.packs.oldest():
-            self.packs.drop(pack)
-            return pack.count
-        self._remove(next(iter(self._rows.values())))
-        return 1
 
 
 class Receipts:
@@ -120,8 +55,8 @@ class Receipts:
         self._environment = environment
         self._retention = retention
         self._series = {
-            _KEYED: _Series(table, environment, "KeyReceipt", KEY_AGE),
-            _GENERATED: _Series(table, environment, "IdReceipt", GENERATED_ID_SECONDS),
+            _KEYED: KeySeries(table, environment, "KeyReceipt", KEY_AGE),
+            _GENERATED: KeySeries(table, environment, "IdReceipt", GENERATED_ID_SECONDS),
         }
         self._dropped_at = -inf
         self._dropped_age = 0.0
@@ -135,7 +70,7 @@ class Receipts:
         for series in self._series.values():
             yield from series.packs.load()
 
-    def _series_of(self, id: str) -> _Series:
+    def _series_of(self, id: str) -> KeySeries:
         return self._series[id[: len(_KEYED)]]
 
     @property
@@ -167,10 +102,7 @@ class Receipts:
         `crowded_limit` is the storage's memory limit in bytes if the storage is nearly full, and otherwise 0.
         """
         for series in self._series.values():
-            dropped = 0
-            while dropped < MAX_DELETIONS_PER_TICK and series.oldest + series.seconds <= now:
-                dropped += series.drop_oldest()
-            series.pack()
+            series.expire(now)
 
         budget = min(MAX_BYTES, CROWDED_SHARE * crowded_limit) if crowded_limit else MAX_BYTES
         dropped = 0
