@@ -14,6 +14,8 @@ if TYPE_CHECKING:
 SHORT_SECONDS = (1, 5, 8, 20)
 LASTING_SECONDS = (45,)
 LOST_SHARE = 0.15
+OUTAGE_SECONDS = (8, 20, 40)
+"""How long a client is without its network. All but the first outlast the timeout of a send."""
 
 
 async def kill(trial: Trial, id: str) -> None:
@@ -61,6 +63,33 @@ async def lose_replies(trial: Trial) -> None:
     trial.write_hooks.remove(reset_some)
 
 
+def cut_off(trial: Trial, client: str) -> None:
+    """Let a client lose its network for a while, as soon as what it has just written has arrived."""
+    seconds = trial.rng.choice(OUTAGE_SECONDS)
+    trial.say(f"CUT OFF {client} for {seconds} s")
+    others = [id for id in trial.hosts if not id.startswith("@")]
+    replies = {(id, client) for id in others}
+    trial.dropped |= replies
+    trial.at(0.1, trial.drop, client, others)
+    trial.at(seconds, trial.heal, replies | {(client, id) for id in others})
+
+
+async def cut_off_clients(trial: Trial) -> None:
+    """Cut off each client at one of its next requests, so that the reply is lost and no repetition arrives."""
+    struck: set[str] = set()
+
+    def cut_some(pipe: Pipe, data: bytes) -> None:
+        client = pipe.host.id
+        if client.startswith("@") and client not in struck and trial.rng.random() < 0.5:
+            struck.add(client)
+            cut_off(trial, client)
+
+    trial.write_hooks.append(cut_some)
+    await trial.sleep(5)
+    trial.write_hooks.remove(cut_some)
+    await trial.sleep(max(OUTAGE_SECONDS) + 5)
+
+
 async def lose_writes(trial: Trial) -> None:
     """Kill a storage node that has just taken plain writes, and could not pass them on."""
     id = trial.rng.choice(trial.storage)
@@ -96,6 +125,7 @@ FAULTS: dict[str, Callable[[Trial], Awaitable[None]]] = {
     "stall-storage": lambda trial: freeze(trial, trial.storage, (2, 8, 11, 13)),
     "rolling-restart": restart_in_turn,
     "lose-replies": lose_replies,
+    "cut-off-clients": cut_off_clients,
     "lose-writes": lose_writes,
     "unplug-node": lambda trial: drop(trial, _any_node(trial), list(trial.hosts), (*SHORT_SECONDS, *LASTING_SECONDS)),
     "clients-lose-leader": lambda trial: drop(trial, trial.leader, _clients(trial), (8, 20, *LASTING_SECONDS)),

@@ -21,7 +21,7 @@ PLAIN_KEYS = [f"{PREFIX}plain{number}" for number in range(4)]
 BURST = 12
 """More writes of one key than the storage keeps versions."""
 LONGEST_SILENCE = 12.0
-STALLS = {"stall-storage"}
+STALLS = {"cut-off-clients", "stall-storage"}
 """The faults during which no node can serve."""
 
 
