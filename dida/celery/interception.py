@@ -17,6 +17,7 @@ from typing import Any
 from celery.app import trace
 
 from dida.celery.ending import Ending
+from dida.celery.repeated_reports import around_get_state, around_part_return, counts_each_part_once, is_redis
 from dida.celery.store import before_put
 
 Function = Callable[..., Any]
@@ -30,7 +31,7 @@ _building = Lock()
 def intercepting(ending: Ending | None) -> Iterator[None]:
     """Route Celery's calls for a task through `ending` within the block. With None, nothing is intercepted."""
     if ending is not None:
-        _intercept_backend(ending.task.backend)  # each thread has its own
+        intercept_backend(ending.task.backend)  # each thread has its own
     token = _current.set(ending)
     put_token = before_put.set(ending.before_put if ending else None)
     try:
@@ -40,10 +41,15 @@ def intercepting(ending: Ending | None) -> Iterator[None]:
         _current.reset(token)
 
 
-def _intercept_backend(backend: Any) -> None:
+def intercept_backend(backend: Any) -> None:
+    """Wrap the methods with which Celery reports an outcome to a result backend, unless they are wrapped already."""
     if MARKER not in vars(backend):
         for name in ("mark_as_done", "mark_as_failure", "mark_as_revoked"):
             setattr(backend, name, _around_mark(method_of(backend, name), name))
+        if counts_each_part_once(backend):
+            backend.get_state = around_get_state(method_of(backend, "get_state"))
+        if is_redis(backend):
+            backend.on_chord_part_return = around_part_return(backend, method_of(backend, "on_chord_part_return"))
         setattr(backend, MARKER, True)
 
 

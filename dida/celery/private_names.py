@@ -16,6 +16,7 @@ NAMES = (
     PrivateName("celery.local", "Proxy._get_current_object", "remote control"),
     PrivateName("celery.app.base", "uuid", _SENT_ONCE),
     PrivateName("celery.canvas", "uuid", _SENT_ONCE),
+    PrivateName("celery.backends.redis", "uuid4", "completing a chord after a crash", is_assigned=True, since=(5, 7)),
     PrivateName("celery.app.trace", "build_tracer", "running tasks"),
     PrivateName("celery.app.trace", "setup_worker_optimizations", "running tasks"),
     PrivateName("celery.app.trace", "task_has_custom", "running tasks"),

@@ -32,7 +32,9 @@ class Unroutable(OperationalError):
 class Series:
     """Derives the idempotency keys, task ids and group ids within one `sent_once` block from the block's key."""
 
-    def __init__(self, key: str, is_canvas: bool) -> None:
+    def __init__(self, key: str, is_canvas: bool, may_be_repeat: bool = False) -> None:
+        self.may_be_repeat = may_be_repeat
+        """True if a lost attempt may have done a part of the block."""
         self.is_canvas = is_canvas
         """True if Celery is continuing a canvas, and False for a periodic task."""
         self.sent = 0
@@ -48,8 +50,15 @@ class Series:
 
     def next_id(self) -> str:
         """Return the id of the next task or group that needs one."""
-        digest = sha256(f"{self._key} {next(self._ids)}".encode()).digest()
-        return str(UUID(bytes=digest[:16], version=4))
+        return str(self.uuid_for(str(next(self._ids))))
+
+    def uuid_for(self, name: str) -> UUID:
+        """Return a UUID that depends only on the block's key and on `name`."""
+        return UUID(bytes=sha256(f"{self._key} {name}".encode()).digest()[:16], version=4)
+
+    def key_for(self, name: str) -> str:
+        """Return the key for a block within this one. It is about as long, however deep the blocks are nested."""
+        return f"{self._key.rpartition('/')[0]}/{self.uuid_for(name).hex}"
 
 
 _series: ContextVar[Series | None] = ContextVar("series", default=None)
@@ -66,7 +75,7 @@ def current_series() -> Series | None:
 
 
 @contextmanager
-def sent_once(key: str, is_canvas: bool = True) -> Iterator[Series]:
+def sent_once(key: str, is_canvas: bool = True, may_be_repeat: bool = False) -> Iterator[Series]:
     """Deduplicate the tasks sent in the block against those of an earlier block with the same key.
 
     Tasks are matched by their position, so both blocks must send them in the same order. This does not cover the tasks
@@ -75,7 +84,7 @@ def sent_once(key: str, is_canvas: bool = True) -> Iterator[Series]:
     for module in (celery.app.base, celery.canvas):  # Celery has no setting for the source of its ids
         if module.uuid is random_uuid:
             module.uuid = _uuid
-    series = Series(key, is_canvas)
+    series = Series(key, is_canvas, may_be_repeat)
     token = _series.set(series)
     try:
         yield series
