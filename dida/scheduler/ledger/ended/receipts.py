@@ -14,6 +14,7 @@ from collections.abc import Iterable, Iterator
 from hashlib import sha256
 from math import inf
 
+from dida.scheduler.ledger.ended import recent_ids
 from dida.scheduler.ledger.ended.key_series import KeySeries
 from dida.scheduler.ledger.ended.retention import KEY_AGE, MAX_DELETIONS_PER_TICK, RECEIPT_PREFIX, Retention
 from dida.scheduler.ledger.store.effects import LedgerEnvironment
@@ -37,6 +38,10 @@ def receipt_id(is_generated: bool, *parts: str) -> str:
     """Return a receipt's id, given the `parts` that identify its request. The id is a hash, so it hides them."""
     digest = sha256("\0".join(parts).encode(errors="surrogatepass")).digest()
     return (_GENERATED if is_generated else _KEYED) + urlsafe_b64encode(digest[:15]).decode()
+
+
+def _is_receipt(id: str) -> bool:
+    return id.startswith(RECEIPT_PREFIX) and not id.startswith(recent_ids.PREFIX)
 
 
 class Receipts:
@@ -64,7 +69,7 @@ class Receipts:
 
     def load(self) -> Iterator[None]:
         """Index the stored receipts."""
-        rows = (row for row in self._table[Key].values() if row.id.startswith(RECEIPT_PREFIX))
+        rows = (row for row in self._table[Key].values() if _is_receipt(row.id))
         oldest_first = yield from in_order(rows, lambda row: row.until)
         yield from for_each(oldest_first, lambda row: self._series_of(row.id).index(row))
         for series in self._series.values():

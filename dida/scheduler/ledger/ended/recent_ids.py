@@ -1,7 +1,7 @@
 """Remembers the generated ids of runs that were dropped while their senders may still lack the reply.
 
 A sender that repeats its request then finds the run, instead of starting another. These ids have a budget of their own,
-so they displace no user's key. They are `Key` rows, which earlier releases retain until they expire.
+so they displace no user's key.
 """
 
 from __future__ import annotations
@@ -14,7 +14,8 @@ from dida.scheduler.ledger.store.rows import Job, Key
 from dida.scheduler.ledger.store.slices import for_each, in_order
 from dida.scheduler.ledger.store.table import Table
 
-PREFIX = "dida-sent-3f8a61d4/"
+PREFIX = "dida-call-7b2e41c8/g/"
+"""A leader of release 0.12 takes such rows for the receipts of generated ids, and lets them expire."""
 LIFETIME_SECONDS = 120.0
 """How long after a run's submission its generated id is remembered."""
 MAX_BYTES = 2**24
