@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from typing import Any
 
+from celery.app.defaults import _TO_OLD_KEY
 from celery.app.routes import MapRoute, prepare
 from celery.utils.time import rate
 from kombu.common import Broadcast
@@ -89,3 +90,12 @@ def _count(app: Any, setting: str) -> int:
     if not str(value).replace(".", "", 1).isdecimal():
         raise UserError(f"invalid {setting} {value!r}: set a positive number, or None")
     return int(float(value))
+
+
+def setting_name(conf: Any, name: str) -> str:
+    """Return a setting's name in the application's own style, since Celery ignores or refuses a mix of styles."""
+    if conf.prefix:
+        return f"{conf.prefix}{name}".upper()
+    own = (each for settings in conf.maps[:2] for each in settings)  # the later maps have Celery's defaults
+    has_old_names = any(str(each).startswith(("BROKER_", "CELERY_", "CELERYD_", "CELERYBEAT_")) for each in own)
+    return str(_TO_OLD_KEY[name]) if has_old_names else name

@@ -48,6 +48,11 @@ with local_client(), warnings.catch_warnings(record=True) as caught:
         connection.cursor().execute("insert into orders values (1)")
         assert count.enqueue().value() == async_to_sync(view)() == 1  # the task sees the test's rows
     assert len(caught) == 1, caught[-1]
+
+    with transaction.atomic():
+        async_to_sync(view)()
+    assert "count is enqueued inside a transaction" in str(caught[1].message)
+    assert caught[1].filename == "<string>"
 """
 
 
