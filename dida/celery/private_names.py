@@ -20,6 +20,8 @@ NAMES = (
     PrivateName("celery.app.trace", "build_tracer", "running tasks"),
     PrivateName("celery.app.trace", "setup_worker_optimizations", "running tasks"),
     PrivateName("celery.app.trace", "task_has_custom", "running tasks"),
+    PrivateName("celery.app.trace", "warn", "hiding a sensitive task's error in a warning"),
+    PrivateName("celery.app.defaults", "_TO_OLD_KEY", "naming settings in the application's style"),
     PrivateName("celery.app.trace", "LOG_RECEIVED", "logging that a task was received"),
     PrivateName("celery.app.log", "Logging._setup", "keeping Celery from setting up logging again"),
     PrivateName(

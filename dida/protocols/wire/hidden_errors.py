@@ -47,6 +47,13 @@ def hide_reason(reason: str) -> str:
     return f"{reason[:end]}: {HIDDEN}{tries[0] if tries else ''}{compensation}"
 
 
+def message_in(reason: str) -> str:
+    """Return the error message that `hide_reason` removes from a failure reason, or an empty string."""
+    before, is_hidden, _ = hide_reason(reason).partition(f": {HIDDEN}")
+    message = reason[len(before) :].removeprefix(":").lstrip() if is_hidden else ""
+    return _TRIES.split(message.partition(FAILED_COMPENSATION)[0])[0]
+
+
 def hide_traceback(traceback: str) -> str:
     """Return a traceback without the messages and notes of its exceptions."""
     return "\n".join(_kept_lines(traceback.split("\n"))).strip("\n")

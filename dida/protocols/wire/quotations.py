@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterable
 
 QUOTED_PREFIX_CHARACTERS = 20
@@ -15,6 +16,22 @@ Only a prefix is compared, because the message or the text may have been truncat
 def quotes_any(text: str, messages: Iterable[str]) -> bool:
     """Return True if `text` contains the beginning of any of the `messages`, plain or escaped."""
     return any(spelling in text for message in messages for spelling in _spellings(message[:QUOTED_PREFIX_CHARACTERS]))
+
+
+def quotes_any_as_words(text: str, messages: Iterable[str]) -> bool:
+    """Like `quotes_any`, but a message that is shorter than the compared prefix counts only as whole words."""
+    for message in messages:
+        is_short = len(message) < QUOTED_PREFIX_CHARACTERS
+        for spelling in _spellings(message[:QUOTED_PREFIX_CHARACTERS]):
+            if spelling in text and (not is_short or _has_words(text, spelling)):
+                return True
+    return False
+
+
+def _has_words(text: str, words: str) -> bool:
+    before = r"(?:(?<!\w)|(?<=\\[nrt]))" if re.match(r"\w", words) else ""  # an escaped line break is no letter
+    after = r"(?!\w)" if re.match(r"\w", words[-1:]) else ""
+    return re.search(before + re.escape(words) + after, text) is not None
 
 
 def _spellings(text: str) -> set[str]:
