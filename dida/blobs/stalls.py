@@ -7,10 +7,10 @@ restarted here. Only single calls are timed, never a whole transfer.
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from math import inf
-from threading import Event, Thread, get_ident
+from threading import get_ident
 from time import monotonic
 
 STALL_SECONDS = 20.0
@@ -37,13 +37,10 @@ class Stalls:
         """For each thread that is in a call: the store, and the time from which the call counts as stalled."""
         self._of_children: dict[int, tuple[list[str], float]] = {}
         """For each child process: the stores that it has reported as stalled, and when that report expires."""
-        self._report: Callable[[list[str]], None] | None = None
 
     @contextmanager
     def call(self, store: str, size: int = 0) -> Iterator[None]:
         """Track a blocking call that transfers `size` bytes. `store` is a description such as "the history /data"."""
-        if self._report is not None:
-            self._start_reporting()
         thread = get_ident()
         outer = self._calls.get(thread)
         self._calls[thread] = store, monotonic() + STALL_SECONDS + size / MIN_DISK_BYTES_PER_SECOND
@@ -74,26 +71,6 @@ class Stalls:
         ]
 
     # --- between processes ----------------------------------------------------------------------
-
-    def report_to(self, report: Callable[[list[str]], None]) -> None:
-        """In a child process, have `report` called when the list of stalled stores changes.
-
-        The reporting thread starts with the first tracked call. If it cannot start, nothing is reported.
-        """
-        self._report = report
-
-    def _start_reporting(self) -> None:
-        report, self._report = self._report, None
-        if report is not None:
-            with suppress(RuntimeError):  # there are no threads left
-                Thread(target=self._keep_reporting, args=(report,), name="stalls", daemon=True).start()
-
-    def _keep_reporting(self, report: Callable[[list[str]], None]) -> None:
-        reported: list[str] = []
-        pause = Event()
-        while not pause.wait(STALL_CHECK_INTERVAL):
-            if (stores := self.stalled()) != reported:
-                report(reported := stores)
 
     def on_report(self, child: int, stores: Iterable[str]) -> None:
         """Record the stalled stores that a child process has reported. `child` is any number that identifies it."""
