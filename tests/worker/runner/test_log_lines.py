@@ -1,6 +1,9 @@
 """How output is cut into lines, also while a progress bar redraws one."""
 
+from types import SimpleNamespace
+
 import pytest
+from tqdm import tqdm
 
 from dida.worker.runner import log_lines
 from dida.worker.runner.log_lines import MAX_LINE, LineCutter
@@ -87,3 +90,33 @@ def test_a_printed_text_with_carriage_returns_is_kept(output, size):
     pieces = ["received", " ", ("record\r" * size)[:size], " ", "from", " ", "the lab"]
     output.write(*pieces, "\n")
     assert "".join(output.lines) == "".join(pieces)
+
+
+@pytest.mark.parametrize("bars", [1, 2, 3, 8])
+def test_real_stacked_bars_take_few_lines(output, bars):
+    file = SimpleNamespace(write=lambda text: output.write(text, after=0.002), flush=lambda: None)
+    tqdm.monitor_interval = 0  # it would start a thread
+    stack = [tqdm(total=300, position=row, file=file, mininterval=0, miniters=1) for row in range(bars)]
+    for _ in range(300):
+        for bar in stack:
+            bar.update()
+    for bar in stack:
+        bar.close()
+    assert len(output.lines) < 15 + bars
+
+
+@pytest.mark.parametrize("before", [[], ["\r1%", "\r2%"]])
+@pytest.mark.parametrize("after", ["\n", "\r3%"])
+def test_a_write_with_text_around_a_carriage_return_is_no_redraw(output, before, after):
+    messages = ["".join(f"OBX|{message}|{number}|{'x' * 80}\r" for number in range(25)) for message in range(3)]
+    output.write(*before, messages[0], " ", messages[1], " ", messages[2], after, after=3)
+    output.write(*["\r4%"] * 3, after=3)
+    output.cutter.end()
+    assert "".join(output.lines).count("OBX") == 75
+
+
+@pytest.mark.parametrize(("merges_writes", "piece"), [(True, "{0}%\r{0}.5%\r"), (False, "\x1b[2K\r{0}%")])
+def test_merged_redraws_and_escape_sequences_are_no_text(output, merges_writes, piece):
+    output.cutter = LineCutter(lambda level, text: output.lines.append(text), merges_writes)
+    output.write(*map(piece.format, range(2000)), "\n", after=0.001)
+    assert len("".join(output.lines)) < 100
