@@ -8,14 +8,18 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from traceback import format_tb
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
+import pytest_twisted
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.python.failure import Failure
 
 from dida.base.timestamps import covers
+from dida.worker.runner import deferreds, policy
 from dida.worker.runner import interrupts as module
 from dida.worker.runner.interrupts import Blocked, interrupts
+from tests.worker.test_node import Stage
 
 
 @pytest.fixture(autouse=True)
@@ -111,3 +115,23 @@ def test_an_operator_is_cancelled(monkeypatch: pytest.MonkeyPatch) -> None:
     work.addErrback(lambda failure: None)
     work.cancel()
     assert cancelled == [True]
+
+
+@pytest.mark.parametrize(("limit", "is_interrupted"), [("timeout = 0.1", True), ("", False)])
+@pytest_twisted.ensureDeferred
+async def test_only_a_limit_that_the_user_has_set_interrupts(tmp_path, monkeypatch, limit, is_interrupted):
+    monkeypatch.setattr(policy, "DEFAULT_TIMEOUT", 0.1)
+    monkeypatch.setattr(deferreds, "_logged_as_blocking", set())
+    monkeypatch.setattr(deferreds, "_log", log := Mock())
+    source = "import time, dida\nclass Blocks:\n    {}\n    def configure_storage(self, storage): pass\n"
+    source += "    async def process_record(self, *texts):\n        time.sleep({})\n        return 'slept'\n"
+    stage = Stage(tmp_path)
+    stage.start("w1", timeout=None)
+    stage.put(source.format(limit, 60 if is_interrupted else 0.4))
+    try:
+        outcome = await stage.outcome(stage.request("Blocks@w1"))
+    finally:
+        stage.close()
+    assert ("did not return within 0.1 s" in getattr(outcome, "reason", "")) == is_interrupted
+    (call,) = log.warn.call_args_list
+    assert call.kwargs["task"] == "Blocks" and call.kwargs["place"].endswith("ops.py line 8")
