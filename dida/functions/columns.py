@@ -19,6 +19,10 @@ from dida.functions.annotations import fields_of, is_pydantic_dataclass
 from dida.functions.leaves import JSON_LEAVES, is_leaf
 
 Column = list[Any]
+MIN_COLUMN_LENGTH = 64
+"""Shorter columns of one level are joined, since each column costs some Python calls. A tree has many of them."""
+MAX_SCANS = 4
+"""The most classes in a column that get a scan each. More are sorted out in one slower pass."""
 _WRITTEN_AS_BASE = (Collection, Enum)
 """Base classes that may make a dataclass encode as a collection or an enum, instead of by its fields."""
 
@@ -28,16 +32,18 @@ def is_written_as_is(value: Any) -> bool:
 
     That is so if the value contains no set, secret, NaN or infinity, and no instance of a class that could hide one.
     """
-    columns = [[value]]
+    level = [[value]]
     try:
-        while columns:
-            for kind, parts in _by_class(columns.pop()):
+        while level:
+            below: list[Column] = []
+            for kind, parts in _groups(level):
                 if kind is float and not all(map(isfinite, parts)):
                     return False
                 if _is_transparent(kind):
-                    columns += _inner_columns(kind, parts)
+                    below += _inner_columns(kind, parts)
                 elif not is_leaf(kind) or hasattr(kind, "get_secret_value"):
                     return False
+            level = _joined(below)
     except AttributeError:  # a record lacks a field
         return False
     return True
@@ -48,32 +54,50 @@ def are_identical(sent: Any, received: Any, is_same_leaf: Callable[[Any, Any], b
 
     `is_same_leaf` compares the leaves that are not of JSON's own types.
     """
-    columns = [([sent], [received])]
+    ours, theirs = [[sent]], [[received]]
     try:
-        while columns:
-            ours, theirs = columns.pop()
-            if list(map(type, ours)) != list(map(type, theirs)):
+        while ours:
+            if any(list(map(type, mine)) != list(map(type, other)) for mine, other in zip(ours, theirs, strict=True)):
                 return False
-            for (kind, mine), (_, other) in zip(_by_class(ours), _by_class(theirs), strict=True):
+            our_parts: list[Column] = []
+            their_parts: list[Column] = []
+            for (kind, mine), (_, other) in zip(_groups(ours), _groups(theirs), strict=True):
                 if _is_transparent(kind):
                     is_same = _outline(kind, mine) == _outline(kind, other)
-                    columns += zip(_inner_columns(kind, mine), _inner_columns(kind, other), strict=True)
+                    our_parts += _inner_columns(kind, mine)
+                    their_parts += _inner_columns(kind, other)
                 elif kind in JSON_LEAVES:
                     is_same = mine == other
                 else:
                     is_same = is_leaf(kind) and all(map(is_same_leaf, mine, other))
                 if not is_same:
                     return False
+            ours, theirs = _joined(our_parts), _joined(their_parts)
     except AttributeError:  # a record lacks a field
         return False
     return True
 
 
-def _by_class(column: Column) -> Iterator[tuple[type, Column]]:
-    """Group a column's values by class, and yield each class with its values, in order of first appearance."""
-    kinds = dict.fromkeys(map(type, column))
-    for kind in kinds:
-        yield kind, column if len(kinds) == 1 else list(compress(column, map(is_, map(type, column), repeat(kind))))
+def _joined(columns: list[Column]) -> list[Column]:
+    """Return the same values, with the short columns joined into one."""
+    long = [each for each in columns if len(each) >= MIN_COLUMN_LENGTH]
+    short = list(chain.from_iterable(each for each in columns if len(each) < MIN_COLUMN_LENGTH))
+    return [*long, short] if short else long
+
+
+def _groups(columns: list[Column]) -> Iterator[tuple[type, Column]]:
+    """Group each column's values by class, and yield each class with its values, in order of first appearance."""
+    for column in columns:
+        kinds = dict.fromkeys(map(type, column))
+        if len(kinds) == 1:
+            yield type(column[0]), column
+        elif len(kinds) <= MAX_SCANS:
+            yield from ((kind, list(compress(column, map(is_, map(type, column), repeat(kind))))) for kind in kinds)
+        else:
+            groups: dict[type, Column] = {kind: [] for kind in kinds}
+            for value in column:
+                groups[type(value)].append(value)
+            yield from groups.items()
 
 
 @lru_cache(maxsize=1024)

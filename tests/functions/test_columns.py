@@ -1,6 +1,7 @@
 """A long list of records is checked by columns, and any odd part still gets the closer look."""
 
-from dataclasses import dataclass, replace
+from copy import deepcopy
+from dataclasses import dataclass, make_dataclass, replace
 from datetime import datetime
 from typing import Any
 from zoneinfo import ZoneInfo
@@ -9,7 +10,7 @@ import pydantic
 import pytest
 
 from dida.errors import InvalidValue
-from dida.functions import comparison, json_text
+from dida.functions import columns, comparison, json_text
 from dida.functions.comparison import differences
 from dida.functions.encoding import codec
 from dida.functions.json_text import to_json
@@ -66,3 +67,28 @@ def test_a_change_deep_in_a_value_does_not_make_each_level_read_all_below_it(mon
     monkeypatch.setattr(comparison, "are_identical", lambda *arguments: tries.append(arguments) or False)
     assert len(list(comparison.differences(nested(1), nested(2), list, ()))) == 1
     assert len(tries) == comparison.MAX_NESTED_TRIES
+
+
+@dataclass
+class Node:
+    left: Any = None
+    right: Any = None
+
+
+def test_a_tree_takes_a_few_columns_for_each_level(monkeypatch):
+    def tree(depth):
+        return Node(tree(depth - 1), tree(depth - 1)) if depth else None
+
+    counted, inner = [], columns._inner_columns
+    monkeypatch.setattr(columns, "_inner_columns", lambda *arguments: counted.append(1) or inner(*arguments))
+    assert columns.is_written_as_is(tree(10)) and columns.are_identical(tree(10), tree(10), pytest.fail)
+    assert len(counted) < 150
+    assert not columns.are_identical(Node(tree(8), Node(1)), Node(tree(8), Node(2)), pytest.fail)
+
+
+def test_many_classes_are_sorted_out_in_one_pass(monkeypatch):
+    kinds = [make_dataclass(f"Kind{number}", ["value"]) for number in range(30)]
+    records = [kind(number) for number in range(70) for kind in kinds]
+    monkeypatch.setattr(columns, "compress", pytest.fail)
+    assert columns.is_written_as_is(records) and columns.are_identical(records, deepcopy(records), pytest.fail)
+    assert not columns.are_identical(records, [*records[:-1], kinds[-1](0)], pytest.fail)
