@@ -28,6 +28,7 @@ END, RESET = "end", "reset"
 """What travels on a connection besides bytes."""
 _UNSEEDED = re.compile(rb'"pid":\d+|\r\nDate: [^\r]+')
 """What differs between two runs of a seed, and influences nothing."""
+SLOW_PACKET_BYTES = 200
 
 
 class Network:
@@ -39,6 +40,8 @@ class Network:
         self.hosts: dict[str, Host] = {}
         self.dropped: set[Link] = set()
         """The links on which no packet passes. TCP delivers what they hold after the repair."""
+        self.bytes_per_second: dict[str, float] = {}
+        """The speed at which each host with a slow link receives."""
         self.on_write: Callable[[Pipe, bytes], None] = lambda pipe, data: None
         self._digest = blake2b(digest_size=6)
         self._events: list[tuple[float, int, Callable[..., object], tuple[Any, ...]]] = []
@@ -168,7 +171,9 @@ class Pipe(StringTransport):
     def write(self, data: bytes) -> None:
         if self.connected and not self._has_sent_end:
             self._network.on_write(self, data)
-            self.send(data)
+            size = SLOW_PACKET_BYTES if self.peer.id in self._network.bytes_per_second else len(data)
+            for start in range(0, len(data), size or 1):
+                self.send(data[start : start + size])
 
     def writeSequence(self, chunks: Iterable[bytes]) -> None:
         self.write(b"".join(chunks))
@@ -177,6 +182,8 @@ class Pipe(StringTransport):
         network = self._network
         self.in_flight.append(item)
         self._last_arrival = max(self._last_arrival, network.now + network.rng.uniform(0.0002, 0.002))
+        if rate := network.bytes_per_second.get(self.peer.id):
+            self._last_arrival += len(item) / rate
         network.at(self._last_arrival - network.now, self.deliver)
 
     def deliver(self) -> None:

@@ -11,6 +11,8 @@ from twisted.internet.defer import Deferred, gatherResults
 from dida.base.records import Change
 from dida.base.versions import Version
 from dida.client.awaited import Client
+from dida.storage.replication.clients import watch_replies
+from dida.storage.replication.records import changes
 from tools.whole_system.trial import PASSING, Trial
 from tools.whole_system.users.registry import user
 
@@ -23,6 +25,9 @@ BURST = 12
 LONGEST_SILENCE = 12.0
 STALLS = {"cut-off-clients", "stall-storage"}
 """The faults during which no node can serve."""
+SILENCES = {*STALLS, "clients-lose-leader", "unplug-node", "partition"}
+"""The faults that may also keep the writer waiting for long, and so make a watch seem silent."""
+SLOW_BYTES_PER_SECOND = 2000
 
 
 class Watcher:
@@ -48,10 +53,10 @@ class Watcher:
         self._may_go_back = set(self.latest)
 
     async def start(self, d: Client) -> None:
-        changes = await self._trial.insist(lambda: d.storage.watch(self.key, on_gap=self.on_gap))
+        found = await self._trial.insist(lambda: d.storage.watch(self.key, on_gap=self.on_gap))
 
         async def follow() -> None:
-            async for change in changes:
+            async for change in found:
                 self._take(change)
                 await self._trial.sleep(self._trial.rng.random() * self.pause)
 
@@ -124,3 +129,30 @@ async def watches(trial: Trial, d: Client) -> None:
         for key, version, began, ended in commits:
             if watcher.matches(key):
                 watcher.check_commit(key, version, began, ended)
+
+
+@user("commit")
+async def watches_slowly(trial: Trial, d: Client) -> None:
+    """A watch whose link is slower than the writes keeps reporting, and ends on the truth."""
+    watch_replies.MAX_REPLY_ITEMS, changes.MAX_BUFFERED_CHANGES = 20, 200  # so that a few writes are enough
+    watcher = Watcher(trial, "jobs/*", 0)
+    await watcher.start(await trial.connect("slow-watcher"))
+    trial.bytes_per_second["@slow-watcher"] = SLOW_BYTES_PER_SECOND
+
+    unused = trial.keys_of_one_group("jobs/", 3000)
+    trial.rng.shuffle(unused)
+    batches: list[list[str]] = []
+    longest = 0.0
+    while await trial.going_on(0.3):
+        batches.append([unused.pop() for _ in range(10)])
+        writes = dict.fromkeys(batches[-1], "x" * 100) | dict.fromkeys(batches.pop(0) if len(batches) > 8 else ())
+        with suppress(*PASSING):
+            await d.storage.commit({}, writes)
+            longest = max(longest, trial.now - max(watcher.heard_at[-1:], default=trial.now))
+    if SILENCES.isdisjoint(trial.kinds):
+        trial.check(longest < 2 * LONGEST_SILENCE, "a slow watch keeps reporting", f"it was silent for {longest:.0f} s")
+
+    await trial.settle()
+    await trial.sleep(60)
+    page = await trial.insist(partial(d.storage.records, prefix="jobs/"))
+    watcher.check_end({key: value for key, ((_, value), *_) in page.records.items()})
