@@ -82,16 +82,25 @@ class Deployments:
             for row in filter(None, self._rows(version)):
                 self._table.remove(row)
 
+    def is_repeat(self, request: Deploy) -> bool:
+        """Return True if the same change has been made under the request's id. Another action or version is new.
+
+        Releases up to 0.12 have stored only the id, under which any request is a repeat.
+        """
+        known = self.rollout.requests
+        has_only_id = request.id in known and not any(each.startswith(f"{request.id}\n") for each in known)
+        return has_only_id or _whole_id(request) in known
+
     def would_deploy(self, request: Deploy) -> bool:
         """Return True if `change` would make a bundle current."""
-        if request.id in self.rollout.requests:
+        if self.is_repeat(request):
             return False
         return any(self.rollout.history[-2:-1]) if request.action == "rollback" else request.action == "set"
 
     def change(self, request: Deploy, manifest: Manifest | None = None) -> None:
         """Deploy a checked bundle, roll back, or return to the workers' own folders. Raises BadRequest."""
         rollout, now = self.rollout, round(self._environment.wall(), 3)
-        if request.id in rollout.requests:
+        if self.is_repeat(request):
             return
         version = request.version or ""
         if request.action == "set":
@@ -107,7 +116,7 @@ class Deployments:
         elif version != self.current:
             rollout.history = (*rollout.history, version)[-MAX_HISTORY:]
         if request.id:
-            rollout.requests = (*rollout.requests, request.id)[-MAX_REQUEST_IDS:]
+            rollout.requests = (*rollout.requests, _whole_id(request), request.id)[-2 * MAX_REQUEST_IDS :]
         rollout.changed, self._jobs.code = now, self.current
         self._table.put(rollout)
         # Plain runs do not wait for a commit, so they must not see the version before it is stored.
@@ -160,3 +169,7 @@ class Deployments:
     def listing(self) -> list[dict[str, Any]]:
         """Return the stored versions, newest first."""
         return sorted(map(self.describe, self.bundles), key=lambda each: -each["deployed"])
+
+
+def _whole_id(request: Deploy) -> str:
+    return f"{request.id}\n{request.action} {request.version or ''}"
