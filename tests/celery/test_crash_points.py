@@ -127,9 +127,10 @@ def play(name, backend, number):
     with open_shop(backend) as shop, pytest.MonkeyPatch.context() as patches:
         canvases = Canvases(shop)
         killer = Killer(patches, number)
-        shop.d.pause_queue("default")
+        shop.d.set_queue("celery")
+        shop.d.pause_queue("celery")
         result = getattr(canvases, name)().delay()
-        shop.d.resume_queue("default")
+        shop.d.resume_queue("celery")
         shop.d.advance(10)
         seen = Counter(run[:2] for run in canvases.runs), states_of(result)
         close_connections(shop.app)
