@@ -5,7 +5,7 @@ from __future__ import annotations
 import ast
 from collections.abc import Iterator
 
-from dida.functions.flows.awaits import discarded_calls
+from dida.functions.flows.awaits import discarded_calls, never_awaited, unawaited_calls
 from dida.worker.runner.code.decorated import Function
 from dida.worker.runner.code.names import Names, dotted
 from dida.worker.runner.code.sources import Outline
@@ -15,6 +15,7 @@ def mistakes_in(file: Outline, names: Names) -> Iterator[str]:
     """Yield a warning, with file and line, for each mistake in the file's flows."""
     yield from direct_calls_in(file, names)
     for flow, node in _flows_in(file):
+        yield from (never_awaited(file.name, line, flow, method) for line, method in unawaited_calls(node))
         for line in discarded_calls(node):
             yield (
                 f"{file.name} line {line}: the flow {flow} discards calls, which never start:"
