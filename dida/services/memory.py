@@ -37,6 +37,11 @@ def memory_size(text: str) -> int:
     return size
 
 
+def lacks_unit(size: int | None) -> str:
+    """Return the end of a warning if a storage's memory limit is so low that its unit was probably forgotten."""
+    return f"is only {size:,} bytes: add a unit, as in 512M" if size and size < MIB else ""
+
+
 def half_of_memory() -> int:
     """Return half of the memory of the machine, or of this process's control group, in bytes."""
     machine = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")

@@ -46,3 +46,7 @@ def test_reported_limits_follow_their_table_while_the_file_is_valid(tmp_path, te
 @pytest.mark.parametrize("before", [[EMPTY], [ONE, ""], [ONE, EMPTY]])
 def test_saving_the_file_limits_no_queue_that_may_exist_without_limits(tmp_path, before):
     assert limits_after(tmp_path, *before, TWO) == []
+
+
+def test_a_corrected_typo_gives_a_new_queue_its_limits(tmp_path):
+    assert limits_after(tmp_path, ONE.replace("concurrency", "concurency"), ONE) == limits_after(tmp_path, ONE) != []

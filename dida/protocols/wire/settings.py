@@ -30,6 +30,7 @@ _UNITS = {
     )
     for name in names.split()
 }
+MAX_DELAY = 10 * 366 * 86_400
 _NUMBER = r"(\d{1,12}(?:\.\d{1,20})?|\.\d{1,20})"
 _PART = rf"{_NUMBER} ?({'|'.join(_UNITS)})(?![a-z]) ?"
 
@@ -103,6 +104,8 @@ def build(kind: type[R], **settings: Any) -> R:
         kinds = getattr(fields[name], "types", [fields[name]])  # it may be optional
         if choices := [value for each in kinds for value in getattr(each, "values", ())]:
             why = f"choose from {', '.join(choices)}"
+        elif why.endswith(f"<= {float(MAX_DELAY)}"):
+            why = f"give at most {MAX_DELAY // 86_400:,} days"
         elif "regex" in why:
             why = "use up to 100 letters, digits and _.:-"
         raise BadRequest(f"invalid {name} {shown(str(settings[name]))}: {why[0].lower()}{why[1:]}") from None

@@ -125,3 +125,10 @@ def test_successes_do_not_displace_failures(table: RunTable) -> None:
     table.save([Row(f"f{number}", True, failure) for number in range(50)])
     whole = {row.id for row in table.load() if row.run is not None}
     assert whole == {f"r{number}" for number in range(30, 50)} | {f"f{number}" for number in range(30, 50)}
+
+
+def test_a_tag_makes_no_success_count_as_a_failure(table: RunTable) -> None:
+    table.save([Row("failed", True, '{"state":"failed"}')])
+    for number in range(50):
+        table.save([Row(f"r{number}", True, '{"tags":{"state":"failed"},"state":"done"}')])
+    assert next(row.run for row in table.load() if row.id == "failed")
