@@ -414,6 +414,61 @@ def test_without_an_archive_a_deletion_that_a_crash_cuts_short_can_be_repeated(i
     assert replies[0].check(dida.errors.Unavailable) and isinstance(replies[1], Ok)
 
 
+@dida.task(queue="alerts")
+def alert(failure: dida.Failure) -> None: ...
+
+
+@dida.task
+def notify() -> None: ...
+
+
+@dida.task(on_failure=alert)
+def charge() -> None:
+    notify.enqueue()
+    raise dida.NonRetryable("declined")
+
+
+def delete(it, **filters):
+    """Delete runs through the leader's archive, and return the fields of the reply."""
+    driver = Mock(run=AsyncMock(side_effect=lambda work: it.scheduler.answer(lambda: work)))
+    server = history.History(
+        it.scheduler.machine, driver, it.ended, it.leader, lambda id: None, AsyncMock(), AsyncMock()
+    )
+    return Deferred.fromCoroutine(server.delete(DeleteRuns(**filters))).result.object
+
+
+def test_an_archived_hook_goes_with_its_run_but_a_sent_task_stays_even_if_it_is_sensitive(it, monkeypatch):
+    monkeypatch.setattr(notify.__dida__, "spec", replace(notify.__dida__.spec, sensitive=True))
+    it.leader = it.tick(it.archiver())
+    run = charge.enqueue()
+    it.client.advance(1)
+    (sent,) = it.client.runs(operator=notify).runs
+    assert len(ids_in(it.tick(it.leader))) == 3
+    assert delete(it, runs=(run.id,)) == {"deleted": 1}
+    assert ids_in(it.leader) == {sent.run}
+
+
+def test_a_deletion_from_the_archive_names_an_open_hook(it):
+    it.leader = it.tick(it.archiver())
+    it.client.set_queue("alerts")
+    it.client.pause_queue("alerts")
+    run = charge.enqueue()
+    it.client.advance(1)
+    (hook,) = it.client.runs(operator=alert).runs
+    assert delete(it, runs=(run.id,)) == {"deleted": 1, "open": [hook.run]}
+
+
+@pytest.mark.parametrize("is_durable", [False, True])
+def test_of_the_runs_that_the_archive_has_dropped_only_those_that_match_are_deleted(it, is_durable):
+    it.leader = it.tick(it.archiver())
+    runs = [it.client.options(durable=is_durable, tags={"customer": each}).submit(double, 1).id for each in "78"]
+    it.client.advance(1)
+    it.tick(it.leader).archive.trim(it.ended.wall() + 2 * 86_400)
+    assert not ids_in(it.leader)
+    assert delete(it, tags={"customer": "7"}) == {"deleted": 1}
+    assert [run.run for run in it.client.runs().runs] == runs[1:]
+
+
 def test_the_calls_of_a_failed_flow_are_not_erased_before_it(it, monkeypatch):
     @dida.flow
     async def failing(flow, number: int) -> None:
