@@ -4,12 +4,14 @@ import subprocess
 from collections import Counter
 from contextlib import suppress
 from itertools import count, product
+from types import SimpleNamespace
 
 import pytest
 from celery import chord, group
 from celery.result import GroupResult
 
-from dida.celery import transport
+from dida.celery import repeated_reports, transport
+from dida.celery.sending import sent_once
 from dida.celery.store import ResultStore
 from dida.functions import decisions
 from dida.functions.warnings import collector
@@ -91,6 +93,9 @@ class Canvases:
     def failed_chain_in_chord(self):
         return self._chord([self._s("a"), self._s("fails").on_error(self._errback("errback")) | self._s("c")])
 
+    def revoked_chain_in_chord(self):
+        return self._chord([self._s("a"), self._s("b").set(task_id="revoked", countdown=5) | self._s("c")])
+
     def nested_chords(self):
         return self._chord([self._s("a"), self._chord([self._s("b"), self._s("c")], "inner")])
 
@@ -130,6 +135,8 @@ def play(name, backend, number):
         shop.d.set_queue("celery")
         shop.d.pause_queue("celery")
         result = getattr(canvases, name)().delay()
+        if name.startswith("revoked"):
+            shop.app.control.revoke("revoked")
         shop.d.resume_queue("celery")
         shop.d.advance(10)
         seen = Counter(run[:2] for run in canvases.runs), states_of(result)
@@ -161,7 +168,12 @@ def redis_url():
             server.terminate()
 
 
-IN_CI = {("plain_chord", "redis"), ("failed_chain_in_chord", "dida"), ("failed_nested_chord", "redis")}
+IN_CI = {
+    ("plain_chord", "redis"),
+    ("failed_chain_in_chord", "dida"),
+    ("failed_nested_chord", "redis"),
+    ("revoked_chain_in_chord", "dida"),
+}
 CASES = [
     pytest.param(*case, marks=() if case in IN_CI else pytest.mark.release)
     for case in product((name for name in vars(Canvases) if not name.startswith("_")), ("dida", "redis"))
@@ -182,3 +194,20 @@ def test_a_kill_changes_nothing(request, name, results):
             differences[number] = (dict(seen[0] - expected[0]), dict(expected[0] - seen[0]), seen[1])
     assert number > 5
     assert not differences, f"more, fewer and states, by the call; the states should be {expected[1]}"
+
+
+@pytest.mark.parametrize(("repeated", "is_free"), [("first", True), ("second", False)])
+def test_a_repeated_report_releases_only_its_own_claim_on_a_chord(repeated, is_free):
+    claims = {}
+    backend = SimpleNamespace(get_key_for_group=str.__add__, get=claims.get, delete=claims.pop)
+
+    def claim(request):
+        was_free = not claims
+        claims.setdefault(f"{request.group}.c", repeated_reports._claim().hex.encode())
+        return was_free
+
+    report, request = repeated_reports.around_part_return(backend, claim), SimpleNamespace(group="header")
+    with sent_once("first/done"):
+        assert report(request)
+    with sent_once(f"{repeated}/done", may_be_repeat=True):
+        assert report(request) == is_free

@@ -42,3 +42,12 @@ def test_a_bare_backend_inherits_what_it_does_not_set(monkeypatch, caplog, named
     found = client.results_of(app, "dida://")
     assert (found.url, found.timeout, bool(found.token)) == (urls, 4, bool(urls))
     assert ("not the broker's" in caplog.text) == warns
+
+
+def test_an_outage_does_not_move_the_results_from_the_named_system_to_the_brokers(monkeypatch, caplog):
+    app = Celery(broker="dida://broker:1", set_as_current=False)
+    app.conf.update(broker_transport=client.TRANSPORT, result_backend_transport_options={"timeout": 4})
+    monkeypatch.setattr(client, "locate", lambda *args, **options: SimpleNamespace(urls=["other:1"]))
+    monkeypatch.setattr(client, "_leader_of", lambda destination: None)
+    assert client.results_of(app, "dida://").url == ()
+    assert "not the broker's" not in caplog.text

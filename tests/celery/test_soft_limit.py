@@ -37,6 +37,19 @@ def test_a_limit_that_passes_while_the_task_hands_over_lapses(shop, monkeypatch,
     assert (shop.heard, result.result) == (["ship"], 7)
 
 
+def test_a_limit_that_passes_while_the_retry_leaves_the_task_lapses(shop):
+    def body(task):
+        if task.request.retries:
+            return 7
+        try:
+            raise task.retry(countdown=0)
+        finally:
+            signal.raise_signal(signal.SIGUSR1)
+
+    result = shop.send(shop.subject(body, soft_time_limit=1000))
+    assert (shop.heard, result.result) == (["ship"], 7)
+
+
 def test_a_task_that_goes_on_after_its_retry_keeps_its_limit(shop):
     def body(task):
         if not task.request.retries:

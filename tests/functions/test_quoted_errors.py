@@ -40,6 +40,29 @@ def test_the_reason_of_a_waiting_task_lacks_the_message(d, handle):
     assert MARKER not in shown(d) and f"in {handle.__name__}" in shown(d)
 
 
+def test_a_message_that_only_the_traceback_quotes_is_hidden_there(d):
+    @dida.operator
+    def order() -> None:
+        cause = RuntimeError(d.submit(refuse).outcome().reason)
+        raise LookupError("sold out") from cause
+
+    assert "sold out" in d.submit(order).outcome().reason
+    assert MARKER not in shown(d)
+
+
+def test_a_message_that_has_passed_through_a_workflow_stays_hidden(d):
+    @dida.flow
+    async def checkout(flow) -> None:
+        await flow.call(refuse)
+
+    @dida.operator
+    def order() -> None:
+        raise LookupError(d.submit(checkout).outcome().reason)
+
+    assert "LookupError" in d.submit(order).outcome().reason
+    assert MARKER not in shown(d)
+
+
 @pytest.mark.parametrize(("inner", "is_sensitive"), [(refund, False), (refuse, True)])
 def test_the_message_stays_if_it_is_public_or_the_waiting_task_is_sensitive_too(d, inner, is_sensitive):
     @dida.operator(sensitive=is_sensitive)
