@@ -2,9 +2,9 @@
 
 import pytest
 
+from dida.base.quotations import quotes_any, quotes_any_as_words
 from dida.functions import seen_errors
 from dida.protocols.wire.hidden_errors import message_in
-from dida.protocols.wire.quotations import quotes_any, quotes_any_as_words
 
 
 @pytest.mark.parametrize(
