@@ -95,11 +95,14 @@ def displayed(value: str) -> str:
     return escape_controls(value) if is_terminal(sys.stdout) else value
 
 
-def as_table(rows: Sequence[Sequence[str]], right: Sequence[int] = ()) -> Callable[[Page], list[str]]:
+def as_table(
+    rows: Sequence[Sequence[str]], right: Sequence[int] = (), has_names: bool = False
+) -> Callable[[Page], list[str]]:
     """Return a function that renders a table, to pass to `emit` as `lines`.
 
-    The first row is the header. `right` has the indexes of the right-aligned columns.
+    The first row is the header. `right` has the indexes of the right-aligned columns. With `has_names`, the first
+    column is never cut.
     """
     from dida.console.tables import table
 
-    return lambda page: table(rows, page.width, page.paint, right=right)
+    return lambda page: table(rows, page.width, page.paint, right=right, has_names=has_names)

@@ -59,6 +59,8 @@ def _work(d: Client, nodes: Sequence[Members]) -> dict[str, str]:
         # An `async def` task takes a slot but no thread, so free threads would mislead beside a full queue.
         "workers": _free_slots(workers, with_slots=all(each.get("concurrency") for each in full)),
     }
+    if parked := leader.get("parked"):
+        lines["parked"] = f"{parked:,} workflow{'s' * (parked != 1)}: dida runs --phase parked"
     if full:
         lines["limit"] = "; ".join(map(_limit_text, full))
     return lines

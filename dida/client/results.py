@@ -32,6 +32,22 @@ class StepInfo(_Members):
     printed: str | None
 
 
+class AttemptInfo(_Members):
+    """An earlier attempt of a run, which has failed. `time` is its end as a Unix time, and `error` may be truncated."""
+
+    time: float
+    worker: str
+    error: str
+    attempt: int | None
+    """Its number, which starts again after a manual retry."""
+    position: int | None
+    """Its step's position in the chain, unless that is the first step."""
+    retried: bool | None
+    """True if it ended the run, which somebody then retried."""
+    omitted: int | None
+    """How many failed attempts just before this one are not listed."""
+
+
 class RunInfo(_Members):
     """A run in a listing. `run` is its id; `input`, `operators` and `reason` may be truncated."""
 
@@ -86,6 +102,8 @@ class RunStatus(_Members):
     expected: bool | None
     """True if the run has failed with an error that counts as expected."""
     traceback: str | None
+    failed_attempts: list[dict[str, Any]] | None
+    """The earlier attempts that have failed, with the fields of `AttemptInfo`."""
     warnings: list[str] | None
     queue: str | None
     stage: Literal["scheduled", "waiting"] | None

@@ -240,3 +240,10 @@ def test_each_run_has_an_age():
     run = {"run": "r1-x", "state": "going on", "input": "", "operators": ["A"], "start": 1000.0}
     head, row = runs_table([run], now=1200.0)
     assert "age" in head.split() and "3m20s" in row.split()
+
+
+@pytest.mark.parametrize("width", [40, 80, None])
+def test_a_name_that_one_needs_to_copy_is_never_cut(width):
+    name = "reports.send the weekly summary to all customers"
+    _, line, *_ = table([["schedule", "when"], [name, "every 1h"]], width, has_names=True)
+    assert name in line

@@ -48,6 +48,15 @@ def patient() -> None:
 def refund() -> None:
     pass
 
+@dida.operator(retries=1, backoff=0.01)
+def flaky(ctx: dida.Context) -> None:
+    if ctx.attempt == 1:
+        raise TimeoutError("<b>no answer</b>")
+
+@dida.operator(name="shop.notifications.tasks.email.send_order_confirmation_email")
+def confirm() -> None:
+    pass
+
 @dida.operator(timeout=200)
 async def export() -> None:
     await asyncio.sleep(200)
@@ -86,7 +95,7 @@ def system(tmp_path_factory):
     try:
         with dida.connect(url := f"http://127.0.0.1:{port}") as d, chromium() as browser:
             until("the worker is known", d.operators)
-            yield SimpleNamespace(d=d, page=browser.new_page(base_url=url), worker=whole.worker)
+            yield SimpleNamespace(d=d, url=url, page=browser.new_page(base_url=url), worker=whole.worker)
     finally:
         gateway.end()
         whole.end()
@@ -244,3 +253,21 @@ def test_a_step_on_a_silent_or_dead_worker_is_not_running(system):
         system.worker.kill()
     until("the scheduler has noticed", lambda: runs[1].status().waiting_for)
     expect_state("waiting.*for a worker")
+
+
+def test_a_run_lists_its_earlier_attempts(system):
+    run = system.d.submit("flaky")
+    run.value()
+    system.page.goto(f"/runs/{run.id}")
+    expect(system.page.get_by_text("raised TimeoutError: <b>no answer</b>")).to_be_visible(**SLOW)
+
+
+def test_a_laptop_shows_sixteen_runs_with_a_long_name_and_a_failure(system):
+    for name in [*["refund"] * 20, "boom", "shop.notifications.tasks.email.send_order_confirmation_email"]:
+        system.d.submit(name).outcome()
+    page = system.page.context.browser.new_page(viewport={"width": 1280, "height": 800})
+    page.goto(f"{system.url}/runs")
+    expect(page.get_by_text("ConnectionError: mail server down (boom, on w1)").first).to_be_in_viewport(**SLOW)
+    count = "rows => rows.filter((row) => row.getBoundingClientRect().bottom <= innerHeight).length"
+    assert page.locator(".rows .row").evaluate_all(count) >= 16
+    page.close()

@@ -59,6 +59,11 @@ def secret(name):
 def log_in(word: str) -> str:
     raise ValueError(f"wrong password {word}")
 
+@dida.task(sensitive=True, retries=1, backoff=0.01)
+def flaky_log_in(ctx: dida.Context, word: str) -> None:
+    if ctx.attempt == 1:
+        raise ValueError(f"wrong password {word}")
+
 @app.task(name="celery_log_in")
 def celery_log_in(word):
     raise ValueError(f"wrong password {word}")
@@ -198,6 +203,19 @@ def test_no_caller_shows_the_error(system):
     with connect_as(system, system.runner) as d:
         until("all have failed", lambda: not (d.runs(phase="queued").runs or d.runs(phase="running").runs), 180)
         assert len(d.runs(phase="waiting", limit=100).runs) == 2 * len(WAYS)
+    assert leaks(system) == {}
+
+
+def test_no_earlier_attempt_shows_the_error(system):
+    """A manual retry makes each failure an earlier attempt, and not even a runner gets its message."""
+    with connect_as(system, system.runner) as d:
+        failed = [
+            run.run for run in d.runs(phase="failed", limit=1000).runs if "." in run.input or "workflow" in run.input
+        ]
+        runs = [d.find(id).retry() for id in failed[::5]]
+        runs.append(d.options(durable=True).submit("flaky_log_in", "tulip-flaky-4711"))
+        attempts = [run.outcome().failed_attempts for run in runs]
+    assert len(attempts) > 3 and all(attempts) and "tulip" not in str(attempts)
     assert leaks(system) == {}
 
 

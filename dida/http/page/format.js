@@ -28,6 +28,8 @@ export const relative = (seconds) => (seconds > now() ? `in ${age(seconds)}` : `
 const CLOCK = new Intl.DateTimeFormat([], { timeStyle: "medium", hourCycle: "h23" });
 const DAY = new Intl.DateTimeFormat([], { month: "short", day: "numeric" });
 
+export const localZone = () => CLOCK.resolvedOptions().timeZone;
+
 /** The local time, with the date unless it is today. */
 export function time(seconds) {
   const date = new Date(1000 * seconds);

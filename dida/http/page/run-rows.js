@@ -8,8 +8,7 @@ import { visible } from "./text.js";
 import { runLink, runPath, state } from "./ui.js";
 
 const LINE = 20; // pixels, as in style.css
-const CHARACTER = 8; // the width of one in a call
-const MIN_ARGUMENTS = 12; // characters that fit after the longest name
+const SPARE_ROWS = 6; // drawn above and below the visible ones
 
 function duration(run) {
   if (run.state !== "going on") return took(run.ms);
@@ -26,30 +25,32 @@ export function runRows(shown, chosen, choose) {
   const body = h("div", { role: "rowgroup" });
   const element = h("div", { className: "rows sheet", role: "table", "aria-label": "Runs", tabIndex: 0, onscroll: () => requestAnimationFrame(draw) }, head, body);
   const lines = [];
-  let longestName = 0;
+  let linesAbove = [0]; // for each run and for the end, how many runs before it have a line of details
 
-  /** Make room for the names and details of the listed runs. All rows have one height, so this may move them. */
+  /** Make room for the details of the listed runs that have some. This may move rows. */
   function fit() {
-    longestName = shown.reduce((most, run) => Math.max(most, run.operators[0]?.length ?? 0), 0);
-    element.classList.toggle("detailed", shown.some((run) => run.reason || run.last_error || run.waiting_for));
+    linesAbove = [0];
+    for (const run of shown) linesAbove.push(linesAbove.at(-1) + (run.reason || run.last_error || run.waiting_for || run.ignored ? 1 : 0));
   }
 
   /** Returns the visible runs. */
   function draw() {
-    const callWidth = head.children[3].clientWidth;
-    if (!callWidth) return []; // the user has left the page
-    const callLines = Math.ceil((longestName + MIN_ARGUMENTS) * CHARACTER / callWidth);
-    const height = parseInt(getComputedStyle(element).getPropertyValue("--rest")) + LINE * callLines;
-    element.style.cssText = `--row: ${height}px; --call-lines: ${callLines}`;
-    body.style.height = `${height * shown.length}px`;
+    if (!element.clientWidth) return []; // the user has left the page
+    const height = parseInt(getComputedStyle(element).getPropertyValue("--row"));
+    const top = (at) => height * at + LINE * linesAbove[at];
+    const rowAt = (y) => {
+      const next = linesAbove.findIndex((_, at) => top(at) > y);
+      return next < 0 ? shown.length : next - 1;
+    };
+    body.style.height = `${top(shown.length)}px`;
     all.checked &&= chosen.size > 0;
-    const first = Math.max(0, Math.floor(element.scrollTop / height) - 5);
-    const seen = shown.slice(first, first + Math.ceil(element.clientHeight / height) + 12);
+    const first = Math.max(0, rowAt(element.scrollTop) - SPARE_ROWS);
+    const seen = shown.slice(first, rowAt(element.scrollTop + element.clientHeight) + SPARE_ROWS);
     const focused = body.contains(document.activeElement) ? document.activeElement : null;
     const run = focused?.closest(".row").dataset.run;
     while (lines.length < seen.length) { lines.push(line()); body.append(lines.at(-1).made); }
     for (const { made } of lines.splice(seen.length)) made.remove();
-    lines.forEach(({ show }, at) => show(seen[at], height * (first + at)));
+    lines.forEach(({ show }, at) => show(seen[at], top(first + at), linesAbove[first + at + 1] > linesAbove[first + at]));
     if (focused && !(focused.isConnected && focused.closest(".row").dataset.run === run)) {
       focused.blur(); // its row shows another run now
       body.querySelector(`[data-run="${CSS.escape(run)}"] ${focused.localName}`)?.focus({ preventScroll: true });
@@ -64,14 +65,15 @@ export function runRows(shown, chosen, choose) {
     const link = runLink(" ");
     const cell = (child) => h("span", { role: "cell" }, child);
     const [mark, ...texts] = Array.from({ length: 5 }, () => cell(" "));
-    const [name, args] = [h("b", {}, " "), h("span", {}, " ")];
-    const call = cell([name, args]);
+    const [name, args] = [h("bdi", {}, " "), h("span", {}, " ")];
+    const call = cell([h("b", {}, name), args]);
     const made = h("div", { className: "row", role: "row" }, cell(box), mark, cell(link), call, texts);
-    const show = (next, top) => {
+    const show = (next, top, isDetailed) => {
       if (!run || phaseOf(run) !== phaseOf(next)) render(mark, state(phaseOf(next)));
       run = next;
       made.dataset.run = link.title = link.firstChild.data = run.run;
       made.style.top = `${top}px`;
+      made.classList.toggle("detailed", isDetailed);
       Object.assign(box, { checked: chosen.has(run.run), disabled: !selectable(run), ariaLabel: `Choose ${run.run}` });
       link.href = runPath(run.run);
       name.firstChild.data = nameOf(run);

@@ -14,6 +14,7 @@ const KEPT = 10000;
 const MANY = 50; // an event with this many new runs delays the redraw
 const CALM = 3000; // milliseconds without a gap in the stream after which the list is loaded again
 const PHASES = ["scheduled", "queued", "running", "waiting", "parked", "compensating", "done", "failed", "cancelled"];
+const PERIODIC_SENDER = "dida.celery.beat."; // as in base/adapters.py
 const duration = (run) => (run.state === "going on" ? 1000 * (now() - run.start) : run.ms);
 const SORTS = {
   "": (a, b) => b.start - a.start,
@@ -40,6 +41,9 @@ function filterForm(query, oninput) {
     Order: choice("sort", ["", "newest first"], ["oldest", "oldest first"], ["slowest", "slowest first"], ["state", "by state"]),
   }).map((each) => h("label", {}, each)));
 }
+
+/** True for a run that has only sent the task of a beat entry, and has succeeded. */
+const isBeatSending = (run) => run.state === "done" && run.operators[0]?.startsWith(PERIODIC_SENDER);
 
 /** The complete tags in a text such as "customer=7, city=New York". */
 const tagsIn = (text) => text.trim().split(/[\s,]+(?=[\w.:-]+=)/).filter((each) => /^[\w.:-]+=/.test(each));
@@ -83,6 +87,8 @@ export default function runs(main, { query, signal }) {
     arrange();
   });
   const settings = () => Object.fromEntries(new FormData(filter));
+  const beat = h("input", { type: "checkbox", onchange: () => { chosen.clear(); arrange(); } });
+  const beatChoice = h("label", { className: "inline", hidden: true }, beat, "Show beat's sendings");
   const total = h("p", { className: "quiet", role: "status" });
   const behind = h("p", { className: "quiet", hidden: true }, "Catching up: some runs may be missing.");
   const more = button("", () => { rows.element.scrollTop = 0; arrange(); }, { hidden: true });
@@ -93,7 +99,7 @@ export default function runs(main, { query, signal }) {
   });
   const error = h("div");
   const rows = runRows(shown, chosen, choose);
-  main.append(filter, error, h("div", { className: "tools" }, bulk.map((each) => each.element), total, more, behind), rows.element, polled(signal, 3000, refreshVisible));
+  main.append(filter, error, h("div", { className: "tools" }, bulk.map((each) => each.element), total, beatChoice, more, behind), rows.element, polled(signal, 3000, refreshVisible));
 
   function choose(some, yes) {
     for (const run of some) if (!yes) chosen.delete(run.run); else if (selectable(run)) chosen.add(run.run);
@@ -112,9 +118,11 @@ export default function runs(main, { query, signal }) {
   }
 
   function arrange() {
-    const matches = matcher(settings());
+    const { text, operator, application, key } = settings();
+    const found = [...known.values()].filter(matcher(settings()));
+    beatChoice.hidden = Boolean(text.trim() || operator || application || key) || !found.some(isBeatSending); // a search hides nothing
     shown.length = held = 0;
-    for (const run of known.values()) if (matches(run)) shown.push(run);
+    for (const run of found) if (beatChoice.hidden || beat.checked || !isBeatSending(run)) shown.push(run);
     shown.sort(SORTS[settings().sort]);
     rows.fit();
     render(total, totalText());

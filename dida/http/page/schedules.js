@@ -3,7 +3,7 @@ import { action, confirmed, roleHint } from "./actions.js";
 import { get, path, post } from "./api.js";
 import { callOf } from "./calls.js";
 import { h } from "./dom.js";
-import { count, relative, time, took } from "./format.js";
+import { count, localZone, relative, time, took } from "./format.js";
 import { pauseButton } from "./pause.js";
 import { polled } from "./poll.js";
 import { code, note, runLink, runsLink, state, table } from "./ui.js";
@@ -12,6 +12,7 @@ export default function schedules(main, { signal }) {
   main.append(polled(signal, 1000, async () => [
     table(["schedule:text", "state", "when", "next run", "last run", "skipped:number", "actions:actions"],
       (await get("v1/schedules", signal)).schedules.map(row), ["No schedules yet. Create one with ", code("dida schedule set"), "."]),
+    h("p", { className: "quiet" }, `The times of runs are in your browser's time zone, ${localZone()}.`),
     roleHint("admin", "Changing or running a schedule"),
   ]));
 }

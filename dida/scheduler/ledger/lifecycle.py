@@ -35,6 +35,7 @@ class Lifecycle(Protocol):
     labels: LabelledSteps
     streams: Streams
     answers: Answers
+    crowded: bool
 
     def add_child(self, parent: Job, child: Job) -> None: ...
     def enter(self, job: Job, phase: str) -> None: ...
