@@ -1,6 +1,6 @@
-"""What a task costs that takes a value and returns it, beside Celery on Redis and beside the clone of `--with`.
+"""What a task costs that takes a value and returns another, beside Celery on Redis and beside the clone of `--with`.
 
-The CPU time is that of all processes, including the sender. The targets are for a clone of ea2b78c6.
+The CPU time is that of all processes, including the sender. The targets are for a clone of 41f960a6.
 """
 
 from __future__ import annotations
@@ -35,20 +35,23 @@ SIZES = {
     "20 kB": (20_000, 6),
     "100 kB": (100_000, 4),
     "200 kB": (200_000, 4),
+    "400 kB": (400_000, 2),
     "5 MB": (5_000_000, 1),
 }
 """The bytes of a value's JSON, and the tasks in a turn for each second of `--seconds`."""
 TARGETS = (
-    ("html", "200 kB", 0.7),
-    ("html", "20 kB", 0.87),
-    ("html", "1 kB", 1.03),
-    ("prose", "100 kB", 1.0),
-    ("text", "200 kB", 1.0),
-    ("workflow", "100 kB", 0.8),
-    ("record", "100 B", 1.03),
-    ("dictionaries", "20 kB", 1.03),
+    ("json_text", "200 kB", 1, 0.45),
+    ("json_text", "400 kB", 1, 0.45),
+    ("json_text", "200 kB", 8, 0.5),
+    ("prose", "200 kB", 1, 0.85),
+    ("workflow", "100 kB", 1, 0.55),
+    ("html", "1 kB", 1, 1.03),
+    ("record", "100 B", 1, 1.03),
+    ("html", "200 kB", 1, 1.1),
+    ("accents", "100 kB", 1, 1.1),
+    ("dictionaries", "20 kB", 1, 1.1),
 )
-"""The most CPU time for each kind and size of value, as a share of the old clone's."""
+"""The most CPU time for each kind and size of value and number of senders, as a share of the old clone's."""
 SHORT_TURNS = 4
 """Values get this many times the turns beside the old clone, so that a few percent can be told from noise."""
 
@@ -67,11 +70,11 @@ class System:
     sender: Popen[str]
     roots: Sequence[int]
 
-    def cost(self, kind: str, size: int, count: int) -> Cost:
+    def cost(self, kind: str, size: int, count: int, senders: int = 1) -> Cost:
         """Return the mean cost of so many tasks with values of `size` bytes. Raises LoadFailed."""
         assert self.sender.stdout is not None
         before = sum(map(cpu_seconds, self.roots))
-        print(kind, size, count, file=self.sender.stdin, flush=True)
+        print(kind, size, count, senders, file=self.sender.stdin, flush=True)
         answer = self.sender.stdout.readline()
         if not answer:
             raise LoadFailed(f"the sender of {kind} has ended")
@@ -107,16 +110,21 @@ def running(library: str, clone: Path = ROOT, python: str = sys.executable) -> I
 
         with Popen([python, APPLICATION.name], cwd=folder, env=variables, stdin=PIPE, stdout=PIPE, text=True) as sender:
             system = System(sender, roots)
-            system.cost("text", *SIZES["200 kB"])  # the first large value opens connections and imports modules
+            system.cost("json_text", *SIZES["200 kB"])  # the first large value opens connections and imports modules
             yield system
 
 
-def _in_turns(bench: Bench, size: str, sides: Sequence[tuple[System, str]]) -> list[list[Cost]]:
+def _in_turns(bench: Bench, size: str, sides: Sequence[tuple[System, str]], senders: int = 1) -> list[list[Cost]]:
     """Return the turns of each side, which is a system and a kind of value."""
     for system, kind in sides:
         system.cost(kind, 1000, 3)  # warm-up
     length, count = SIZES[size]
-    return bench.in_turns(*(partial(system.cost, kind, length, bench.scaled(count)) for system, kind in sides))
+    count = bench.scaled(count) * (1 if senders == 1 else senders // 2)
+    return bench.in_turns(*(partial(system.cost, kind, length, count, senders) for system, kind in sides))
+
+
+def _name(kind: str) -> str:
+    return "JSON text" if kind == "json_text" else kind
 
 
 def _cpu(turns: Sequence[Cost]) -> Figure:
@@ -129,27 +137,29 @@ def _elapsed(turns: Sequence[Cost]) -> Figure:
 
 def _beside_old_clone(bench: Bench, ours: System, clone: Path) -> Iterator[Row]:
     with running("dida", clone, str(clone / ".venv/bin/python")) as theirs:
-        for kind, size, most in TARGETS:
-            new, old = _in_turns(evolve(bench, turns=SHORT_TURNS * bench.turns), size, [(ours, kind), (theirs, kind)])
+        longer = evolve(bench, turns=SHORT_TURNS * bench.turns)
+        for kind, size, senders, most in TARGETS:
+            new, old = _in_turns(longer, size, [(ours, kind), (theirs, kind)], senders)
             beside = (Beside(clone.name, _cpu(old), at_most(most)),)
-            yield Row(group="values", what=f"{kind}, {size}: CPU time", dida=_cpu(new), beside=beside)
+            what = f"{_name(kind)}, {size}{f', {senders} senders' if senders > 1 else ''}: CPU time"
+            yield Row(group="values", what=what, dida=_cpu(new), beside=beside)
 
 
 def _beside_celery(bench: Bench, ours: System, celery: System | None, size: str) -> Iterator[Row]:
-    for kinds in (["text"], ["dictionaries", "dataclasses"]):
+    for kinds in (["json_text"], ["prose"], ["dictionaries", "dataclasses"]):
         sides = [(ours, kind) for kind in kinds]
         if celery:
             sides.append((celery, kinds[0]))
         found = _in_turns(bench, size, sides)
 
         for kind, turns in zip(kinds, found, strict=False):
-            for what, figure in ((f"{kind}, {size}: CPU time", _cpu), ("  a send and its result", _elapsed)):
+            for what, figure in ((f"{_name(kind)}, {size}: CPU time", _cpu), ("  a send and its result", _elapsed)):
                 beside = (Beside("Celery", figure(found[-1])),) if celery else ()
                 yield Row(group="values", what=what, dida=figure(turns), beside=beside)
 
 
 def values(bench: Bench) -> Iterator[Row]:
-    """One sender waits for each result before it sends the next task."""
+    """Each sender waits for each result before it sends the next task."""
     bench.note("a default Redis neither replicates nor syncs")
     bench.note("Celery sends dictionaries in place of dataclasses, and checks no types")
     yield from codec_rows(bench)

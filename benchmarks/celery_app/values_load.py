@@ -1,6 +1,7 @@
-"""Tasks that return their argument, in the library that BENCH_LIBRARY names.
+"""Tasks that return a changed copy of their argument, in the library that BENCH_LIBRARY names.
 
-As a program, it reads lines of `KIND BYTES COUNT`, and answers each with the elapsed and the CPU seconds of the sender.
+As a program, it reads lines of `KIND BYTES COUNT SENDERS`, and answers each with the elapsed and the CPU seconds of
+the senders, which are threads.
 """
 
 import json
@@ -8,7 +9,9 @@ import os
 import random
 import sys
 import time
-from dataclasses import dataclass
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, replace
+from pydoc_data.topics import topics
 from typing import Any
 
 from pydantic import BaseModel
@@ -22,9 +25,10 @@ SAMPLES = {
 <script>if (cart) { cart.add("7", {count: 1}); }</script>
 <p>Orders that arrive before noon are packed on the same day, and reach most addresses within two days.</p>
 """,
-    "prose": "Après le déjeuner, nous sommes allés au marché, où l'on vendait des pêches et du café déjà moulu.\n",
+    "prose": "\n".join(" ".join(each.split()) for each in "".join(topics.values()).split("\n\n") if '"' not in each),
+    "accents": "Après le déjeuner, nous sommes allés au marché, où l'on vendait des pêches et du café déjà moulu.\n",
 }
-"""The texts that the kinds of those names repeat. A workflow passes HTML through its steps."""
+"""The texts that the kinds of those names repeat. The prose is Python's manual. A workflow passes HTML on."""
 LIBRARY, URL = os.environ["BENCH_LIBRARY"], os.environ.get("BENCH_BROKER", "")
 
 
@@ -51,7 +55,7 @@ if LIBRARY == "dida":
     @flow
     async def workflow(flow: Flow, value: str) -> str:
         for _ in range(STEPS):
-            value = await flow.call(text, value)
+            value = await flow.call(json_text, value)
         return value
 
 else:
@@ -62,31 +66,36 @@ else:
 
 
 @task
-def text(value: str) -> str:
-    return value
+def json_text(value: str) -> str:
+    return changed(value)
 
 
-html = prose = text
+html = prose = accents = json_text
 
 
 @task
 def dictionaries(value: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    return value
+    return changed(value)
 
 
 @task
 def record(value: Item) -> Item:
-    return value
+    return changed(value)
 
 
 @task
 def dataclasses(value: list[Item]) -> list[Item]:
-    return value
+    return changed(value)
 
 
 @task
 def models(value: list[ItemModel]) -> list[ItemModel]:
-    return value
+    return changed(value)
+
+
+def changed(value):
+    """Return a value of the same size, so that a task's argument and result cannot share a blob."""
+    return replace(value, id=value.id + 1) if isinstance(value, Item) else value[1:] + value[:1]
 
 
 def value_of(kind, size):
@@ -106,25 +115,33 @@ def value_of(kind, size):
         return [ItemModel(**row) for row in rows]
 
     rows = [row | {"note": None} for row in rows]
-    return json.dumps(rows, separators=(",", ":")) if kind == "text" else rows
+    return json.dumps(rows, separators=(",", ":")) if kind == "json_text" else rows
 
 
-def round_trips(kind, size, count):
-    """Send tasks one at a time and read their results. Return the elapsed and the CPU seconds of this process."""
-    echo = globals()[kind]
-    elapsed = cpu = 0.0
-    for _ in range(count):
-        value = value_of(kind, size)
-        began, cpu_before = time.perf_counter(), time.process_time()
-        result = echo.enqueue(value).value(timeout=TIMEOUT) if LIBRARY == "dida" else echo.delay(value).get(TIMEOUT)
-        elapsed += time.perf_counter() - began
-        cpu += time.process_time() - cpu_before
-        assert result == value
-    return elapsed, cpu
+def round_trip(kind, value):
+    task = globals()[kind]
+    return task.enqueue(value).value(timeout=TIMEOUT) if LIBRARY == "dida" else task.delay(value).get(TIMEOUT)
+
+
+def round_trips(kind, size, count, senders):
+    """Have each sender send tasks one at a time. Return the elapsed and the CPU seconds of this process."""
+    values = [value_of(kind, size) for _ in range(count)]
+    began, cpu_before = time.perf_counter(), time.process_time()
+    if senders == 1:
+        results = [round_trip(kind, value) for value in values]
+    else:
+        with ThreadPoolExecutor(senders) as threads:
+            results = list(threads.map(round_trip, [kind] * count, values))
+    cost = time.perf_counter() - began, time.process_time() - cpu_before
+
+    for _ in range(STEPS if kind == "workflow" else 1):
+        values = list(map(changed, values))
+    assert results == values
+    return cost
 
 
 if __name__ == "__main__":
     import values_load  # the workers know the tasks under this name
 
-    for kind, size, count in map(str.split, sys.stdin):
-        print(*values_load.round_trips(kind, int(size), int(count)), flush=True)
+    for kind, *numbers in map(str.split, sys.stdin):
+        print(*values_load.round_trips(kind, *map(int, numbers)), flush=True)

@@ -38,6 +38,7 @@ from dida.scheduler.core.ended import Ended as EndedRuns
 from dida.scheduler.core.machine import Answer
 from dida.scheduler.core.plain import UNKNOWN_WRITE_SUFFIX
 from dida.scheduler.core.tasks import Work
+from dida.scheduler.ledger.store.table import Table
 from dida.scheduler.runs.run_record import RunRecord
 from dida.storage.replication.records.store import Store
 from dida.testing.simulator.bank import Bank
@@ -526,6 +527,10 @@ class SimulatedRuns:
             self._release(run)
             for scheduler in [each for each in self.schedulers.values() if each.alive and run in each.table]:
                 self._kill(scheduler, [0.05])
+
+    def new_table(self) -> Table:
+        """Return the table into which a new leader loads the ledger, in plans with a `record_size`."""
+        return Table({})
 
     def on_ledger(self, request: Request, reply: Reply | None) -> None:
         """A hook called when a scheduler sends a ledger request (`reply` is None), and again with the reply."""
