@@ -1,12 +1,13 @@
 """Starts a flow and a Celery chain for each order until standard input closes, and then checks all their results.
 
-Every fifth order is held halfway, so that it stays open across the upgrade. Any error ends the program.
+Every fifth order is held halfway, so that it stays open across the upgrade, and has a task with a long input that
+fails, polls and keeps a file. Any error ends the program.
 """
 
 import select
 import sys
 
-from orders import TRANSFERS, charge, is_declined, release, reserve, ship
+from orders import TRANSFERS, charge, is_declined, receipt_of, release, reserve, ship
 
 import dida
 
@@ -28,9 +29,11 @@ def main():
     with dida.connect(deadline=60) as client:
         client.set_queue("held")
         client.pause_queue("held")
-        orders = []
+        orders, receipts = [], {}
         while not select.select([sys.stdin], [], [], PAUSE)[0]:
-            orders.append(place_order(client, len(orders)))
+            if is_held(number := len(orders)):
+                receipts[number] = client.options(durable=True).submit("file_receipt", number, receipt_of(number))
+            orders.append(place_order(client, number))
 
         client.resume_queue("held")
         for number, (flow, _) in enumerate(orders):
@@ -41,6 +44,9 @@ def main():
             assert client.state.get(f"count/{number}", int) == 2, number
             result = chain.get(TIMEOUT, propagate=False)
             assert repr(result) == repr(ValueError("declined") if is_declined(number) else number), (number, result)
+        for number, run in receipts.items():
+            assert run.value(TIMEOUT) == receipt_of(number)[::-1], number
+            assert client.call("read_receipt", number) == receipt_of(number), number
         assert client.state.get("transfers", int) == TRANSFERS * len(orders)
         assert client.state.get("left", int) == -client.state.get("right", int) == TRANSFERS * (len(orders) % 2)
     sys.stdout.write(f"{len(orders)}\n")

@@ -1,5 +1,6 @@
 """The application that runs during an upgrade. Each Celery task appends a line to the file `$ORDERS_JOURNAL`."""
 
+import json
 import os
 import time
 
@@ -68,3 +69,25 @@ async def invoice(flow: dida.Flow, number: int, is_held: bool) -> list[int]:
     if is_held:
         await flow.signal("approved")
     return [first, await flow.call(count, number)]
+
+
+@dida.operator(retries=20, backoff=0.6, max_backoff=1.5)
+def file_receipt(ctx: dida.Context, number: int, text: str) -> str:
+    """Fail twice and poll once. Then keep the text as a file, and return it reversed."""
+    if ctx.attempt <= 2:
+        raise ConnectionError("the archive is busy")
+    if ctx.attempt == 3:
+        raise dida.Retry(0.5)
+    ctx.state.set(f"receipt/{number}", ctx.blobs.put(text.encode(), keep=True))
+    return text[::-1]
+
+
+@dida.operator(retries=3)
+def read_receipt(ctx: dida.Context, number: int) -> str:
+    with ctx.blobs.open(ctx.state.get(f"receipt/{number}", dida.Blob)) as file:
+        return file.read().decode()
+
+
+def receipt_of(number):
+    """Return about 200 kB of JSON."""
+    return json.dumps([{"order": number, "line": line, "tags": ["new", "sale"]} for line in range(4000)])
