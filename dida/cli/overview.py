@@ -11,12 +11,14 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from dida.client.requests.statuses import Statuses
 from dida.errors import DidaError, plain
 from dida.machine.project.files import StateFolder
 from dida.machine.project.state import running_pid
 from dida.protocols.wire.durable import ListQueues
 from dida.protocols.wire.history import ListFailures
 from dida.protocols.wire.runs import ListWorkers
+from dida.protocols.wire.status import PcsStatus, SchedulerStatus
 
 if TYPE_CHECKING:
     from dida.client.sync import Client
@@ -33,23 +35,23 @@ FAILURE_HOURS = 24
 
 def overview(d: Client, nodes: Sequence[Members]) -> dict[str, str]:
     """Return the summary lines by their labels, omitting those about parts that the system does not have."""
-    lines = _work(d, nodes)
-    if machines := [node for node in nodes if node["role"] == "pcs" and "pid" in node]:
+    system = Statuses(nodes)
+    lines = _work(d, system)
+    if machines := [node for node in system.machines if node.has_replied]:
         lines["backup"] = _backup(machines)
     return lines
 
 
-def _work(d: Client, nodes: Sequence[Members]) -> dict[str, str]:
-    schedulers = [node for node in nodes if node["role"] == "scheduler"]
-    serving = [node for node in schedulers if node["state"] == "ready" and node.get("leading", True)]
+def _work(d: Client, system: Statuses) -> dict[str, str]:
+    serving = [node for node in system.schedulers if node.state == "ready" and node.leading is not False]
     if not serving:
-        return {"tasks": "unknown: no scheduler is serving"} if schedulers else {}
-    leader = max(serving, key=lambda node: "leading" in node)
+        return {"tasks": "unknown: no scheduler is serving"} if system.schedulers else {}
+    leader = max(serving, key=lambda node: node.leading is not None)
     try:
-        workers = d.ask(leader["url"], ListWorkers(detail=True, deadline=TIMEOUT)).object["workers"]
+        workers = d.ask(leader.url, ListWorkers(detail=True, deadline=TIMEOUT)).object["workers"]
     except DidaError as problem:
-        return {"tasks": f"unknown: {leader['id']} did not say ({plain(problem)})"}
-    on_workers = sum(node.get("waiting", 0) for node in nodes if node["role"] == "worker")
+        return {"tasks": f"unknown: {leader.id} did not say ({plain(problem)})"}
+    on_workers = sum(node.waiting for node in system.workers)
     # The scheduler counts a step as executing from when it is sent, even while it waits for a thread.
     running = max(0, sum(each["executing"] for each in workers) - on_workers)
     queues = _queues(d, leader)
@@ -59,18 +61,18 @@ def _work(d: Client, nodes: Sequence[Members]) -> dict[str, str]:
         # An `async def` task takes a slot but no thread, so free threads would mislead beside a full queue.
         "workers": _free_slots(workers, with_slots=all(each.get("concurrency") for each in full)),
     }
-    if parked := leader.get("parked"):
+    if parked := leader.parked:
         lines["parked"] = f"{parked:,} workflow{'s' * (parked != 1)}: dida runs --phase parked"
     if full:
         lines["limit"] = "; ".join(map(_limit_text, full))
     return lines
 
 
-def _queues(d: Client, leader: Members) -> Sequence[Members] | None:
-    if "leading" not in leader:  # before the first election there are no durable runs, and the question would start one
+def _queues(d: Client, leader: SchedulerStatus) -> Sequence[Members] | None:
+    if leader.leading is None:  # before the first election there are no durable runs, and the question would start one
         return []
     try:
-        return list(d.ask(leader["url"], ListQueues(deadline=TIMEOUT)).object["queues"])
+        return list(d.ask(leader.url, ListQueues(deadline=TIMEOUT)).object["queues"])
     except DidaError:
         return None
 
@@ -90,10 +92,10 @@ def _queued(queues: Sequence[Members] | None, on_workers: int) -> str:
     return f"{max(due, on_workers)} queued" + (f", {scheduled} scheduled" if scheduled else "")
 
 
-def _failed(d: Client, leader: Members) -> str:
+def _failed(d: Client, leader: SchedulerStatus) -> str:
     count = "?"
     with suppress(DidaError):
-        found = d.ask(leader["url"], ListFailures(age=FAILURE_HOURS * 3600, brief=True, deadline=TIMEOUT)).object
+        found = d.ask(leader.url, ListFailures(age=FAILURE_HOURS * 3600, brief=True, deadline=TIMEOUT)).object
         bound = "at least " if found["total"] > len(found["failures"]) else ""
         count = f"{bound}{sum(cause['count'] for cause in found['failures'])}"
     return f"{count} failed in the last {FAILURE_HOURS} hours"
@@ -111,20 +113,20 @@ def _free_slots(workers: Sequence[Members], with_slots: bool = True) -> str:
     return f"{text}, with {'at least ' if len(measured) < len(ready) else ''}{slots} free"
 
 
-def _backup(machines: Sequence[Members]) -> str:
+def _backup(machines: Sequence[PcsStatus]) -> str:
     """Return the summary line about scheduled backups.
 
     No node reports the time of the last backup, so it is read from the project directory, where a server's supervisor
     records it.
     """
-    scheduled = [node for node in machines if "backup_to" in node]
+    scheduled = [node for node in machines if node.backup_to]
     if not scheduled:
         return "none scheduled"
     for node in scheduled:
         with suppress(OSError, DidaError):  # the project may belong to another user
-            if text := _recorded_backup(Path(node["project"]), node["backup_to"]):
+            if text := _recorded_backup(Path(node.project), node.backup_to):
                 return text
-    return f"to {scheduled[0]['backup_to']}; run dida status on a server for the time of the last one"
+    return f"to {scheduled[0].backup_to}; run dida status on a server for the time of the last one"
 
 
 def _recorded_backup(project: Path, to: str) -> str:

@@ -6,12 +6,13 @@ from collections.abc import Mapping
 from typing import Any
 
 from dida.machine.pcs.draining import DEADLOCKED, REPORT_TIME, DrainWatch
+from dida.protocols.wire.status import WorkerStatus, read_as
 from dida.protocols.wire.stops import Awaited
 
 __all__ = ["DEADLOCKED", "REPORT_TIME", "Awaited", "DrainWatch", "awaited_steps"]
 
 
-def awaited_steps(status: Mapping[str, Any]) -> list[str]:
-    """Return the steps for which a draining worker is still waiting."""
-    repeatable = [*status.get("durable_steps", ()), *status.get("plain_steps", ())]
-    return [*status.get("unrepeatable", ()), *(repeatable if status.get("drain_left") else ())]
+def awaited_steps(reply: Mapping[str, Any]) -> list[str]:
+    """Return the steps for which a draining worker is still waiting, given its reply to `status` or `drain`."""
+    status = read_as(WorkerStatus, reply)
+    return status.unrepeatable + (status.durable_steps + status.plain_steps if status.drain_left else [])

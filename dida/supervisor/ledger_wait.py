@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from dida.protocols.wire.loading import LOADING, describe, progress_in
+from dida.protocols.wire.loading import describe
+from dida.protocols.wire.status import SchedulerStatus, StorageStatus, read_as
 from dida.supervisor.reporter import Reporter
 
 FIRST_PROGRESS_SECONDS = 1.0
@@ -24,28 +25,29 @@ class LedgerWait:
 
     def __init__(self, reporter: Reporter, stores: Sequence[Mapping[str, Any]], patience: float, now: float) -> None:
         self._reporter = reporter
-        self._stores = stores
+        self._rows = max((read_as(StorageStatus, each).ledger_rows or 0 for each in stores), default=0)
         self._patience = patience
         self._began = self._progressed = now
         self._progress = 0
         self._next_line = now + FIRST_PROGRESS_SECONDS
         self._has_shown = False
 
-    def is_over(self, status: Mapping[str, Any] | None, now: float) -> bool:
+    def is_over(self, reply: Mapping[str, Any] | None, now: float) -> bool:
         """Report the loading's progress, and return True if the wait is over.
 
-        `status` is that of the scheduler that should lead, or None if it did not answer in time.
+        `reply` is the status of the scheduler that should lead, or None if it did not answer in time.
         """
-        if status is not None and "leader_silent" not in status and not self._is_unaware(status, now):
-            if self._has_shown and status.get("leading"):
+        status = None if reply is None else read_as(SchedulerStatus, reply)
+        if status is not None and status.leader_silent is None and not self._is_unaware(status, now):
+            if self._has_shown and status.leading:
                 self._reporter.say(f"loaded   the ledger in {now - self._began:.0f} s")
             return True
-        if status is not None and LOADING in status:
-            if progress_in(status) > self._progress:
-                self._progress, self._progressed = progress_in(status), now
+        if status is not None and (loading := status.loading) is not None:
+            if (progress := 1 + loading.rows + loading.slices) > self._progress:
+                self._progress, self._progressed = progress, now
             if now >= self._next_line:
                 self._next_line, self._has_shown = now + INTERVAL, True
-                self._reporter.say(f"loading  the ledger on {status['id']}: {describe(status[LOADING], self._stores)}")
+                self._reporter.say(f"loading  the ledger on {status.id}: {describe(loading, self._rows)}")
         if now < self._progressed + self._patience:
             return False
         if self._progress:
@@ -53,6 +55,6 @@ class LedgerWait:
             self._reporter.warn(f"warning: {stalled}: see dida status and the scheduler's log")
         return True
 
-    def _is_unaware(self, status: Mapping[str, Any], now: float) -> bool:
-        has_ledger = any(each.get("ledger_rows") for each in self._stores)
-        return has_ledger and "leading" not in status and now < self._began + LEDGER_DISCOVERY_FRACTION * self._patience
+    def _is_unaware(self, status: SchedulerStatus, now: float) -> bool:
+        is_early = now < self._began + LEDGER_DISCOVERY_FRACTION * self._patience
+        return self._rows > 0 and status.leading is None and is_early

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from dida.protocols.wire.status import StorageStatus, read_as
+
 
 class DataLoss:
     """Detects and reports storage groups that have lost their records.
@@ -30,19 +32,20 @@ class DataLoss:
             " run dida recover with a backup, or run dida up to go on without them"
         )
 
-    def on_ready(self, status: Mapping[str, Any]) -> str:
+    def on_ready(self, reply: Mapping[str, Any]) -> str:
         """Check the status of a node that has become ready. Return a report if it shows a new data loss.
 
         Nodes that store their records on disk are not checked.
         """
-        if not status.get("lineage") or "disk" in status:
+        status = read_as(StorageStatus, reply)
+        if not (status.lineage and status.group) or status.disk is not None:
             return ""
-        before, self._lineages[status["group"]] = self._lineages.get(status["group"]), status["lineage"]
-        if before in (None, status["lineage"]):
+        before, self._lineages[status.group] = self._lineages.get(status.group), status.lineage
+        if before in (None, status.lineage):
             return ""
         self.count += 1
-        self._reports[status["group"]] = report = (
-            f"data loss: all storage nodes of {status['id']}'s group were down, and they keep records in memory only"
+        self._reports[status.group] = report = (
+            f"data loss: all storage nodes of {status.id}'s group were down, and they keep records in memory only"
             " (set data in dida.toml, then run dida down and dida up)"
         )
         return report

@@ -6,8 +6,10 @@ reason.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from typing import Any
+
+from msgspec import Struct
 
 LOADING = "loading"
 """The JSON field that reports a leader's progress in loading the ledger.
@@ -21,18 +23,21 @@ It is in the status of the PCS (process-creation service).
 """
 
 
+class Loading(Struct):
+    """A new leader's progress in loading the ledger."""
+
+    rows: int = 0
+    slices: int = 0
+
+
 def progress_in(members: Mapping[str, Any]) -> int:
     """Return a number that rises while a leader loads its ledger, or 0 if the reply has no `loading` field."""
     loading = members.get(LOADING)
     return 1 + int(loading["rows"]) + int(loading["slices"]) if loading else 0
 
 
-def describe(loading: Mapping[str, int], statuses: Iterable[Mapping[str, Any]] = ()) -> str:
-    """Describe a leader's loading progress in words.
-
-    The total comes from the storage nodes' `statuses`, and includes some deleted rows.
-    """
-    rows, total = loading["rows"], max((each.get("ledger_rows", 0) for each in statuses), default=0)
-    if loading["slices"]:
-        return f"{rows:,} rows read, now indexing them"
-    return f"{rows:,} of about {total:,} rows read" if total > rows else f"{rows:,} rows read"
+def describe(loading: Loading, total: int = 0) -> str:
+    """Describe a leader's loading progress in words. `total` comes from the storage, and includes some deleted rows."""
+    if loading.slices:
+        return f"{loading.rows:,} rows read, now indexing them"
+    return f"{loading.rows:,} of about {total:,} rows read" if total > loading.rows else f"{loading.rows:,} rows read"

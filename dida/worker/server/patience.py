@@ -17,6 +17,7 @@ from dida.base.addresses import Address
 from dida.errors import DidaError, TimedOut
 from dida.protocols.wire.messages import DRAIN, Reply, Request, Status, expect_ok
 from dida.protocols.wire.runs import ListWorkers
+from dida.protocols.wire.status import WorkerStatus, read_as
 
 if TYPE_CHECKING:
     from dida.worker.hosts.connection import Connection
@@ -98,11 +99,13 @@ async def others_work(me: str, leader: str, ask: Callable[[Address, Request], Aw
         return True
     for worker in (each for each in others if each["leaving"]):
         try:
-            status = expect_ok(await ask(Address.parse(worker["url"]), Status())).object
+            status = read_as(WorkerStatus, expect_ok(await ask(Address.parse(worker["url"]), Status())).object)
         except DidaError as problem:
             if isinstance(problem, TimedOut):  # a step may be keeping it busy
                 return True
             continue
-        if status.get("working", status.get("active")):  # only a worker with a `Patience` tells them apart
+        if (
+            status.active if status.working is None else status.working
+        ):  # only a worker with a `Patience` tells them apart
             return True
     return False

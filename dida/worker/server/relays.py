@@ -13,6 +13,7 @@ from twisted.internet.task import LoopingCall
 from twisted.logger import Logger
 
 from dida.protocols.wire.runs import ListOperators
+from dida.protocols.wire.status import WorkerStatus, part_of
 from dida.worker.hosts.forked import ForkedRunners
 from dida.worker.hosts.group import HEALTH_CHECK_INTERVAL_SECONDS, RunnerSettings
 from dida.worker.hosts.relay import ForkedRelayHost, RelayHost
@@ -58,12 +59,10 @@ class Relays:
 
     def status(self) -> dict[str, object]:
         """Return the relays' pids and problems, as fields for the worker's `status` reply."""
-        members: dict[str, object] = {}
-        if pids := [pid for host in self.hosts for pid in host.pids]:
-            members["relays"] = pids
+        status = WorkerStatus(relays=[pid for host in self.hosts for pid in host.pids])
         if failure := self._install_problem or (self._current and self._current.failure):
-            members["problems"] = [f"the outbox relay {failure}"]
-        return members
+            status.problems = [f"the outbox relay {failure}"]
+        return part_of(status)
 
     def follow(self, request: ListOperators) -> None:
         """Make the SQL outbox relay run the current version of the code.

@@ -35,6 +35,7 @@ from dida.console.tables import (
 from dida.errors import DidaError, UserError, plain
 from dida.protocols.wire import messages as wire
 from dida.protocols.wire.runs import ListRuns
+from dida.protocols.wire.status import StorageStatus, read_as
 
 STATUS_TIMEOUT = 5.0
 """The timeout in seconds for a node's status, or for a page of its records. A paused node never answers."""
@@ -167,7 +168,7 @@ async def _held_by(context: Context, node: Node) -> tuple[Records, int] | DidaEr
         status = await context.cluster.calls.tell(node, wire.Status(deadline=STATUS_TIMEOUT))
     except DidaError as problem:
         return problem
-    return records, status.object.get("group", 1)
+    return records, read_as(StorageStatus, status.object).group or 1
 
 
 def _state_object(state: NodeState) -> dict[str, Any]:

@@ -6,6 +6,7 @@ from collections.abc import Iterable
 
 from dida.errors import Unavailable, plain
 from dida.functions.transactions import describe_conflicts
+from dida.protocols.wire.status import SchedulerStatus, part_of
 from dida.scheduler.ledger.ledger import Ledger
 from dida.scheduler.ledger.queue_load import QueueLoad
 from dida.scheduler.ledger.queueing.epilogues import sends_periodic_task
@@ -35,11 +36,10 @@ def status_members(ledger: Ledger, steps: Iterable[RunRecord]) -> dict[str, list
     knows that a worker is restarting.
     """
     problems = problems_of(ledger, steps)
-    members = {}
-    if problems:
-        members["problems"] = [str(each) for each in problems]
-        members["worker_waits"] = [str(each) for each in problems if isinstance(each, _WorkerWait)]
-    return members
+    if not problems:
+        return {}
+    waits = [str(each) for each in problems if isinstance(each, _WorkerWait)]
+    return part_of(SchedulerStatus(problems=list(map(str, problems)), worker_waits=waits))
 
 
 def problems_of(ledger: Ledger, steps: Iterable[RunRecord]) -> list[str]:
