@@ -137,6 +137,31 @@ def test_a_paused_queue_holds_runs_and_then_follows_their_priorities(d, key):
     assert [each.run for each in d.runs(queue="held", phase="cancelled").runs] == [runs[3].id]
 
 
+def test_only_an_empty_queue_is_deleted(d, key):
+    d.set_queue("doomed")
+    d.pause_queue("doomed")
+    run = d.options(queue="doomed").submit("note", key, 1)
+    with pytest.raises(BadRequest, match="doomed"):
+        d.delete_queue("doomed")
+    run.cancel()
+    d.delete_queue("doomed")
+    assert "doomed" not in [queue.name for queue in d.queues()]
+
+
+def test_a_paused_schedule_is_resumed(d):
+    d.set_schedule("resumed", "", ["note"], every="1d")
+
+    def is_paused():
+        (schedule,) = [each for each in d.schedules() if each.name == "resumed"]
+        return schedule.paused
+
+    d.pause_schedule("resumed")
+    assert is_paused()
+    d.resume_schedule("resumed")
+    assert not is_paused()
+    d.delete_schedule("resumed")
+
+
 def test_a_flow_takes_only_a_signal_of_its_type(d):
     run = waiting(d.submit("add_signal", 2))
     with pytest.raises(BadRequest, match="the flow is still waiting"):

@@ -51,6 +51,12 @@ def short(name: str, times: int = 2) -> str:
 def long(name: str) -> str:
     return flake(name)
 
+@dida.task(retries=2, backoff=0.01)
+def hangs(ctx: dida.Context, name: str) -> None:
+    flake(name)
+    while not ctx.cancelled:
+        time.sleep(0.05)
+
 @dida.task
 def once(name: str) -> str:
     return flake(name, 1)
@@ -130,6 +136,13 @@ def test_short_backoffs(d, system, is_durable):
     assert [(each.attempt, each.omitted) for each in later] == [(5, 3), (6, None), (7, None)]
     shown = system.dida("show", started.id)
     assert "attempt 1 on w1 raised ValueError: flake 1" in shown and "and 3 more failed attempts" in shown
+
+
+def test_an_open_run_lists_them_and_keeps_them_when_it_is_cancelled(d):
+    started = d.options(durable=True).submit("hangs", "hangs")
+    until("both are listed", lambda: len(started.status().failed_attempts or ()) == 2)
+    started.cancel()
+    assert numbers(started.outcome()) == [1, 2]
 
 
 def test_long_backoffs_and_polling(d):

@@ -11,7 +11,7 @@ from multiprocessing import get_context
 
 from tools.whole_system import full_storage
 from tools.whole_system.faults import FAULTS
-from tools.whole_system.seeds import Result, play
+from tools.whole_system.seeds import NO_FAULT, Result, play
 from tools.whole_system.users import USERS
 
 SHOWN_CHARACTERS = 1300
@@ -38,7 +38,7 @@ def main() -> int:
     parser = argparse.ArgumentParser("python -m tools.whole_system", description=__doc__)
     parser.add_argument("seeds", type=seeds_in, help="one seed, or FIRST-LAST")
     parser.add_argument("--only", nargs="+", choices=USERS, default=(), metavar="USER", help="run only these users")
-    parser.add_argument("--fault", choices=FAULTS, default="", help="inject only this kind of fault")
+    parser.add_argument("--fault", choices=[*FAULTS, NO_FAULT], default="", help="inject only this kind of fault")
     parser.add_argument("--full-storage", action="store_true", help="fill a small storage, instead of running users")
     parser.add_argument("--trace", action="store_true", help="print the faults and findings as they happen")
     parser.add_argument("--jobs", type=int, default=os.cpu_count())

@@ -1,18 +1,17 @@
-"""The faults of the sweep. One strikes at a time, so that the remaining nodes can serve unless the storage stalls."""
+"""The faults of the sweep. One strikes at a time, so that the remaining nodes can usually serve."""
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Sequence
-from typing import TYPE_CHECKING
+from collections.abc import Iterable, Sequence
 
 from tools.whole_system.network import Pipe
-from tools.whole_system.world import GATEWAYS, WORKERS
-
-if TYPE_CHECKING:
-    from tools.whole_system.trial import Trial
+from tools.whole_system.trial import Fault, Standstill, Trial
+from tools.whole_system.world import GATEWAYS, SCHEDULERS, WORKERS
 
 SHORT_SECONDS = (1, 5, 8, 20)
 LASTING_SECONDS = (45,)
+STANDSTILL_SECONDS = 90
+"""How long a fault lasts that leaves the system unable to serve."""
 LOST_SHARE = 0.15
 OUTAGE_SECONDS = (8, 20, 40)
 """How long a client is without its network. All but the first outlast the timeout of a send."""
@@ -47,6 +46,17 @@ async def drop(trial: Trial, id: str, others: Iterable[str], choices: Sequence[f
     trial.heal(links)
     trial.dropping_since = None
     await trial.sleep(5)
+
+
+async def stand_still(trial: Trial, ids: Sequence[str], others: Sequence[str], reason: str) -> None:
+    """Drop the packets between nodes so that nobody can be served. The status must give that `reason` meanwhile."""
+    trial.say(f"STAND STILL, since {reason}")
+    links = {link for id in ids for link in trial.drop(id, others)}
+    trial.standstill = Standstill(trial.now, reason)
+    await trial.sleep(STANDSTILL_SECONDS)
+    trial.standstill = None
+    trial.heal(links)
+    await trial.sleep(10)
 
 
 async def lose_replies(trial: Trial) -> None:
@@ -116,7 +126,7 @@ def _any_node(trial: Trial) -> str:
     return trial.rng.choice(trial.node_ids)
 
 
-FAULTS: dict[str, Callable[[Trial], Awaitable[None]]] = {
+FAULTS: dict[str, Fault] = {
     "kill-leader": lambda trial: kill(trial, trial.leader),
     "kill-node": lambda trial: kill(trial, trial.rng.choice((*trial.node_ids, *GATEWAYS))),
     "kill-worker": lambda trial: kill(trial, trial.rng.choice(WORKERS)),
@@ -131,4 +141,6 @@ FAULTS: dict[str, Callable[[Trial], Awaitable[None]]] = {
     "clients-lose-leader": lambda trial: drop(trial, trial.leader, _clients(trial), (8, 20, *LASTING_SECONDS)),
     "partition": lambda trial: drop(trial, trial.rng.choice(trial.storage), trial.storage, (8, 20, *LASTING_SECONDS)),
     "isolate-leader": lambda trial: drop(trial, trial.leader, trial.node_ids, LASTING_SECONDS),
+    "no-majority": lambda trial: stand_still(trial, trial.storage, trial.storage, "no storage node is serving"),
+    "no-leader": lambda trial: stand_still(trial, SCHEDULERS, trial.storage, "no scheduler has led for"),
 }

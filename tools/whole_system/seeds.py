@@ -17,11 +17,14 @@ from typing import NamedTuple
 
 from twisted.logger import globalLogBeginner
 
+from tools.whole_system.faults import FAULTS
 from tools.whole_system.trial import Trial
 from tools.whole_system.users import USERS
 
 USERS_PER_SEED = {1: 12, 2: 8, 3: 5}
 """By the number of groups. More would take longer than ten CPU seconds."""
+IN_EVERY_SEED = "asks_for_health"
+NO_FAULT = "none"
 USERS_OF_GROUPS = ("books", "lists", "backups")
 """These are in every seed with several groups."""
 
@@ -41,22 +44,30 @@ def groups_of(seed: int) -> int:
     return {3: 2, 7: 3}.get(seed % 8, 1)
 
 
+def faults_of(seed: int) -> list[str]:
+    """Return the names of two kinds of fault. One seed in fifty has none."""
+    return [NO_FAULT] if seed % 50 == 49 else Random(f"{seed} faults").sample(sorted(FAULTS), 2)
+
+
 def users_of(seed: int) -> list[str]:
     groups = groups_of(seed)
     drawn = Random(f"{seed} users").sample(sorted(USERS), len(USERS))
+    drawn.remove(IN_EVERY_SEED)
     if groups > 1:
         drawn.sort(key=lambda name: name not in USERS_OF_GROUPS)
     chosen = drawn[: USERS_PER_SEED[groups]]
     if "watches" in chosen:  # it costs as much as three others
         chosen = [*[name for name in chosen if name != "watches"][:-2], "watches"]
-    return chosen
+    return [*chosen, IN_EVERY_SEED]
 
 
 def play(seed: int, only: Collection[str] = (), fault: str = "", is_traced: bool = False) -> Result:
     """Play a seed with some of the users, or `only` with these."""
-    with trying(lambda: Trial(seed, fault, is_traced, groups_of(seed))) as trial:
+    kinds = [fault] if fault else faults_of(seed)
+    faults = {kind: FAULTS[kind] for kind in kinds if kind != NO_FAULT}
+    with trying(lambda: Trial(seed, faults, is_traced, groups_of(seed))) as trial:
         trial.play([(name, USERS[name].use) for name in sorted(only or users_of(seed))])
-    description = " and ".join(trial.kinds) + (f" with {trial.groups} groups" if trial.groups > 1 else "")
+    description = " and ".join(kinds) + (f" with {trial.groups} groups" if trial.groups > 1 else "")
     return result_of(seed, trial, description)
 
 

@@ -5,9 +5,8 @@ from __future__ import annotations
 import re
 import sys
 from collections import Counter, defaultdict
-from collections.abc import Awaitable, Callable, Collection
-from random import Random
-from typing import Any, TypeVar
+from collections.abc import Awaitable, Callable, Collection, Mapping
+from typing import Any, NamedTuple, TypeVar
 
 from twisted.internet.defer import Deferred, DeferredList
 
@@ -15,18 +14,18 @@ from dida.client.awaited import Client
 from dida.client.system_client import connect_system
 from dida.errors import DidaError, LostUpdate, TimedOut, Unavailable, UnknownOutcome
 from dida.protocols.wire.messages import DEFAULT_DEADLINE, IN_DOUBT
-from tools.whole_system.faults import FAULTS
 from tools.whole_system.network import Pipe
 from tools.whole_system.world import World, address_of
 
 T = TypeVar("T")
 Use = Callable[["Trial", Client], Awaitable[None]]
+Fault = Callable[["Trial"], Awaitable[None]]
 
 FAULTY_SECONDS = 60.0
 RECOVERY_SECONDS = 20.0
 """A call that begins so long after packets began to be dropped must succeed."""
-ENDING_SECONDS = 240.0
-"""How long the users may take to end after the last fault."""
+ENDING_SECONDS = 340.0
+"""How long the users may take to end after the last fault has begun."""
 PASSING = (Unavailable, TimedOut, UnknownOutcome, LostUpdate)
 """The errors that a fault may cause."""
 
@@ -38,11 +37,23 @@ def is_in_doubt(problem: DidaError) -> bool:
     return isinstance(problem, UnknownOutcome | TimedOut) or IN_DOUBT in problem.object
 
 
+class Standstill(NamedTuple):
+    """A fault under which the system cannot serve, and the beginning of the reason that its status must give."""
+
+    since: float
+    reason: str
+
+
 class Trial(World):
-    """A world with two kinds of fault, or only with `fault`."""
+    """A world in which the named `faults` strike, one at a time."""
 
     def __init__(
-        self, seed: int, fault: str = "", is_traced: bool = False, groups: int = 1, max_memory: int | None = None
+        self,
+        seed: int,
+        faults: Mapping[str, Fault] | None = None,
+        is_traced: bool = False,
+        groups: int = 1,
+        max_memory: int | None = None,
     ) -> None:
         self.findings: defaultdict[str, list[str]] = defaultdict(list)
         """For each broken promise, the cases."""
@@ -50,14 +61,18 @@ class Trial(World):
         self.verbs: set[str] = set()
         """What clients and gateways have sent."""
         self.dropping_since: float | None = None
+        self.standstill: Standstill | None = None
+        self.calm_since: float | None = float("-inf")
+        """When the last fault ended, or None during one."""
         self.write_hooks: list[Callable[[Pipe, bytes], None]] = [self._note_verbs]
         self._is_traced = is_traced
         self._unfinished: list[str] = []
         super().__init__(seed, groups, max_memory)
         self.on_write = self._on_write
-        self.kinds = [fault] if fault else Random(f"{seed} faults").sample(sorted(FAULTS), 2)
+        self.kinds = list(faults or ())
+        self._faults = list((faults or {}).values())
         self._faults_end = self.now + FAULTY_SECONDS
-        self._is_striking = True
+        self.is_striking = True
 
     def _on_write(self, pipe: Pipe, data: bytes) -> None:
         for hook in self.write_hooks:
@@ -91,7 +106,7 @@ class Trial(World):
 
     async def settle(self) -> None:
         """Wait until all faults are over, and all that they have held back has arrived."""
-        while self._is_striking:
+        while self.is_striking:
             await self.sleep(1)
         await self.sleep(5)
 
@@ -143,9 +158,12 @@ class Trial(World):
     async def _strike(self) -> None:
         await self.sleep(self.rng.choice((0.1, 2)))  # the first fault may come before a user's first call
         while self.now < self._faults_end:
-            await FAULTS[self.rng.choice(self.kinds)](self)
+            if self._faults:
+                self.calm_since = None
+                await self.rng.choice(self._faults)(self)
+                self.calm_since = self.now
             await self.going_on(4)
-        self._is_striking = False
+        self.is_striking = False
 
     def on_log_event(self, event: dict[str, Any]) -> None:
         """Report a failure that a node has logged."""

@@ -96,21 +96,28 @@ async def locks(trial: Trial, d: Client) -> None:
 async def sessions(trial: Trial, d: Client) -> None:
     """A client reads its own plain writes, unless it is told once that they are lost. Its later calls then work.
 
-    A write without a reply may be applied at any later time, so its value may overwrite a newer one.
+    A write that is in doubt may be applied at any later time, so its value may overwrite a newer one.
     """
     least, reports = 0, 0
-    unanswered: set[int] = set()
+    in_doubt: set[int] = set()
+
+    async def write(number: int) -> None:
+        try:
+            await trial.attempt(d.storage.write("session", str(number)))
+        except PASSING as problem:
+            if is_in_doubt(problem):
+                in_doubt.add(number)
+            raise
+
     for number in count(1):
         if not await trial.going_on(0.3):
             return
         try:
-            unanswered.add(number)
-            await trial.attempt(d.storage.write("session", str(number)))
-            unanswered.remove(number)
+            await write(number)
             least, reports = number, 0
             await trial.sleep(trial.rng.choice((0, 0.5)))
             found = await trial.attempt(d.storage.read("session"))
-            is_right = found and (int(found.value) >= least or int(found.value) in unanswered)
+            is_right = found and (int(found.value) >= least or int(found.value) in in_doubt)
             trial.check(is_right, "a client reads its own writes", f"{found} after {least}")
         except LostUpdate:
             trial.calls["lost updates"] += 1
