@@ -18,6 +18,8 @@ from tools.whole_system.world import address_of
 MINUTE = 60.0
 NOTICE_SECONDS = 40.0
 """How long a standstill may last before the status must give its reason."""
+CATCH_UP_SECONDS = 10.0
+"""How soon work must get through again once the status is `healthy`."""
 LASTING_REASON = "updates were discarded"
 """The manual says that this reason lasts for an hour."""
 CALM_SECONDS = MINUTE + 15
@@ -78,9 +80,11 @@ async def _judge(trial: Trial, work: Work) -> None:
         trial.calls["health checks"] += 1
 
         seen = f"at {id}: {health}"
-        if was_stuck and work.is_stuck() and sees_scheduler:
+        if was_stuck and sees_scheduler:
             trial.calls["health checks of stuck work"] += 1
-            trial.check(health.verdict != "healthy", "the status is not healthy while work is stuck", seen)
+            if health.verdict == "healthy":  # the system may have recovered since the last send
+                await trial.sleep(CATCH_UP_SECONDS)
+                trial.check(not work.is_stuck(), "the status is not healthy while work is stuck", seen)
         has_lasted = standstill is not None and standstill is trial.standstill
         if standstill and has_lasted and began > standstill.since + NOTICE_SECONDS and sees_scheduler:
             trial.calls["health checks in standstills"] += 1

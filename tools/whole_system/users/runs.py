@@ -15,6 +15,7 @@ from tools.whole_system.users.records import latest_number
 from tools.whole_system.users.registry import user
 
 SLOW_SECONDS = 2.0
+STORAGE_STALLS = {"stall-storage", "no-majority"}
 
 
 async def counted(trial: Trial, d: Client, name: str) -> int:
@@ -79,7 +80,7 @@ async def calls(trial: Trial, d: Client) -> None:
             await trial.attempt(d.call("count", name))
         except RunFailed as failure:  # unlike a durable run, it does not outlast a stall of the storage
             # Its client may have seen another client's plain write, which was then lost.
-            is_excused = "stall-storage" in trial.kinds or "updates from before the run" in str(failure)
+            is_excused = not STORAGE_STALLS.isdisjoint(trial.kinds) or "updates from before the run" in str(failure)
             trial.check(is_excused, "a plain run outlasts the loss of one node", failure)
         except PASSING:
             pass

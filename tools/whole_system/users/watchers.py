@@ -23,7 +23,7 @@ PLAIN_KEYS = [f"{PREFIX}plain{number}" for number in range(4)]
 BURST = 12
 """More writes of one key than the storage keeps versions."""
 LONGEST_SILENCE = 12.0
-STALLS = {"cut-off-clients", "stall-storage"}
+STALLS = {"cut-off-clients", "stall-storage", "no-majority"}
 """The faults during which no node can serve."""
 SILENCES = {*STALLS, "clients-lose-leader", "unplug-node", "partition"}
 """The faults that may also keep the writer waiting for long, and so make a watch seem silent."""

@@ -53,7 +53,7 @@ class Crowding:
             self._report(now, successes, 0)
             return jobs
 
-        jobs = self._retention.drop_cancelled(wall, CROWDED_AGE, self._unsaved)
+        jobs = self._retention.drop_cancelled(wall, CROWDED_AGE, self._unsaved, FAILURE_SHARE * limit)
         jobs = jobs or self._retention.drop_failures(wall, FAILURES_AT_ONCE, backlog, FAILURE_SHARE * limit)
         if jobs:
             self._report(now, 0, len(jobs))
