@@ -9,8 +9,6 @@ import dida
 from .database import Base, engine
 from .routers import orders
 
-log = logging.getLogger(__name__)
-
 
 @asynccontextmanager
 async def lifespan(app: FastAPI):
@@ -22,6 +20,7 @@ app = FastAPI(lifespan=lifespan)
 app.include_router(orders.router)
 
 
+log = logging.getLogger(__name__)
 STATUSES = {"bad-request": 400, "no-such-run": 404, "id-in-use": 422}  # a repetition would be refused too
 STATUSES |= {"unavailable": 503, "timed-out": 503, "unknown-outcome": 503}  # a repetition may succeed
 
