@@ -281,7 +281,7 @@ def test_a_viewer_can_change_nothing(system, visit):
 def test_a_running_step_is_shown_and_cancelled(system, visit, durable):
     run = system.client.options(durable=durable).run("tea", ["reserve", "export", "upload"])
     page = visit(f"/runs/{run.id}")
-    page.get_by_text("the warehouse is offline").wait_for()
+    page.get_by_text("ConnectionError: the warehouse is offline", exact=True).wait_for()
     expect(page.get_by_role("row", name="3 of 8").locator("[data-label=attempt]")).to_have_text("2")
     expect(page.get_by_role("row", name="upload")).to_contain_text("pending")
     button(page, "Cancel").click()
