@@ -84,10 +84,10 @@ def file_receipt(ctx: dida.Context, number: int, text: str) -> str:
 
 @dida.operator(retries=3)
 def read_receipt(ctx: dida.Context, number: int) -> str:
-    with ctx.blobs.open(ctx.state.get(f"receipt/{number}", dida.Blob)) as file:
+    with ctx.state.get(f"receipt/{number}", dida.Blob).open() as file:
         return file.read().decode()
 
 
 def receipt_of(number):
-    """Return about 200 kB of JSON."""
-    return json.dumps([{"order": number, "line": line, "tags": ["new", "sale"]} for line in range(4000)])
+    """Return about 200 kB of text with JSON."""
+    return "receipt " + json.dumps([{"order": number, "line": line, "tags": ["new", "sale"]} for line in range(4000)])
