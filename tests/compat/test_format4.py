@@ -39,6 +39,7 @@ def run_on_sample(sample, source, program, tmp_path):
     (tmp_path / "finish.py").write_text(program)
     place = Place(tmp_path)
     if source == "backups":
+        assert "is verified" in place.shell("dida backup verify backups --rehearse")
         place.shell("dida recover backups")
     place.shell(f"dida up --detach --ports {free_port()} --http {free_port()}")
     try:
