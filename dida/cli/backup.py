@@ -142,11 +142,12 @@ def verify(dest: str, at: str | None, rehearse: bool, form: str) -> None:
     from dida.supervisor.backup.progress import Progress
     from dida.supervisor.backup.repository import Repository
     from dida.supervisor.backup.verification import WRONG_PASSPHRASE, is_newest_with_gaps, verify_backups
-    from dida.supervisor.recovery.rehearsal import rehearsed
 
     repository, progress = Repository(dest), Progress(show_progress)
     verdicts = list(verify_backups(repository, at, secret_from(PASSPHRASE), progress))
     if rehearse and verdicts:
+        from dida.supervisor.recovery.rehearsal import rehearsed  # This loads the ledger and the storage.
+
         verdicts[-1] = rehearsed(repository, verdicts[-1], progress)
     lines = [escape_controls(line) for verdict in verdicts for line in verdict.lines()]
     intact = [verdict.name for verdict in verdicts if verdict.ok]

@@ -12,7 +12,8 @@ AFTER_LEDGER = RESERVED + "m"
 """An upper bound that sorts after every key of the scheduler's ledger."""
 LOCK_ONLY = RESERVED + "t"
 ESCAPED = RESERVED + "u"
-HEARTBEAT_ROWS = frozenset({LEDGER + "leader", LEDGER + "Format/ledger"})
+LEADER_ROW = LEDGER + "leader"
+HEARTBEAT_ROWS = frozenset({LEADER_ROW, LEDGER + "Format/ledger"})
 """The rows that a leading scheduler writes even if it has no work."""
 
 
