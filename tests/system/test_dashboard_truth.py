@@ -234,6 +234,24 @@ def test_the_runs_in_progress_are_the_sum_of_their_states(system):
         run.cancel()
 
 
+def test_a_run_lists_its_earlier_attempts(system):
+    run = system.d.submit("flaky")
+    run.value()
+    system.page.goto(f"/runs/{run.id}")
+    expect(system.page.get_by_text("raised TimeoutError: <b>no answer</b>")).to_be_visible(**SLOW)
+
+
+def test_a_laptop_shows_sixteen_runs_with_a_long_name_and_a_failure(system):
+    for name in [*["refund"] * 20, "boom", "shop.notifications.tasks.email.send_order_confirmation_email"]:
+        system.d.submit(name).outcome()
+    page = system.page.context.browser.new_page(viewport={"width": 1280, "height": 800})
+    page.goto(f"{system.url}/runs")
+    expect(page.get_by_text("ConnectionError: mail server down (boom, on w1)").first).to_be_in_viewport(**SLOW)
+    count = "rows => rows.filter((row) => row.getBoundingClientRect().bottom <= innerHeight).length"
+    assert page.locator(".rows .row").evaluate_all(count) >= 16
+    page.close()
+
+
 def test_a_step_on_a_silent_or_dead_worker_is_not_running(system):
     """It kills the worker, so it is the last test."""
     page = system.page
@@ -253,21 +271,3 @@ def test_a_step_on_a_silent_or_dead_worker_is_not_running(system):
         system.worker.kill()
     until("the scheduler has noticed", lambda: runs[1].status().waiting_for)
     expect_state("waiting.*for a worker")
-
-
-def test_a_run_lists_its_earlier_attempts(system):
-    run = system.d.submit("flaky")
-    run.value()
-    system.page.goto(f"/runs/{run.id}")
-    expect(system.page.get_by_text("raised TimeoutError: <b>no answer</b>")).to_be_visible(**SLOW)
-
-
-def test_a_laptop_shows_sixteen_runs_with_a_long_name_and_a_failure(system):
-    for name in [*["refund"] * 20, "boom", "shop.notifications.tasks.email.send_order_confirmation_email"]:
-        system.d.submit(name).outcome()
-    page = system.page.context.browser.new_page(viewport={"width": 1280, "height": 800})
-    page.goto(f"{system.url}/runs")
-    expect(page.get_by_text("ConnectionError: mail server down (boom, on w1)").first).to_be_in_viewport(**SLOW)
-    count = "rows => rows.filter((row) => row.getBoundingClientRect().bottom <= innerHeight).length"
-    assert page.locator(".rows .row").evaluate_all(count) >= 16
-    page.close()
