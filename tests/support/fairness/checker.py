@@ -31,6 +31,7 @@ KNOWN = {
     "starved by hook",
     "idle: it waits in a busy worker",
     "idle: steps that wait in a busy worker hold its queue's slots",
+    "idle: a step that waits in a busy worker after a backoff holds the pool's place",
     "idle: threads and processes share its queue's slots",
 }
 """What the design accepts: hooks have a higher priority, a step stays where it is sent, and slots count threads.
@@ -205,9 +206,19 @@ class Checker:
             return "steps in short backoffs hold its place"
         if any(each.where == "in a worker" for each in own):
             return "steps that wait in a busy worker hold its queue's slots"
+        if task.operator == "pool" and self._is_pool_held_after_backoff():
+            return "a step that waits in a busy worker after a backoff holds the pool's place"
         backlog = self._world.ledger.jobs.backlogs[task.queue]
         if backlog.is_full and any((each.operator == "pool") != (task.operator == "pool") for each in own):
             return "threads and processes share its queue's slots"
         if self._world.runs.pools.waiting:
             return "steps that wait for a process hold its place"
         return "unknown"
+
+    def _is_pool_held_after_backoff(self):
+        """Return True if the pools are full, and count a waiting step that has kept its slot under a `concurrency`."""
+        workload = self._workload
+        holders = [each for each in workload.tasks if each.operator == "pool" and each.where not in ("", "ended")]
+        woken = [each for each in holders if each.where == "in a worker" and each.has_kept_slot]
+        is_full = len(holders) >= len(self._world.workers.reachable) * workload.processes
+        return is_full and any("concurrency" in workload.limits[each.queue] for each in woken)
