@@ -40,28 +40,34 @@ def in_pool() -> str:
 def in_process() -> str:
     return variable()
 """
-GEVENT = {
-    "gevent/__init__.py": "",
-    "gevent/monkey.py": """
-        import threading
-
-        def is_module_patched(name):
-            return name == "threading"
-
-        def patch_all():
-            "As under gevent, the code of a thread runs in the one that starts it."
-            threading.Thread.start = lambda thread: threading.Event().wait()
-        """,
-    "jobs.py": """
-        from gevent import monkey
-        monkey.patch_all()
-        import dida
-
-        @dida.task
-        def half(number: int) -> float:
-            return number / 2
-        """,
+PATCHES = {
+    "eventlet": "import eventlet\neventlet.monkey_patch(thread={})\n",
+    "gevent": "from gevent import monkey\nmonkey.patch_all(thread={})\n",
 }
+PATCHED_TASKS = """
+import asyncio, time
+import dida
+
+def work(ctx: dida.Context, number: int) -> int:
+    print("working")
+    for done in range(3):
+        ctx.progress(done, 3)
+        time.sleep(0.03)
+    ctx.storage.write("number", str(number))
+    return 2 * number
+
+in_thread = dida.task(name="in_thread")(work)
+in_pool = dida.task(name="in_pool", isolation="pool")(work)
+
+@dida.task
+async def on_loop(number: int) -> int:
+    await asyncio.sleep(0.01)
+    return 2 * number
+
+@dida.flow
+async def in_flow(flow: dida.Flow, number: int) -> int:
+    return await flow.call(in_thread, number)
+"""
 
 
 @pytest.fixture
@@ -91,7 +97,21 @@ def test_executor_threads_is_the_size_of_the_executor_and_threads_begin_with_emp
     assert log.read_text().count("PYTHON_THREAD_INHERIT_CONTEXT=1 is overridden") == 1
 
 
-def test_the_status_names_gevent(project):
-    place = project(GEVENT, "[worker]\ndrain = 1\n")
-    place.shell("python -c 'import dida; dida.connect().options(durable=True).submit(\"half\", 4)'")
-    place.shell("until dida status | grep 'degraded.*gevent.*patch_all(thread=False).*w1'; do sleep 0.5; done")
+def results(place, *names):
+    script = f"import dida; print(*(dida.connect().submit(name, 21).value(30) for name in {list(names)}))"
+    return place.shell(f'python -c "{script}"').split()
+
+
+@pytest.mark.parametrize("library", PATCHES)
+def test_a_forked_application_that_has_patched_all_but_threads_runs_every_kind_of_task(project, library):
+    place = project({"jobs.py": PATCHES[library].format(False) + PATCHED_TASKS}, "fork = true\n")
+    assert results(place, "in_pool", "in_thread", "on_loop", "in_flow") == ["42"] * 4
+
+
+@pytest.mark.parametrize("library", PATCHES)
+def test_with_green_threads_a_forked_pool_works_and_the_status_says_why_threads_do_not(project, library):
+    files = {"jobs.py": PATCHES[library].format(True) + PATCHED_TASKS}
+    place = project(files, "fork = true\n[worker]\ndrain = 1\nprocesses = 1\n")
+    assert results(place, "in_pool", "in_pool") == ["42"] * 2
+    place.shell("python -c 'import dida; dida.connect().options(durable=True).submit(\"in_thread\", 4)'")
+    place.shell(f"until dida status | grep 'degraded.*{library}.*(thread=False).*w1'; do sleep 0.5; done")

@@ -7,7 +7,10 @@ from collections import deque
 REPLACEMENTS_TO_REPORT = 3
 REPORT_WINDOW_SECONDS = 600.0
 """The seconds for which the replacement of an unresponsive runner counts towards `REPLACEMENTS_TO_REPORT`."""
-GEVENT_ADVICE = "gevent has patched threading, which blocks a runner: call monkey.patch_all(thread=False)"
+GREEN_THREADS_ADVICE = (
+    "gevent or eventlet has patched threading, which blocks a runner:"
+    " call monkey.patch_all(thread=False) or eventlet.monkey_patch(thread=False)"
+)
 
 
 class Silences:
@@ -18,21 +21,21 @@ class Silences:
 
     def __init__(self) -> None:
         self._times: deque[float] = deque(maxlen=REPLACEMENTS_TO_REPORT)
-        self._blames_gevent = False
+        self._has_green_threads = False
 
     def note(self, has_green_threads: bool, now: float) -> None:
         """Record that a runner is being replaced because it does not answer."""
         self._times.append(now)
-        self._blames_gevent = has_green_threads
+        self._has_green_threads = has_green_threads
 
     def problems(self, now: float) -> list[str]:
         """Return a warning if runners keep becoming unresponsive. The warning makes the worker's status `degraded`.
 
-        If gevent has patched threading, a single replacement is reported, because every runner will hang.
+        If gevent or eventlet has patched threading, a single replacement is reported, because every runner will hang.
         """
         recent = sum(now < time + REPORT_WINDOW_SECONDS for time in self._times)
-        if recent and self._blames_gevent:
-            return [f"its runners stop answering, because {GEVENT_ADVICE}"]
+        if recent and self._has_green_threads:
+            return [f"its runners stop answering, because {GREEN_THREADS_ADVICE}"]
         if recent < REPLACEMENTS_TO_REPORT:
             return []
         remedy = 'see its log, and give a task that holds the GIL or blocks the reactor isolation="pool"'

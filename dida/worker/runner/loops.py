@@ -8,6 +8,7 @@ steps may depend on it by then.
 from __future__ import annotations
 
 import asyncio
+import selectors
 import traceback
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
@@ -34,6 +35,7 @@ from dida.worker.runner.executor import Caller, SharedExecutor, current_caller
 from dida.worker.runner.failures import lacking
 from dida.worker.runner.policy import Operator
 from dida.worker.runner.storage import StorageCalls
+from dida.worker.runner.unpatched import DefaultSelector
 
 BLOCKED_AFTER_SECONDS = 1.0
 """A loop counts as blocked if it takes longer than this many seconds to process a step's cancellation."""
@@ -108,12 +110,18 @@ async def run_in_this_task(attempt: Attempt, operator: Operator) -> m.Done:
     return await attempt.run_async(operator, storage)
 
 
+def _new_event_loop() -> asyncio.AbstractEventLoop:
+    if selectors.DefaultSelector is DefaultSelector:
+        return asyncio.new_event_loop()
+    return asyncio.SelectorEventLoop(DefaultSelector())  # gevent's selector works only in the thread that has made it
+
+
 class Loop:
     """An asyncio loop and the steps on it. Its owner runs it with `start_thread` or `run_until`."""
 
     def __init__(self) -> None:
         watch_gather()
-        self.asyncio = asyncio.new_event_loop()
+        self.asyncio = _new_event_loop()
         self.asyncio.set_task_factory(self._new_task)
         self.running = 0
         """The number of steps on the loop, including cancelled ones that have not finished."""

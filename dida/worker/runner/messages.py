@@ -362,7 +362,7 @@ class Loaded(Message):
     A process that forks runners sends these, so that the worker need not ask each runner.
     """
     has_green_threads: bool = False
-    """True if the import has let gevent replace the threads of a shared runner."""
+    """True if the import has let gevent or eventlet replace the threads of a shared runner."""
 
 
 class Found(Message):

@@ -21,7 +21,6 @@ import sys
 from collections.abc import Callable
 from contextlib import suppress
 from importlib import import_module
-from select import POLLIN, poll
 from typing import NoReturn
 
 from msgspec.structs import replace
@@ -51,6 +50,7 @@ from dida.worker.runner.process.launch import (
     prepare_process,
     print_in_order,
 )
+from dida.worker.runner.unpatched import POLLIN, poll
 
 PRELOADED_MODULES = ("dida.blobs.store", "dida.blobs.timed", "encodings.idna")
 """Modules to import before forking, which a step or its client would otherwise import on first use."""

@@ -8,8 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from itertools import count
-from queue import SimpleQueue
 from threading import Thread
+
+from dida.worker.runner.unpatched import SimpleQueue
 
 Inbox = SimpleQueue[Callable[[], None] | None]
 

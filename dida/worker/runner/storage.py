@@ -9,8 +9,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 from itertools import count
-from queue import Empty, SimpleQueue
-from threading import RLock
+from queue import Empty
 from typing import Any
 
 from zope.interface import implementer
@@ -22,6 +21,7 @@ from dida.interfaces import IStorage
 from dida.protocols.wire.grammar import MAX_LINE
 from dida.protocols.wire.messages import Request
 from dida.worker.runner import messages as m
+from dida.worker.runner.unpatched import RLock, SimpleQueue
 
 REPLY_MARGIN_SECONDS = 2.0
 """How many seconds past a storage call's deadline a thread waits before it checks if a reply can still come."""

@@ -12,7 +12,6 @@ from collections import deque
 from collections.abc import Callable
 from functools import partial
 from operator import attrgetter
-from queue import SimpleQueue
 from threading import Thread
 from typing import Any, TypeVar
 
@@ -24,6 +23,7 @@ from dida.protocols.deadlines import Deadline, Deadlines
 from dida.protocols.shortage import Lacking
 from dida.protocols.wire.exemptions import SENDING_THREADS
 from dida.worker.core.budget import Budget, Timeout
+from dida.worker.runner.unpatched import SimpleQueue
 
 _T = TypeVar("_T")
 _URGENT, _BORROWER, _ORDINARY = range(3)
