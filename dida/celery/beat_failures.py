@@ -59,9 +59,12 @@ def _is_outage(problem: BaseException) -> bool:
 def _chain(problem: BaseException) -> list[BaseException]:
     """Return an exception and its causes, from the outermost to the innermost."""
     chain = [problem]
-    while (cause := chain[-1].__cause__ or chain[-1].__context__) is not None and cause not in chain:
+    while True:
+        last = chain[-1]
+        cause = last.__context__ if last.__cause__ is None else last.__cause__
+        if cause is None or cause in chain:
+            return chain
         chain.append(cause)
-    return chain
 
 
 def _vendor(error: BaseException) -> str:

@@ -27,9 +27,11 @@ def lost_in_forks(threads: Iterable[Thread]) -> list[str]:
 
 def _module_of(thread: Thread) -> str:
     """Return the module whose code a thread runs."""
-    work = getattr(thread, "_target", None) or getattr(thread, "function", None)  # a Timer has the latter
+    work = getattr(thread, "_target", None)
+    if work is None:
+        work = getattr(thread, "function", thread)  # a Timer has that
     owner = getattr(work, "__self__", None)
-    origin = type(owner) if owner is not None else getattr(work, "func", work) or type(thread)
+    origin = type(owner) if owner is not None else getattr(work, "func", work)
     return str(getattr(origin, "__module__", None) or type(thread).__module__)
 
 
