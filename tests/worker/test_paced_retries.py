@@ -4,6 +4,7 @@ from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
+from twisted.internet.task import Clock
 
 from dida.protocols.wire.chains import Parent, ReportTo
 from dida.protocols.wire.messages import Ok
@@ -46,9 +47,10 @@ def test_a_runner_that_a_stop_ends_is_not_counted_in_the_ledger():
     assert fail_once(leaving=True, kind=RunnerLost) == Pause(0.0)
 
 
-def begin(**parent):
-    request = replace(step_request(Meta("r1", "host:2")), parent=Parent("r1", 1, **parent), upgraded=True)
-    worker = WorkerState("w1", "life", lambda: 0.0, Mock())
+def begin(now=lambda: 0.0, failures=0, **parent):
+    request = step_request(Meta("r1", "host:2"))
+    request = replace(request, parent=Parent("r1", 1, **parent), upgraded=True, failures=failures)
+    worker = WorkerState("w1", "life", now, Mock())
     work = Attempts(worker, request, Budget(request, 0.0)).execute()
     next(work)
     return worker, work
@@ -60,14 +62,26 @@ def fail(work):
     return work.throw(failure)
 
 
-def test_only_so_many_short_backoffs_stay_on_the_worker():
-    _, work = begin(local_retries=4)
-    for _ in range(4):
+@pytest.mark.parametrize(("attempt_seconds", "pauses"), [(2.0, 4), (0.55, 7)])
+def test_short_backoffs_stay_on_the_worker_four_times_or_for_four_seconds(attempt_seconds, pauses):
+    clock = Clock()
+    _, work = begin(clock.seconds, local_retries=4)
+    for _ in range(pauses):
+        clock.advance(attempt_seconds)
         assert fail(work) == Pause(0.1)
+        clock.advance(0.09)
         next(work)
+    clock.advance(attempt_seconds)
     with pytest.raises(StepFailed) as caught:
         fail(work)
-    assert caught.value.postponement.failures == 5
+    assert caught.value.postponement.failures == pauses + 1
+
+
+def test_a_step_that_has_returned_to_its_queue_gets_those_seconds_no_more():
+    _, work = begin(failures=5, local_retries=4)
+    with pytest.raises(StepFailed) as caught:
+        fail(work)
+    assert caught.value.postponement.failures == 6
 
 
 @pytest.mark.parametrize("has_new_leader", [False, True])

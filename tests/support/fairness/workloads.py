@@ -49,6 +49,7 @@ class Task:
     due: float = inf
     starts: list[float] = field(default_factory=list)
     failures: int = 0
+    first_failed_at: float = 0.0
     has_kept_slot: bool = False
     """True if its latest attempt follows a backoff in its worker."""
     where: str = ""

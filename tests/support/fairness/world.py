@@ -249,14 +249,17 @@ class World(LeadingScheduler):
         kind, pause = (task.kind, task.pause) if len(task.starts) <= task.repeats else ("", 0.0)
         if worker == self.workload.broken:
             kind, pause = "long backoff", 1.1
+        if not task.failures:
+            task.first_failed_at = self.now()
         task.failures += kind in FAILING_KINDS
+        failing_for = inf if request.failures else self.now() - task.first_failed_at
 
         if kind in ("", "restart", "debounce"):
             self._succeed(task, request)
         elif kind == "Wait":
             task.where, task.due = "", self.now()
             self._finish(request, self._failure(request, awaited={"record": Version(version, 1)}))
-        elif kind == "short backoff" and not waits_at_scheduler(request.parent, pause, task.failures):
+        elif kind == "short backoff" and not waits_at_scheduler(request.parent, pause, task.failures, failing_for):
             task.where, task.has_kept_slot = "sleeping", True
             self._hold(request, paused=True)
             self._time.callLater(pause, self._wake, task, request)
