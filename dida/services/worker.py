@@ -12,6 +12,7 @@ from twisted.python import usage
 
 from dida.base.addresses import Address, NodeAddress, node_id
 from dida.base.records import label_problem
+from dida.base.sizes import MIB, memory_size
 from dida.client.storage.sessions import KNOWN_VALUES, KnownValues
 from dida.errors import UserError
 from dida.machine.project.config import Project, app_config, load, resolved
@@ -23,7 +24,7 @@ from dida.protocols.wire.messages import DRAIN
 from dida.protocols.wire.reservation import parse_queues
 from dida.protocols.wire.stops import LONG_DRAIN
 from dida.services import engines
-from dida.services.memory import MIB, cores, half_of_memory, memory_size
+from dida.services.memory import cores, half_of_memory
 from dida.services.node import (
     ContradictoryOptions,
     NodeOptions,

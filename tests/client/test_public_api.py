@@ -92,3 +92,17 @@ def test_an_editor_shows_an_example(function):
 
 def test_the_docstring_of_task_names_its_options():
     assert {name for name in Options.__annotations__ if not re.search(rf"\b{name}\b", dida.task.__doc__)} == {"inline"}
+
+
+@pytest.mark.system
+def test_the_commands_help_needs_no_twisted():
+    code = """
+import sys
+from dida.cli.main import main
+try:
+    main()
+finally:
+    assert "twisted" not in sys.modules
+"""
+    done = subprocess.run([sys.executable, "-c", code, "--help"], check=True, timeout=120, capture_output=True)
+    assert b"deploy" in done.stdout
