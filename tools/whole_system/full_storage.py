@@ -2,6 +2,8 @@
 
 A seed fills a small storage with a backlog, whose tasks then fail while their service is down and the leader is killed.
 Some seeds also lower the limit. After that the backlog must drain, with at most the help that the status advises.
+
+Every fourth seed instead wakes workflows together, whose calls would take many times the storage's limit.
 """
 
 from __future__ import annotations
@@ -14,6 +16,8 @@ from twisted.internet.defer import Deferred
 
 from dida.client.awaited import Client
 from dida.errors import DidaError, Unavailable
+from dida.scheduler.ledger.life.slow_lane import RETRIES_SHARE
+from dida.storage.replication.state.room import LEDGER_BRAKE
 from tools.whole_system.faults import kill
 from tools.whole_system.seeds import Result, result_of, trying
 from tools.whole_system.trial import PASSING, Trial
@@ -31,6 +35,9 @@ MAX_GROWTH = 2.5
 
 The steps and workflows that are under way when it becomes full still add their results and calls.
 """
+FAN_OUT_SECONDS = 60.0
+MAX_FAN_OUT_BYTES = 8 * 2**20
+"""How far workflows that fan out may take the stored data above `LEDGER_BRAKE` and the slow lane's share."""
 
 
 class Plan(NamedTuple):
@@ -55,11 +62,26 @@ def plan_of(seed: int) -> Plan:
     )
 
 
+class FanOut(NamedTuple):
+    workflows: int
+    calls: int
+    input_size: int
+    prefix: str
+    """The start of each input. One that is not ASCII makes the storage count four bytes for each character."""
+    kills_leader: bool
+
+
+def fan_out_of(seed: int) -> FanOut:
+    rng = Random(f"{seed} plan")
+    sizes = (3, 300, LARGE), (30, 30, LARGE), (250, 6, LARGE), (20, 500, SMALL), (20, 1000, 2)
+    return FanOut(*rng.choice(sizes), rng.choice(("", "€")), rng.random() < 0.5)
+
+
 def play(seed: int, is_traced: bool = False) -> Result:
     """Play a seed in this process, which is of no further use afterwards."""
-    plan = plan_of(seed)
+    plan = fan_out_of(seed) if seed % 4 == 3 else plan_of(seed)
     with trying(lambda: Trial(seed, is_traced=is_traced, max_memory=MAX_MEMORY)) as trial:
-        work = Deferred.fromCoroutine(_operate(trial, plan))
+        work = Deferred.fromCoroutine(_fan_out(trial, plan) if isinstance(plan, FanOut) else _operate(trial, plan))
         work.addErrback(lambda failure: trial.wrong("the system stays usable", failure.getErrorMessage()))
         trial.run(MAX_SECONDS, lambda: work.called and not work.paused)
         trial.check(work.called, "the backlog ends", "it is still draining")
@@ -90,6 +112,37 @@ async def _operate(trial: Trial, plan: Plan) -> None:
         await _call(trial, lambda: d.delete_runs(state="failed"))
         left = await _drain(trial, d)
     trial.check(not left, "the backlog drains", f"{left} of {len(runs)} runs are left: {await d.health()}")
+
+
+async def _fan_out(trial: Trial, plan: FanOut) -> None:
+    d = await trial.connect("operator")
+    await d.pause_queue("default")
+    runs = [await d.submit("campaign", plan.calls, plan.input_size, plan.prefix) for _ in range(plan.workflows)]
+    trial.calls["runs"] += len(runs)
+    await d.resume_queue("default")
+
+    peak = await _peak(trial, FAN_OUT_SECONDS / 2)
+    if plan.kills_leader:
+        await kill(trial, trial.leader)
+    peak = max(peak, await _peak(trial, FAN_OUT_SECONDS / 2))
+    trial.say(f"the peak is {peak - MAX_MEMORY:,} bytes above the limit")
+    trial.check(peak > MAX_MEMORY / 2, "the workflows fill the storage", peak)
+    bound = (LEDGER_BRAKE + RETRIES_SHARE) * MAX_MEMORY + MAX_FAN_OUT_BYTES
+    trial.check(peak < bound, "a fan-out is bounded", peak)
+
+    for run in runs:
+        await _cancel(trial, run)
+    left = await _drain(trial, d, bound)
+    trial.check(not left, "cancelled workflows end", f"{left} runs are left: {await d.health()}")
+
+
+async def _peak(trial: Trial, seconds: float) -> int:
+    """Let time pass, and return the most bytes that were stored meanwhile."""
+    peak, ends = 0, trial.now + seconds
+    while trial.now < ends:
+        await trial.sleep(0.02)
+        peak = max(peak, trial.nodes["s1"].replica.state.store.bytes)
+    return peak
 
 
 async def _fill(trial: Trial, d: Client, plan: Plan) -> list[Any]:
@@ -133,7 +186,7 @@ async def _call(trial: Trial, call: Callable[[], Awaitable[object]]) -> None:
             return
 
 
-async def _drain(trial: Trial, d: Client) -> int:
+async def _drain(trial: Trial, d: Client, max_bytes: float = MAX_GROWTH * MAX_MEMORY) -> int:
     """Wait until no run is open, or the backlog is stuck. Return the number of open runs."""
     before, changed_at, purges_at = None, trial.now, trial.now + PATIENCE_SECONDS
     while trial.now < changed_at + STALL_SECONDS:
@@ -143,7 +196,7 @@ async def _drain(trial: Trial, d: Client) -> int:
         jobs = trial.nodes[trial.leader].election.state.ledger.jobs
         stored = trial.nodes["s1"].replica.state.store.bytes
         trial.say(f"{jobs.open} open runs, {stored / MAX_MEMORY:.0%} stored, {'full' if jobs.halted else ''}")
-        trial.check(stored < MAX_GROWTH * MAX_MEMORY, "the storage's growth is bounded", stored)
+        trial.check(stored < max_bytes, "the storage's growth is bounded", stored)
         if not jobs.open:
             break
         if (jobs.open, jobs.number) != before:

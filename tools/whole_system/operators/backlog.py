@@ -35,3 +35,10 @@ async def process(flow: dida.Flow, text: str, result_size: int) -> str:
     await flow.options(undo=refund).call(refund, "")
     await flow.gather(*(flow.call(patient, text, result_size) for _ in range(2)))
     return await flow.call(patient, "", result_size)
+
+
+@dida.flow
+async def campaign(flow: dida.Flow, letters: int, size: int, prefix: str) -> None:
+    await flow.sleep(10)
+    texts = (prefix + flow.random.randbytes(size // 2).hex() for _ in range(letters))
+    await flow.gather(*(flow.call(patient, text, 0) for text in texts))

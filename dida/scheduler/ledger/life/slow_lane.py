@@ -47,13 +47,13 @@ class Growth:
     def __init__(self, now: float) -> None:
         self.allows_new_work = False
         self.allows_retries = True
-        self._settled_at = now + SETTLING_SECONDS
+        self.settled_at = now + SETTLING_SECONDS
         self._period_ends = now
         self._lowest = self._lowest_in_period = inf
 
     def on_size(self, stored: int, limit: int, now: float) -> None:
         """Note the bytes that are stored, and the storage's limit."""
-        if now < self._settled_at:
+        if now < self.settled_at:
             return
         if now >= self._period_ends:
             self._period_ends = now + GROWTH_PERIOD_SECONDS
@@ -107,7 +107,9 @@ class SlowLane:
                 break
             self._runs[root] = _Stay(now, {(job.id, len(job.steps))})
 
-        self.flows = [job for root in filter(self._may_go_on, self._runs) for job in self._family(root) if job.flow]
+        # Until the growth is measured, nothing would stop a flow that fans out.
+        roots = filter(self._may_go_on if now >= self.growth.settled_at else _is_stopping, self._runs)
+        self.flows = [job for root in roots for job in self._family(root) if job.flow]
 
     def _has_place(self, now: float) -> bool:
         holders = [root for root, stay in self._runs.items() if now < stay.since + MAX_STAY_SECONDS]
@@ -119,7 +121,7 @@ class SlowLane:
         if not self._candidates and now >= self._searched_at + SEARCH_INTERVAL_SECONDS:
             self._searched_at = now
             self._candidates += jobs.table[Postponed]
-            self._candidates += (flow.id for flow in jobs.flows.runnable)
+            self._candidates += (flow.id for flow in (*jobs.flows.held, *jobs.flows.runnable))
             self._candidates += jobs.families.children
 
         for _ in range(MAX_CANDIDATES_PER_TICK):

@@ -63,6 +63,8 @@ class Table:
         """The batches that must be committed before the changes that `flush` returns, oldest first."""
         self.long_values = 0
         """The characters of the long inputs and outcomes that have arrived since the last flush."""
+        self.command_bytes = 0
+        """The estimated size of the flows' commands and outputs that await a commit, also in closed batches."""
         self._closed_rows: set[tuple[type[Row], str]] = set()
         self._record_characters = record_characters or MAX_RECORD_CHARACTERS
         self.blobs: dict[tuple[type[Row], str], set[str]] = {}
@@ -140,7 +142,9 @@ class Table:
     def close_batch(self) -> None:
         """Set the changes so far aside, so that they can be committed without the later ones."""
         self._closed_rows.update(self._dirty)
+        command_bytes = self.command_bytes
         self.closed.append(self.flush())
+        self.command_bytes = command_bytes
         self.effects.append(Acknowledge())  # a table without effects may wait for the next heartbeat
 
     def take_closed(self) -> list[Batch]:
@@ -164,7 +168,7 @@ class Table:
             else:
                 writes[key] = text
         effects, self.effects, self._dirty = self.effects, [], {}
-        self.long_values = 0
+        self.long_values = self.command_bytes = 0
         return writes, effects
 
     def _changed_pieces(self, kind: type[Row], key: str, pieces: list[str]) -> Iterator[tuple[str, str | None]]:
