@@ -14,7 +14,7 @@ from random import Random
 from dida.protocols.replication.quorums import is_quorum
 from dida.protocols.replication.views import votes_of
 from dida.storage.replication.records.store import Store
-from dida.testing.simulator.faults import Faults
+from dida.testing.simulator.faults import DRAIN_TIMEOUT, Faults
 from dida.testing.simulator.node import Node
 from dida.testing.simulator.outages import Outages
 from dida.testing.simulator.probes import ROUND, Probes
@@ -87,13 +87,18 @@ class LastingLinks:
     def check_progress(self) -> list[str]:
         """Probe the storage, repair the links, and return a finding if it could have served but did not.
 
-        All nodes must be running.
+        All nodes must be running. While only stopping nodes could serve, the time limit does not run, but they must
+        stop within `DRAIN_TIMEOUT`.
         """
         cluster = self._cluster
         cluster.run(cluster.now + max(WORKING_FOR))
-        deadline = cluster.now + cluster.config.start_deadline + MAX_PING_TIMEOUTS * cluster.config.ping_timeout
+        allowed_seconds = cluster.config.start_deadline + MAX_PING_TIMEOUTS * cluster.config.ping_timeout
+        deadline = cluster.now + allowed_seconds
+        stopped_by = cluster.now + DRAIN_TIMEOUT
         good_rounds = 0
         while good_rounds < SETTLED_ROUNDS and (good_rounds or cluster.now < deadline):
+            if cluster.now < stopped_by and self._is_held_up_by_stops():
+                deadline = cluster.now + ROUND + allowed_seconds
             views, written = len(cluster.views), len(self.probes.acknowledged)
             is_served = self.probes.round()
             good_rounds = good_rounds + 1 if is_served and len(cluster.views) == views else 0
@@ -147,10 +152,22 @@ class LastingLinks:
 
     def _can_serve(self) -> bool:
         """Return True if the membership rules allow some fully connected set of nodes to serve."""
+        return not self._plan.majority or bool(self._groups_that_may_serve())
+
+    def _is_held_up_by_stops(self) -> bool:
+        """Return True if all the nodes that the membership rules allow to serve are stopping.
+
+        A stopping node refuses clients. It still votes and takes forwarded requests, so one other node is enough.
+        """
+        nodes = {node for group in self._groups_that_may_serve() for node in group}
+        return bool(nodes) and all(node.replica is not None and node.replica.context.leaves for node in nodes)
+
+    def _groups_that_may_serve(self) -> list[Sequence[Node]]:
+        """Return the fully connected sets of running nodes. Under `majority`, return only those that are a quorum."""
         nodes = [node for node in self._cluster.nodes.values() if node.replica is not None]
         groups = (group for size in range(len(nodes), 0, -1) for group in combinations(nodes, size))
         connected = (group for group in groups if self._cluster.links.are_connected(node.url for node in group))
-        return not self._plan.majority or any(map(self._is_quorum, connected))
+        return [group for group in connected if not self._plan.majority or self._is_quorum(group)]
 
     def _is_quorum(self, group: Sequence[Node]) -> bool:
         if self._plan.disks:

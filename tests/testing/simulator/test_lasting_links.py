@@ -66,3 +66,8 @@ def test_the_last_of_a_stopping_group_hands_over_although_it_cannot_reach_one_th
 @pytest.mark.slow
 def test_a_group_that_stops_during_a_one_way_link_serves_again_after_its_drain():
     assert Simulation(30).run() == []
+
+
+@pytest.mark.slow
+def test_a_shutdown_of_all_nodes_may_outlast_the_faults():
+    assert Simulation(4569404880087).run() == []
