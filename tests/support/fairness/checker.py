@@ -45,6 +45,11 @@ def unexpected(findings):
     return [finding for finding in findings if finding not in KNOWN]
 
 
+def _is_woken(task):
+    """Return True if a task has waited for a record. Its next start is no retry, and need not count towards a rate."""
+    return task.kind == "Wait" and bool(task.starts)
+
+
 class Checker:
     def __init__(self, world):
         self.findings = {}
@@ -73,7 +78,7 @@ class Checker:
         self._last_start["default",] = self._world.now()  # a workflow uses the rate of its queue too
 
     def on_arrival(self, task):
-        if task.kind == "Wait" and task.starts:  # a woken step is no retry, and need not count
+        if _is_woken(task):
             return
         for rate, interval in self._rates(task):
             times = self._arrivals[rate]
@@ -83,7 +88,9 @@ class Checker:
 
     @contextmanager
     def starting(self, task):
-        ready = [other for other in self._workload.tasks if other is not task and self._is_ready(other)]
+        # A step's delay on its way to the worker varies, so a start can show that its rates were open a little early.
+        open_rates = [] if _is_woken(task) else [rate for rate, _ in self._rates(task)]
+        ready = [other for other in self._workload.tasks if other is not task and self._is_ready(other, open_rates)]
         yield
         for counts in (self._idle, self._causes, self._lost):
             counts.pop(task, None)
@@ -113,13 +120,15 @@ class Checker:
         }
         return [(name, 1 / rate) for name, rate in rates.items() if rate]
 
-    def _is_ready(self, task):
-        world, limits = self._world, self._workload.limits[task.queue]
+    def _is_ready(self, task, open_rates=()):
+        world = self._world
         if task.due > world.now() or world.now() < self._failed_over_at + FAILOVER_SECONDS:
             return False
-        if any(self._last_start[rate] + 0.7 * interval > world.now() for rate, interval in self._rates(task)):
-            return False
+        for rate, interval in self._rates(task):
+            if rate not in open_rates and world.now() < self._last_start[rate] + interval:
+                return False
 
+        limits = self._workload.limits[task.queue]
         others = [other for other in self._workload.tasks if other is not task]
         own = [other for other in others if other.queue == task.queue]
         if limits.get("per_key") and any(each.key == task.key and self._holds_key(each) for each in own):

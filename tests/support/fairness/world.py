@@ -70,8 +70,8 @@ class World(LeadingScheduler):
             self.clock.advance(STEP)
             if step % 10 == 0:
                 self.machine.tick()
-            if step % 3 == 0 and self._is_introduced:
-                self.checker.check_idle(3 * STEP)
+            if self._is_introduced:
+                self.checker.check_idle(STEP)  # at every step, since a longer period can match that of the starts
 
     # --- the scheduler --------------------------------------------------------------------------
 
