@@ -32,11 +32,11 @@ class QueueLoad:
 
     def busy(self) -> list[Backlog]:
         """Return the queues that have open runs."""
-        return [each for each in self._jobs.backlogs.values() if each.queued or each.started]
+        return [each for each in self._jobs.backlogs.values() if each.has_runs]
 
     def due(self, backlog: Backlog, excluded: Collection[Job] = ()) -> int:
         """Return the number of runs that are due and are not executing."""
-        queued = len(backlog.queued) - len(backlog.delayed) - sum(bool(backlog.queued.get(job)) for job in excluded)
+        queued = len(backlog.queued) - sum(job in backlog.queued for job in excluded)
         return queued + len(self._held_up(backlog).difference(excluded))
 
     def figures(self, backlog: Backlog) -> dict[str, Any]:
@@ -44,14 +44,14 @@ class QueueLoad:
         now = self._jobs.environment.wall()
         held_up = self._held_up(backlog)
         queued = list(backlog.returning)
-        if len(backlog.queued) > len(backlog.delayed):
-            queued.append(next(job for job, ticket in backlog.queued.items() if ticket))
+        if backlog.queued:
+            queued.append(next(iter(backlog.queued)))
 
         def longest_wait(runs: list[Job]) -> float:
             return round(max([0.0, *(now - self._due_since(job, backlog) for job in runs)]), 3)
 
         return {
-            "queued": len(backlog.queued) + len(backlog.returning) + len(backlog.in_line),
+            "queued": backlog.queued_count + len(backlog.returning) + len(backlog.in_line),
             "running": len(backlog.running),
             "oldest_wait": longest_wait(queued),
             "scheduled": len(backlog.delayed) + len(backlog.postponed),

@@ -9,7 +9,6 @@ from dida.functions.transactions import describe_conflicts
 from dida.protocols.wire.status import SchedulerStatus, part_of
 from dida.scheduler.ledger.ledger import Ledger
 from dida.scheduler.ledger.queue_load import QueueLoad
-from dida.scheduler.ledger.queueing.epilogues import sends_periodic_task
 from dida.scheduler.ledger.store.rows import RUNNING
 from dida.scheduler.runs.run_record import RunRecord
 
@@ -100,7 +99,7 @@ def _late_sendings(ledger: Ledger) -> list[str]:
     """
     now = ledger.environment.wall()
     for backlog in ledger.jobs.backlogs.values():
-        for job in filter(sends_periodic_task, backlog.exempt):
+        for job in backlog.periodic:
             if now - backlog.retried_at.get(job, job.start) > LATE_PERIODIC_TASK_SECONDS:
                 return [f"the periodic task {job.schedule} is due, and has not been sent: see dida show {job.id}"]
     return []

@@ -200,7 +200,7 @@ class JobParts(ABC):
 
     def _can_drain(self) -> bool:
         """Return True if some open runs are free to finish at their usual pace."""
-        busy = (backlog for backlog in self.backlogs.values() if backlog.queued or backlog.started)
+        busy = (backlog for backlog in self.backlogs.values() if backlog.has_runs)
         return not self.halted and not all(backlog.settings.paused for backlog in busy)
 
     def activate(self, job: Job, inherited: bool = True) -> None:

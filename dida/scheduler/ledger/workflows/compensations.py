@@ -139,7 +139,7 @@ class Compensations:
             if job in seen_runs:
                 continue
             seen_runs.add(job)
-            if job not in backlogs[job.queue].queued:
+            if job not in backlogs[job.queue].queued and job not in backlogs[job.queue].delayed:
                 waiting += self._families.children_of(job)
             elif (job.queue, job.queue_key) not in seen_keys:
                 seen_keys.add((job.queue, job.queue_key))
