@@ -56,7 +56,7 @@ PACK_BUGS = tuple(
     for name, patches, plan in (
         ("a new pack is not stored", around(Packs, "add", _not_stored), PACKS),
         ("a packed run keeps its row", around(Retention, "delete_row", _row_stays), PACKS),
-        ("a history is left out", ((Packing, "_gather", lambda it, job: PackedRun(job)),), PACKS),
+        ("a history is left out", ((Packing, "gather", lambda it, job: PackedRun(job)),), PACKS),
         ("a packed history is not read", ((PackedRun, "table", _without_history),), PACKS),
         ("names are not compared", ((Packs, "find", _by_hash_alone),), PACKS),
         ("a successor does not index them", ((Packs, "load", lambda it: iter(())),), PACKS),

@@ -65,10 +65,12 @@ def last_uses(machine: SchedulerMachine, ids: Collection[str]) -> dict[str, floa
     uses: list[tuple[float, set[str]]] = []
     uses += ((run.start + run.ms / 1000, _of_plain(run)) for id in ids if (run := machine.runs.get(id)))
     if (ledger := machine.election.state.ledger) is not None:
-        for (_, id), digests in ledger.table.blobs.items():
-            if (job := ledger.jobs.all.get(id.partition("/")[0])) and job.id in ids:
-                ended = ledger.jobs.all.get(ledger.jobs.families.root(job), job).ended
-                uses.append((max(ended, job.moved), digests))
+        jobs = ledger.jobs
+        for job in filter(None, map(jobs.all.get, ids)):
+            ended = jobs.all.get(jobs.families.root(job), job).ended
+            for row in (*jobs.packing.gather(job).rows, *jobs.attempts.records_of(job.id)):
+                if digests := ledger.table.blobs.get((type(row), row.id)):
+                    uses.append((max(ended, job.moved), digests))
     return {digest: ended for ended, digests in sorted(uses, key=itemgetter(0)) for digest in digests}
 
 
