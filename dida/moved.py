@@ -259,7 +259,7 @@ ledger.rows: scheduler.ledger.store.rows
 ledger.schedules: scheduler.ledger.declared.schedules
 ledger.settlement: scheduler.ledger.steps.settlement
 ledger.signals: scheduler.ledger.replay.signals
-ledger.start_order: scheduler.ledger.queueing.start_order
+ledger.start_order: scheduler.ledger.store.job_index
 ledger.step_times: scheduler.ledger.steps.step_times
 ledger.streams: scheduler.ledger.belongings.streams
 ledger.table: scheduler.ledger.store.table
@@ -550,6 +550,7 @@ scheduler.ledger.periodic: scheduler.ledger.declared.periodic
 scheduler.ledger.postdated: scheduler.ledger.life.postdated
 scheduler.ledger.postponed: scheduler.ledger.steps.postponed
 scheduler.ledger.problems: scheduler.ledger.leading.problems
+scheduler.ledger.queueing.start_order: scheduler.ledger.store.job_index
 scheduler.ledger.queues: scheduler.ledger.queueing.queues
 scheduler.ledger.rates: scheduler.ledger.queueing.rates
 scheduler.ledger.record_lines: scheduler.ledger.steps.record_lines
@@ -564,7 +565,7 @@ scheduler.ledger.sensitivity: scheduler.ledger.belongings.sensitivity
 scheduler.ledger.settlement: scheduler.ledger.steps.settlement
 scheduler.ledger.signals: scheduler.ledger.replay.signals
 scheduler.ledger.slices: scheduler.ledger.store.slices
-scheduler.ledger.start_order: scheduler.ledger.queueing.start_order
+scheduler.ledger.start_order: scheduler.ledger.store.job_index
 scheduler.ledger.step_times: scheduler.ledger.steps.step_times
 scheduler.ledger.stored_starts: scheduler.ledger.life.stored_starts
 scheduler.ledger.streams: scheduler.ledger.belongings.streams

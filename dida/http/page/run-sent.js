@@ -5,7 +5,7 @@ import { phaseOf } from "./format.js";
 import { note, problem, runLink, runsLink, section, state, table } from "./ui.js";
 
 const SHOWN = 20;
-const MAX_AGE = 5000; // milliseconds; each listing looks through the open runs
+const MAX_AGE = 5000; // milliseconds
 
 /** Return a function that loads and draws the section. */
 export default function sentRuns(signal) {

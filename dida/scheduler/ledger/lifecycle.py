@@ -16,6 +16,7 @@ from dida.scheduler.ledger.ended.retention import Retention
 from dida.scheduler.ledger.queueing.labels import LabelledSteps
 from dida.scheduler.ledger.queueing.queues import Backlog
 from dida.scheduler.ledger.store.effects import LedgerEnvironment
+from dida.scheduler.ledger.store.job_index import JobIndex
 from dida.scheduler.ledger.store.rows import Job
 from dida.scheduler.ledger.store.table import Table
 
@@ -26,6 +27,7 @@ class Lifecycle(Protocol):
     table: Table
     environment: LedgerEnvironment
     all: dict[str, Job]
+    index: JobIndex
     backlogs: dict[str, Backlog]
     timers: SortedSet
     families: Families

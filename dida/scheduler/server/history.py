@@ -137,7 +137,7 @@ class History:
         steps: dict[str, list[FailedStep]] = {}
         if archiver := await self._working_archiver():
             search = archived.search(request, None)
-            found = await archiver.read(archiver.archive.causes, search, self._ended.open_jobs())
+            found = await archiver.read(archiver.archive.causes, search, self._ended.retried_jobs())
             frequent = [it["cause"] for it in found["failures"][: request.limit] if it["count"] >= MIN_FAILED_RUNS]
             if frequent and not request.brief:
                 steps = await archiver.read(archiver.archive.failed_steps, search, frequent)
@@ -153,7 +153,8 @@ class History:
         """Answer the `operator-times` request with statistics on how long each operator takes."""
         if archiver := await self._working_archiver():
             search = archived.search(ListRuns(since=request.since), None)
-            page = await archiver.read(archiver.archive.operator_times, search, request.cursor, self._ended.open_jobs())
+            retried = self._ended.retried_jobs()
+            page = await archiver.read(archiver.archive.operator_times, search, request.cursor, retried)
             return Ok((), self.warning | to_builtins(page))
         if request.cursor:
             raise Unavailable("the archive of the earlier pages cannot be used any more: try again")

@@ -12,6 +12,7 @@ from dida.protocols.wire.messages import LedgerCommit, Ok
 from dida.protocols.wire.runs import Cancel, Run
 from dida.scheduler.ledger.leading import leadership
 from dida.scheduler.ledger.replay.atomic import Proposal
+from dida.scheduler.ledger.store.job_index import SECTIONS
 from tests.support.leaders import START, LeadingScheduler
 
 
@@ -60,7 +61,7 @@ def test_the_steps_are_listed_in_order_among_runs_that_arrive_during_their_commi
     run_ahead(leader, job)
     leader.ledger.answer(Run("in", ("a",), durable=True, delay=60))
     leader.release()
-    assert [each.number for each in leader.ledger.jobs.all.values()] == [1, 2, 3, 4]
+    assert [each.number for each in leader.ledger.jobs.index.by_number(SECTIONS)] == [4, 3, 2, 1]
 
 
 def test_steps_that_have_read_a_stale_record_have_no_effect(leader):

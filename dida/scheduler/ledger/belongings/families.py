@@ -16,9 +16,8 @@ class Families:
         """Maps a run's id to its open children. A run without any has no entry."""
 
     def add(self, job: Job) -> None:
-        """Register an open run as a child of its parent, if it has one."""
-        if job.parent:
-            self.children.setdefault(job.parent, {})[job] = None
+        """Register an open run as a child of its parent."""
+        self.children.setdefault(job.parent, {})[job] = None
 
     def remove(self, child: Job) -> None:
         """Note that a child has ended."""

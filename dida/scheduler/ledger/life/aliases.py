@@ -7,7 +7,6 @@ from itertools import islice
 from dida.protocols.wire.run_ids import is_run_id, key_of_handle, outbox_run_id
 from dida.scheduler.ledger.ended.packed_runs import MAX_LOOKUP_CANDIDATES
 from dida.scheduler.ledger.life.jobs import Jobs
-from dida.scheduler.ledger.life.tasks import task_id_of
 
 
 def run_id_for(jobs: Jobs, name: str) -> str:
@@ -20,7 +19,7 @@ def run_id_for(jobs: Jobs, name: str) -> str:
     if is_run_id(own):
         return jobs.retention.joined_by_row(own) or own
     joined = jobs.retention.joined_by_task(name)
-    found = (job for job in reversed(jobs.all.values()) if job.id == joined or task_id_of(job) == name)
-    candidates = [next(found, None), jobs.get(joined), *islice(jobs.packed.with_task_id(name), MAX_LOOKUP_CANDIDATES)]
+    packed = islice(jobs.packed.with_task_id(name), MAX_LOOKUP_CANDIDATES)
+    candidates = [*jobs.index.with_task_id(name), jobs.get(joined), *packed]
     newest = max(filter(None, candidates), key=lambda job: job.number, default=None)
     return newest.id if newest else joined or name

@@ -29,12 +29,12 @@ from dida.scheduler.ledger.queueing.capacity import Capacity
 from dida.scheduler.ledger.queueing.labels import LabelledSteps
 from dida.scheduler.ledger.queueing.queues import NEVER, Backlog
 from dida.scheduler.ledger.queueing.rates import Starts
-from dida.scheduler.ledger.queueing.start_order import StartOrder
 from dida.scheduler.ledger.steps.attempts import Attempts
 from dida.scheduler.ledger.steps.postponed import PostponedSteps
 from dida.scheduler.ledger.steps.record_lines import RecordLines
 from dida.scheduler.ledger.steps.waiters import Waiters
 from dida.scheduler.ledger.store.effects import Changed, LedgerEnvironment, Release
+from dida.scheduler.ledger.store.job_index import JobIndex
 from dida.scheduler.ledger.store.rows import (
     DEFAULT_QUEUE,
     ENDED,
@@ -60,7 +60,9 @@ class JobParts(ABC):
         self.table = table
         self.environment = environment
         self.all = table[Job]
-        """The runs that have their own rows, by id, in order of arrival. `get` also finds compressed (packed) ones."""
+        """The runs that have their own rows, by id. `get` also finds compressed (packed) ones."""
+        self.index = JobIndex()
+        """Finds the runs of `all` by other fields than their id."""
         self.packed = PackedRuns(table, environment)
         self.code = ""
         """The version of the currently deployed code; empty if the workers use their own folders."""
@@ -71,10 +73,9 @@ class JobParts(ABC):
         self.halted = False
         """True while the storage is so full that only the runs in the `SlowLane` go on."""
         self.open = 0
-        self.by_start = StartOrder()
         self.number = 0
-        self.scheduled: Counter[str] = Counter()
-        """The number of open runs of each schedule."""
+        self.scheduled: dict[str, dict[Job, None]] = {}
+        """The open runs of each schedule. A schedule without any has no entry."""
         self.on_scheduled_end: Callable[[Job], None] = lambda job: None
         """Called when a run ends that may belong to a schedule."""
         self.on_sent: Callable[[Job], None] = lambda job: None
@@ -87,7 +88,7 @@ class JobParts(ABC):
         """Jobs whose end is not committed yet."""
         operator_starts = Starts(environment.now() if self.all else -NEVER)  # an empty ledger has started nothing
         self.labels = LabelledSteps(environment, lambda: self.code, table[Queue], operator_starts)
-        self.retention = Retention(table, environment, self.packed)
+        self.retention = Retention(table, environment, self.packed, self.index)
         self.receipts = Receipts(table, environment, self.retention)
         self.crowding = Crowding(self.retention, environment, self.unsaved)
         self.backlogs: dict[str, Backlog] = {}
@@ -205,12 +206,13 @@ class JobParts(ABC):
 
     def activate(self, job: Job, inherited: bool = True) -> None:
         """Count a new, loaded or retried run as open, and queue or continue it according to its phase."""
-        self.families.add(job)
+        if job.parent:
+            self.families.add(job)
         self.unique.add(job)
         self.tasks.add(job)
         self.open += 1
-        self.by_start.add(job)
-        self.scheduled[job.schedule] += 1
+        if job.schedule:
+            self.scheduled.setdefault(job.schedule, {})[job] = None
         backlog = self.backlogs[job.queue]
         if job.unset:
             self.task_queues.undecided[job] = None
@@ -239,8 +241,10 @@ class JobParts(ABC):
         self.unique.remove(job)
         self.tasks.remove(job)
         self.open -= 1
-        self.by_start.remove(job)
-        self.scheduled[job.schedule] -= 1
+        if job.schedule:
+            del self.scheduled[job.schedule][job]
+            if not self.scheduled[job.schedule]:
+                del self.scheduled[job.schedule]
         self.unsaved[job] += 1
         if job.not_before:
             self.timers.discard((job.not_before, job.id))
@@ -251,7 +255,8 @@ class JobParts(ABC):
 
     def enter(self, job: Job, phase: str) -> None:
         """Store a run's new phase, and announce it once that is committed."""
-        job.phase = phase
+        if job.phase != phase:
+            self.index.set_phase(job, phase)
         if phase == PARKED:
             self.parked.add(job)
         elif self.parked:

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from dida.errors import BadRequest, IdInUse
-from dida.scheduler.ledger.life.tasks import task_id_of
 from dida.scheduler.ledger.lifecycle import Lifecycle
+from dida.scheduler.ledger.store.job_index import task_id_of
 from dida.scheduler.ledger.store.rows import QUEUED, Job
 
 JOINED_ITSELF = (
@@ -84,6 +84,7 @@ class UniqueRuns:
             new.not_before = max(new.not_before, now + min(debounce, new.option("max_wait") or debounce))
             return None
         latest = job.start + (new.option("max_wait") or job.option("max_wait") or float("inf"))
+        self._jobs.index.before_change(job)
         job.input, job.call, job.traceparent = new.input, new.call, new.traceparent
         if (due := max(new.not_before, min(now + debounce, latest))) > now:
             self._delay(job, due)
