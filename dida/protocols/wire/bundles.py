@@ -8,17 +8,20 @@ from collections.abc import Mapping
 from hashlib import sha256
 from io import BytesIO
 from pathlib import PurePosixPath
+from typing import Any
 from zipfile import ZIP_DEFLATED, ZIP_STORED, BadZipFile, ZipFile, ZipInfo
 
 import msgspec
 
 from dida.base import decoding
 from dida.errors import BadRequest
-from dida.protocols.wire.app import APP, APP_FILE, App
+from dida.protocols.wire.app import APP, APP_FILE, RULES, App
 from dida.protocols.wire.deployments import MAX_BUNDLE, PART_BYTES
 
 MAX_UNPACKED_BYTES = 50 * 2**20
 MAX_FILES = 5000
+RULES_FILE = ".dida-defaults"
+"""The file that stamps the bundle of an operators folder with `RULES`. An application has its stamp in `APP_FILE`."""
 
 
 def version_of(bundle: bytes) -> str:
@@ -55,6 +58,17 @@ def check_sizes(sizes: Mapping[str, int], packed: int = 0) -> None:
 def _check_name(name: str) -> None:
     if len(name) > 1000 or not name.isprintable() or "\\" in name or {"", ".", ".."} & set(name.split("/")):
         raise BadRequest(f"invalid file name {name[:200]!r}: use a printable, relative path inside the bundle")
+
+
+def stamped(files: Mapping[str, bytes]) -> dict[str, bytes]:
+    """Return the files of a new deployment with the stamp that tells it from those stored under older rules.
+
+    Raises BadRequest if the application's settings are invalid.
+    """
+    if app_in(files) is None:
+        return {**files, RULES_FILE: RULES.encode()}
+    settings = decoding.decode(files[APP_FILE], type=dict[str, Any])
+    return {**files, APP_FILE: msgspec.json.encode(settings | {"defaults": RULES})}
 
 
 def pack(files: Mapping[str, bytes]) -> bytes:
