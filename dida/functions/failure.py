@@ -34,10 +34,7 @@ class Failure:
 
 
 def encode_failure(failure: Failure) -> str:
-    """Encode a failure as the input of an `on_failure` hook.
-
-    Release 0.5 does not know the field `expected`, so that is left out unless it is true.
-    """
+    """Encode a failure as the input of an `on_failure` hook. The field `expected` is left out unless it is true."""
     members = asdict(failure)
     if not failure.expected:
         del members["expected"]

@@ -29,8 +29,7 @@ MAX_DESCRIPTION_BYTES = 32 * 1024
 TOO_MANY = "too many"
 """The placeholder that is sent when the description of unset fields is too long or too deeply nested.
 
-The sender does not raise an error, because the receiver may not need the description. A project with an older
-`defaults` setting does not use descriptions.
+The sender does not raise an error, because the receiver may not need the description.
 """
 _UNSET = "?"
 _EXTRA = "*"

@@ -25,6 +25,8 @@ class StoredLedger:
         """Lose all that is not committed."""
         self.term += 1
         self.ledger = Ledger(Table(self.records), self.environment, self.term, {}, set())
+        self.ledger.follow_cluster()
+        store(self.records, self.ledger.table.flush()[0] if not self.records else {})
         self.jobs, self.answer = self.ledger.jobs, self.ledger.answer
 
     def submit(self, input="in", operators=("a",), **options):

@@ -5,14 +5,13 @@ from weakref import WeakKeyDictionary
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from dida.protocols.wire.flows import SEMANTICS
 from dida.protocols.wire.grammar import unstructure
 from dida.protocols.wire.live import LEDGER_FORMAT
 from dida.protocols.wire.offers import WorkerOffer
 from dida.protocols.wire.specs import NO_OPTIONS, reply_members
 from dida.worker.runner.code.loading import OperatorFolder
 
-_CURRENT_RELEASE = {"deployable": True, "apps": True, "semantics": SEMANTICS, "blobs": True, "format": LEDGER_FORMAT}
+_CURRENT_RELEASE = {"format": LEDGER_FORMAT}
 _NO_CODE = {
     **reply_members({}, (), ()),
     "classes": (),

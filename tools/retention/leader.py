@@ -70,9 +70,7 @@ class Leader:
         self.peak_row_bytes = 0
         self._disk = disk
         self._numbers = count()
-        self._ledger = StoredLedger(
-            scheduler_format=7, keep=100_000 // SCALE, loose_rows=1000 // SCALE, pack_rows=PACK_ROWS
-        )
+        self._ledger = StoredLedger(keep=100_000 // SCALE, loose_rows=1000 // SCALE, pack_rows=PACK_ROWS)
         self._ledger.environment.catalog.blobs = disk.where if disk.size else ""
         self.restart()
 

@@ -58,5 +58,5 @@ class Journals:
                 )
 
     def _retained(self, reply: Reply | DidaError) -> None:
-        if not isinstance(reply, DidaError):  # an older release answers unknown-verb, without a ttl
+        if not isinstance(reply, DidaError):
             self._interval = min(self._interval or MAX_INTERVAL, reply.object.get("ttl", float("inf")) / 4)

@@ -58,7 +58,7 @@ class LateInspections:
         """Yield the workers that can import a part of this version that has not been inspected yet."""
         code, workers = self._catalog.of(version), self._workers.reachable
         for label in manifest.unimported:
-            yield from self._catalog.with_label(label, code.modern(workers))
+            yield from self._catalog.with_label(label, code.offering(workers))
         for name in manifest.unread:
             yield from code.able(name, workers)
 

@@ -16,7 +16,7 @@ TIMEOUT = 1.5
 async def add_usage(shown: list[dict[str, Any]], workers: Workers, runs: Runs) -> None:
     """Ask the workers in `shown` for their usage, in parallel, and add it to their entries.
 
-    The entry of a worker that does not reply, or that is too old to report its usage, is left unchanged.
+    The entry of a worker that does not reply is left unchanged.
     """
     entries = [entry for entry in shown if workers[entry["id"]].there]
     asked = [workers[entry["id"]].link.ask_ok(Status(detail=True), TIMEOUT) for entry in entries]

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 import msgspec
 
 from dida.scheduler.ledger.store.row_text import to_stored
-from dida.scheduler.ledger.store.rows import TAGS, Format, Job
+from dida.scheduler.ledger.store.rows import TAGS, Job
 from dida.scheduler.ledger.store.table import STAGED, Batch, Table, Writes
 
 MARKER = f"{STAGED}flush"
@@ -32,7 +32,7 @@ class WatchedTable(Table):
         return writes, effects
 
     def _text_of(self, job: Job) -> str:
-        return to_stored(job, msgspec.json.encode(job, enc_hook=str).decode(), bool(self[Format]))
+        return to_stored(job, msgspec.json.encode(job, enc_hook=str).decode())
 
 
 class LongRows:

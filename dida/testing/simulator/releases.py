@@ -1,7 +1,7 @@
-"""Mixed releases: schedulers that know only format 6, and are upgraded or rolled back while the ledger is in use.
+"""Mixed releases: schedulers of the previous ledger format, which are upgraded or rolled back while it is in use.
 
-Such a scheduler runs today's code with the two differences that matter to the others. It says that it knows format 6,
-and it refuses to lead if it finds a row of a later kind.
+Such a scheduler runs today's code with the differences that matter to the others. It says that it knows that format, it
+never raises it, and it refuses to lead a ledger of a later one.
 """
 
 from __future__ import annotations
@@ -10,12 +10,10 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from random import Random
 
-from dida.protocols.wire.live import LEDGER_FORMAT, PACKS_FORMAT
-from dida.scheduler.ledger.leading.leadership import Leader
-from dida.testing.simulator.scheduler import Scheduler, World, needs_packs_format
+from dida.protocols.wire.live import LEDGER_FORMAT, PREVIOUS_FORMAT
+from dida.scheduler.ledger.leading.succession import Leader
+from dida.testing.simulator.scheduler import MARKER, Scheduler, World, needs_new_format
 
-OLD_FORMAT = PACKS_FORMAT - 1
-MARKER = "Format/ledger"
 ROLLED_BACK_FOR = (1.0, 6.0)
 """The range of seconds for which a rolled-back scheduler runs the old release, unless the faults end first."""
 
@@ -38,12 +36,12 @@ class Releases:
         rng, at, faults = self._rng, self._world.cluster.at, self._plan.faults
         if self._plan.releases == "upgrade":
             for scheduler in rng.sample(schedulers, rng.randint(1, len(schedulers))):
-                scheduler.installed_format = OLD_FORMAT
+                scheduler.installed_format = PREVIOUS_FORMAT
                 self._never_upgraded.add(scheduler.name)
                 at(rng.uniform(0, 0.8 * faults), partial(self._install, scheduler, LEDGER_FORMAT))
         elif self._plan.releases == "rollback":
             scheduler, time = rng.choice(schedulers), rng.uniform(0, 0.6 * faults)
-            at(time, partial(self._install, scheduler, OLD_FORMAT))
+            at(time, partial(self._install, scheduler, PREVIOUS_FORMAT))
             at(min(faults, time + rng.uniform(*ROLLED_BACK_FOR)), partial(self._install, scheduler, LEDGER_FORMAT))
 
     def _install(self, scheduler: Scheduler, format: int) -> None:
@@ -63,13 +61,14 @@ class Releases:
         The row `MARKER` announces the new format. No row may use the new format before the marker is stored. After
         that, no leader of the old release may write.
         """
-        if writes and self._formats[leader.life] < PACKS_FORMAT:
-            assert not self._has_marker, f"{leader.url} knows only format {OLD_FORMAT}, and leads after the marker row"
-        if MARKER in writes:
-            assert writes[MARKER], "the marker row is deleted"
+        if writes and self._formats[leader.life] < LEDGER_FORMAT:
+            assert not self._has_marker, f"{leader.url} is too old, and leads after the marker row"
+        marker = writes.get(MARKER, "")
+        assert marker is not None, "the marker row is deleted"
+        if marker and needs_new_format(MARKER, marker):
             assert not self._never_upgraded, f"the format has risen before {min(self._never_upgraded)} was upgraded"
             self._has_marker = True
         if not self._has_marker:
-            assert leader.format < PACKS_FORMAT, "the format has risen without the marker row"
+            assert leader.format < LEDGER_FORMAT, "the format has risen without the marker row"
             for key, text in writes.items():
-                assert not (text and needs_packs_format(key, text)), f"{key} is stored before the marker row"
+                assert not (text and needs_new_format(key, text)), f"{key} is stored before the marker row"

@@ -89,7 +89,7 @@ class WaitingClients:
             return (yield from self._limited.attempt(request))
         child = f"{job.client_id}.child"
         if job.operator == STALLER:
-            if not request.parent.held_keys and request.parent.lines:
+            if not request.parent.held_keys:
                 conflict = StepFailed("had a conflict")
                 conflict.awaited = dict.fromkeys(TILLS, OUTDATED)
                 raise conflict

@@ -1,7 +1,7 @@
 """Short requests for long chains, so that a hop costs the same however long the chain is.
 
 A worker remembers the chain that it handed on. When the run comes back to it in the same execution, the sender leaves
-out all but the steps since then. A worker that has forgotten the chain, or is of an older release, refuses that as a
+out all but the steps since then. A worker that has forgotten the chain refuses that as a
 bad request, and is sent the whole one.
 """
 

@@ -179,10 +179,7 @@ class StepFailed(Exception):
     retry_after: float | None = None
     """The seconds that the step has asked to wait, if it has raised `Retry`."""
     wait_kind: str = WaitKind.BACKOFF
-    """The reason why the step waits before its next attempt, as a `WaitKind`.
-
-    It is empty if the step ran in a process of an older release, which gives no reason.
-    """
+    """The reason why the step waits before its next attempt, as a `WaitKind`."""
     continuation: Continuation | None = None
     postponement: Postponement | None = None
     """The delay and the retry counts for the next attempt.

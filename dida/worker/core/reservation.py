@@ -1,6 +1,6 @@
 """The work that a reserved worker accepts.
 
-The leader sends it nothing else, but an older scheduler or another worker's handoff may. The refusal is transient,
+The leader sends it nothing else, but another worker's handoff may. The refusal is transient,
 so that they try another worker.
 """
 

@@ -264,7 +264,7 @@ class Connection:
             meta = StepMeta(run, "", traceparent=request.meta.traceparent, position=position)
         else:
             meta = request.step_meta()
-        decides = request.parent is not None and request.parent.decides
+        decides = request.parent is not None and request.parent.is_from_leader
         return m.Start(
             id,
             request.assignment.operator,
@@ -273,7 +273,7 @@ class Connection:
             request.previous_output,
             self.storage.deadline,
             self.limit,
-            link_arguments(request, self.storage.live is not None or bool(request.parent and request.parent.live)),
+            link_arguments(request, self.storage.live is not None or request.parent is not None),
             transport,
             abort=self.abort,
             ending=self.budget.ending,

@@ -27,7 +27,7 @@ from dida.protocols.deadlines import Deadlines
 from dida.protocols.link_pool import ConnectionPool
 from dida.protocols.shortage import Lacking
 from dida.protocols.wire.app import APP_FILE, import_limit, import_timeout, import_timeout_on_worker
-from dida.protocols.wire.bundles import app_in, unpack, version_of
+from dida.protocols.wire.bundles import RULES_FILE, app_in, unpack, version_of
 from dida.protocols.wire.chains import HOP_TIMEOUT
 from dida.protocols.wire.deployments import MAX_PARTS, Build, Download, Inspect, Manifest
 from dida.protocols.wire.messages import Ok, expect_ok
@@ -304,7 +304,7 @@ class Bundles:
         finally:
             self.leave(version)
         found = _with_late_tasks(found, runners.manifest or found)
-        return Ok((), to_builtins(replace(found, files=len(set(runners.source.shipped) - {APP_FILE}))))
+        return Ok((), to_builtins(replace(found, files=len(set(runners.source.shipped) - {APP_FILE, RULES_FILE}))))
 
     async def _inspection(
         self, version: Version, source: CodeSource, deadline: float, left: float, is_late: bool = False

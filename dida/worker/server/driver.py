@@ -200,10 +200,9 @@ class StepTask:
 
     async def _attempt(self, effect: Attempt) -> Outcome:
         driver, request = self._driver, effect.request
-        is_live = request.parent is not None and request.parent.live
-        live = (
-            LiveChannel(driver.reactor, driver.pool, driver.state.leader, request, effect.budget) if is_live else None
-        )
+        live = None
+        if request.parent is not None:
+            live = LiveChannel(driver.reactor, driver.pool, driver.state.leader, request, effect.budget)
         try:
             step = request, driver.storage, effect.budget, effect.history, self._printed
             execute = partial(driver.operators.execute, *step, live=live, attached=self._attached)

@@ -69,7 +69,7 @@ class Relays:
 
         The scheduler's periodic `ListOperators` request says which version that is.
         """
-        if self._is_stopped or not request.semantics:
+        if self._is_stopped or not request.format:
             return
         if request.since:  # a standby does not know
             self._deployment = request.code

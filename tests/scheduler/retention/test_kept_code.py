@@ -33,7 +33,7 @@ class Deploying(StoredLedger):
 
 @pytest.fixture
 def it():
-    return Deploying(scheduler_format=7, may_postpone=True)
+    return Deploying()
 
 
 @pytest.mark.parametrize("phase", [QUEUED, RUNNING, WAITING, PARKED, COMPENSATING, *ENDED])

@@ -13,7 +13,7 @@ CHUNK_BYTES = streams.CHUNK_OVERHEAD_BYTES + ITEM_BYTES + len(ITEM)
 
 @pytest.fixture
 def it():
-    return StoredLedger(scheduler_format=7)
+    return StoredLedger()
 
 
 def emit(it, *runs):

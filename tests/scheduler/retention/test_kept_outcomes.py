@@ -19,7 +19,7 @@ PAIRS = {"pack_rows": 2, "loose_rows": 0}
 
 class Aging(StoredLedger):
     def __init__(self, **limits):
-        super().__init__(scheduler_format=7, may_postpone=True, **limits)
+        super().__init__(**limits)
         self.advance()
         self.began = self.wall
 

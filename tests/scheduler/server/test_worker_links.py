@@ -41,13 +41,13 @@ def test_placement_sees_a_changed_listing_at_once(workers, catalog):
 
 
 def test_placement_forgets_the_listing_of_a_worker_that_has_reconnected(workers, catalog):
-    assert len(catalog.modern(workers.reachable)) == 2
+    assert len(catalog.offering(workers.reachable)) == 2
     workers["w1"].link.is_mute = True
     workers.on_up(workers["w1"])
-    assert list(catalog.modern(workers.reachable)) == ["w2"]
+    assert list(catalog.offering(workers.reachable)) == ["w2"]
     workers["w1"].link.is_mute = False
     workers.ask_for_operators()
-    assert len(catalog.modern(workers.reachable)) == 2
+    assert len(catalog.offering(workers.reachable)) == 2
 
 
 def test_pings_and_equal_listings_keep_what_placement_has_worked_out(workers, catalog):

@@ -1,7 +1,7 @@
 """Encodes a row's JSON for storage, so that it takes little of the storage's memory.
 
 Python widens a whole string for one character outside ASCII, and keeps a copy in UTF-8 once it has been sent. So most
-rows are stored as ASCII: with JSON's escapes, which every release reads, or from format 7 on compressed. A long row
+rows are stored as ASCII: with JSON's escapes, or compressed. A long row
 with many other characters stays as it is if it cannot be compressed.
 
 A framework's task has its arguments up to four times: in its message's body and headers, and twice in its `CallInfo`.
@@ -41,7 +41,7 @@ MIN_WIDE_ROW_BYTES = 1000
 """The size of JSON, in bytes, below which `WIDE_BYTES_PER_CHARACTER` does not apply."""
 
 
-def to_stored(row: Row, json: str, may_compress: bool) -> str:
+def to_stored(row: Row, json: str, may_compress: bool = True) -> str:
     """Return the text to store for a row with that JSON."""
     size = len(json) if json.isascii() else len(json.encode())
     is_wide = size >= MIN_WIDE_ROW_BYTES and size > WIDE_BYTES_PER_CHARACTER * len(json)

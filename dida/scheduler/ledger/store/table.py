@@ -15,7 +15,7 @@ from dida.blobs.references import PREFIX, digests_in
 from dida.errors import BadRequest
 from dida.scheduler.ledger.store.effects import Acknowledge, LedgerEffect
 from dida.scheduler.ledger.store.row_text import from_stored, to_stored
-from dida.scheduler.ledger.store.rows import TAGS, Format, Job, Row
+from dida.scheduler.ledger.store.rows import TAGS, Job, Row
 from dida.scheduler.ledger.store.slices import finish
 
 R = TypeVar("R", bound=Row)
@@ -155,10 +155,9 @@ class Table:
     def flush(self) -> Batch:
         """Return the changes since the last flush, and the effects that may happen once all of them are committed."""
         writes: Writes = {}
-        may_compress = bool(self._rows[Format])  # that row keeps older releases from leading
         for kind, id in self._dirty:
             key, row = f"{TAGS[kind]}/{id}", self._rows[kind].get(id)
-            text = None if row is None else to_stored(row, _encode(row).decode(), may_compress)
+            text = None if row is None else to_stored(row, _encode(row).decode())
             if text and PREFIX in text:
                 self.blobs[kind, id] = digests_in(text)
             elif self.blobs:

@@ -106,6 +106,8 @@ class OperatorFolder:
     path: str
     shipped: tuple[str, ...] = ()
     """The names of a deployment's files. It is empty for other folders, and in a process for a single attempt."""
+    has_old_rules: bool = False
+    """The value for `Definition.has_old_rules`."""
     _root: str = field(init=False)
     _folders: dict[str, Stamp] = field(factory=dict, init=False)
     """The stat stamps of the folder and its sub-folders at the last scan, by path."""
@@ -162,6 +164,8 @@ class OperatorFolder:
         hook = kind.spec.on_failure if isinstance(kind, Definition) else ""
         if hook and not self.holders(hook):
             raise NoOperator(f"{hook}, the on_failure of {name}, is not an operator of the folder: add @dida.operator")
+        if isinstance(kind, Definition):
+            kind.has_old_rules = self.has_old_rules
         self._found[name] = kind, loader
         return kind
 

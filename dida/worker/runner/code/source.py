@@ -8,6 +8,7 @@ import sys
 from msgspec import Struct
 
 from dida.protocols.wire.app import App
+from dida.protocols.wire.bundles import RULES_FILE
 from dida.worker.runner.code.aliases import add_aliases
 from dida.worker.runner.code.app import AppCode
 from dida.worker.runner.code.loading import OperatorFolder
@@ -48,7 +49,8 @@ class CodeSource(Struct, frozen=True, omit_defaults=True):
             sys.path[:] = dict.fromkeys((*self.search_path, *sys.path))
             if self.deployment:
                 add_aliases(self.directory, self.own_folder)
-            return OperatorFolder(self.directory, self.shipped)
+            has_old_rules = bool(self.deployment) and not os.path.exists(os.path.join(self.directory, RULES_FILE))
+            return OperatorFolder(self.directory, self.shipped, has_old_rules)
         sys.path += [each for each in self.search_path if each not in sys.path]
         add_roots(self.directory, self.app)
         code = AppCode(self.directory, self.app, bool(self.deployment), self.worker, labels=self.labels)
