@@ -194,7 +194,6 @@ data = "data"
 
 [app]
 modules = ["crawler"]
-defaults = "0.8"
 
 [queues.downloads]
 rate = "10/s"
