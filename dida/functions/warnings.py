@@ -41,7 +41,7 @@ def warn(text: str) -> None:
 def advise(text: str) -> None:
     """Report a warning that never fails a program: where warnings are errors, it is logged instead.
 
-    Use this for every new check, since programs that passed under `-W error` must go on passing.
+    Use this for advice about code that works. A check that prevents a wrong result, a loss or a leak must raise.
     """
     if (collect := collector.get()) is None:
         warn_or_log(text)
