@@ -10,7 +10,6 @@ import pytest
 
 import dida
 from dida.functions.definition import Definition
-from dida.functions.link import StepLink
 from dida.testing import every_crash, local_client
 from dida.worker.runner.policy import NO_TIMEOUT, policy_of
 from tests.functions import functions as f
@@ -197,11 +196,6 @@ def test_map_derives_a_key_for_each_input(d):
     first, again = ([run.id for run in d.options(key="batch").map("xxy", [f.greet])] for _ in range(2))
     assert first == again and len(set(first)) == 3
     assert d.options(key="batch:2").submit(f.greet, "y").id == first[2]
-
-
-def test_an_unknown_start_is_an_error():
-    with pytest.raises(dida.NonRetryable, match="upgrade"):
-        _ = dida.Context("r1", 0, "", local_client().storage, StepLink(), None).started_at
 
 
 @pytest.mark.parametrize(

@@ -29,6 +29,11 @@ class StoredLedger:
         store(self.records, self.ledger.table.flush()[0] if not self.records else {})
         self.jobs, self.answer = self.ledger.jobs, self.ledger.answer
 
+    @property
+    def work(self):
+        """The stored records, apart from the one that marks the format."""
+        return {key: text for key, text in self.records.items() if key != "Format/ledger"}
+
     def submit(self, input="in", operators=("a",), **options):
         return self.answer(Run(input, operators, durable=True, **options)).words[0]
 

@@ -4,9 +4,7 @@ import pytest
 
 import dida
 from dida.errors import BadRequest, NoSuchRun
-from dida.protocols.wire.messages import Ok
 from dida.protocols.wire.records import short_id
-from dida.scheduler.core.effects import AskScheduler
 
 
 @dida.operator
@@ -61,23 +59,6 @@ def test_deleting_takes_ended_runs_with_their_calls_and_keeps_their_keys(dida_cl
     assert d.options(key="k").submit(tagging, 0).id == flow.id
     with pytest.raises(NoSuchRun):
         d.find(flow.id).status()
-
-
-def test_tags_are_refused_while_a_scheduler_would_drop_them(dida_client, monkeypatch):
-    machine = dida_client.system.durable.machine
-
-    def perform(effect, others=machine.tasks.perform):
-        return machine.tasks.resume(effect, Ok()) if isinstance(effect, AskScheduler) else others(effect)
-
-    monkeypatch.setattr(machine.tasks, "perform", perform)
-    machine.election.on_presence(Ok((), {"ledger": ["sc2=other:2000"]}))
-    assert dida_client.call(echo, "untagged") == "untagged"
-    dida_client.set_schedule("untagged", "a", echo, every="1h")
-    for durable in (False, True):
-        with pytest.raises(BadRequest, match="tags needs a newer release"):
-            dida_client.options(tags={"a": "b"}, durable=durable).submit(echo, "a")
-    with pytest.raises(BadRequest, match="tags needs a newer release"):
-        dida_client.set_schedule("tagged", "a", echo, every="1h", tags={"a": "b"})
 
 
 def test_runs_are_deleted_by_their_ids(dida_client):

@@ -55,7 +55,7 @@ def test_the_first_turn_of_a_flow_waits_too():
 
 @pytest.mark.parametrize(("position", "waits"), [(0, True), (1, False)])
 def test_a_short_deadline_does_not_fail_a_run_that_has_not_executed(position, waits):
-    request = SimpleNamespace(upgraded=True, parent=SimpleNamespace(position=position))
+    request = SimpleNamespace(parent=SimpleNamespace(position=position))
     budget = Mock(exempt=False, stopping=False, left=lambda now: 1.0)
     failure = NotLoaded("why")
     with nullcontext() if waits else pytest.raises(NotLoaded, match="past the run's deadline"):

@@ -18,7 +18,7 @@ def report_after(failure):
     """Return the report of a step that succeeds at its second attempt."""
     worker = WorkerState("w1", "life", lambda: 5.0, Outcomes())
     chain = (Assignment("a", 0, "w1", "host", 1),)
-    request = Execute(meta=Meta("r1", "sc:1"), input="", next=0, size=1, chain=chain, left=60.0, upgraded=True)
+    request = Execute(meta=Meta("r1", "sc:1"), input="", next=0, size=1, chain=chain, left=60.0)
     worker.on_execute(request)
     work = StepMachine(worker, request, WALL, str).run()
     next(work)

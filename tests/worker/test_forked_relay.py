@@ -6,6 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from dida.functions.resources import CLOSE_TIMEOUT
+from dida.protocols.wire.live import LEDGER_FORMAT
 from dida.protocols.wire.runs import ListOperators
 from dida.worker.hosts.forked import ForkedRunners
 from dida.worker.hosts.group import HEALTH_CHECK_INTERVAL_SECONDS
@@ -39,7 +40,7 @@ class Site:
         return None
 
     def follow(self, deployment=""):
-        self.relays.follow(ListOperators(semantics=1, since=1.0, code=deployment, has_databases=True))
+        self.relays.follow(ListOperators(format=LEDGER_FORMAT, since=1.0, code=deployment, has_databases=True))
         self.worker.wait(HEALTH_CHECK_INTERVAL_SECONDS)
 
     def load_parent(self):

@@ -44,7 +44,7 @@ async def test_an_outcome_is_reported_only_after_the_last_item_is_stored(tmp_pat
     leader = Leader()
     with closing(Stage(tmp_path, told=leader)) as stage:
         stage.put(OPERATOR)
-        await stage.send(replace(stage.request("talk@w1", input=""), parent=Parent("r1", term=1, live=True)))
+        await stage.send(replace(stage.request("talk@w1", input=""), parent=Parent("r1", term=1)))
         await until(lambda: leader.unstored or leader.outcomes)
         await deferLater(the_reactor(), 0.1)  # time for a report that comes too early
         assert not leader.outcomes

@@ -18,7 +18,7 @@ from tests.support.runs import step_request
 
 def fail_once(paced=False, leaving=False, kind=StepFailed):
     """Return what the worker does after an attempt has failed with a backoff of 0.1 s."""
-    request = replace(step_request(Meta("r1", "host:2")), parent=Parent("r1", 1, paced=paced), upgraded=True)
+    request = replace(step_request(Meta("r1", "host:2")), parent=Parent("r1", 1, paced=paced))
     worker = WorkerState("w1", "life", lambda: 0.0, Mock(), leaving=leaving)
     work = Attempts(worker, request, Budget(request, 0.0)).execute()
     next(work)
@@ -49,7 +49,7 @@ def test_a_runner_that_a_stop_ends_is_not_counted_in_the_ledger():
 
 def begin(now=lambda: 0.0, failures=0, **parent):
     request = step_request(Meta("r1", "host:2"))
-    request = replace(request, parent=Parent("r1", 1, **parent), upgraded=True, failures=failures)
+    request = replace(request, parent=Parent("r1", 1, **parent), failures=failures)
     worker = WorkerState("w1", "life", now, Mock())
     work = Attempts(worker, request, Budget(request, 0.0)).execute()
     next(work)

@@ -165,7 +165,7 @@ def put(stage, options="", body="ctx.storage.write('k', 'v')", is_async=False):
 
 def durable(stage, left=1.0, flexible=True, **members):
     request = stage.request("op@w1", input="", left=left)
-    return replace(request, parent=Parent("r1", term=1, live=True), flexible=flexible, **members)
+    return replace(request, parent=Parent("r1", term=1), flexible=flexible, **members)
 
 
 def refuse(stage, kind, is_over=lambda: False):

@@ -75,7 +75,7 @@ def _merged(older: TaskSpec, newer: TaskSpec) -> TaskSpec:
 
 
 class SpecTables(Struct, frozen=True, omit_defaults=True, kw_only=True):
-    """Specs as they are sent and stored, with one table per option. Manifests from before release 0.9 lack `more_specs`."""
+    """Specs as they are sent and stored, with one table per option. Old manifests lack `more_specs`."""
 
     flows: tuple[str, ...] = ()
     sql_steps: tuple[str, ...] = ()

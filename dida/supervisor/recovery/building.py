@@ -42,17 +42,15 @@ class Builder:
         on_state: Callable[[ReplicaState], None] = lambda state: None,
     ) -> None:
         """Build the records and the history of a backup. `on_state` sees each storage group's state."""
-        has_format_row = False
         for index, group in enumerate(manifest.groups, 1):
             with progress.stage("restoring the records"):
                 recovered = restoring.load_records(repository, manifest, index)
                 self.write_storage(recovered, group.replica if len(manifest.groups) > 1 else self.number, group.shard)
                 on_state(recovered.state)
-                has_format_row |= restoring.has_format_row(recovered.state)
 
         with progress.stage("restoring the history"):
             folder = self.data / f"sc{self.number}"
-            restoring.write_history(repository, manifest, folder, compress=has_format_row)
+            restoring.write_history(repository, manifest, folder)
             keep_history(folder, self.reporter)
 
     def write_storage(self, recovered: Recovered, replica: int, shard: str) -> None:

@@ -3,7 +3,6 @@
 import pytest
 
 import dida
-from tests.support.specs import offer
 
 SEEN = []
 
@@ -81,10 +80,10 @@ def test_the_key_depends_on_the_operator_and_its_input(d, path):
 
 
 @pytest.mark.parametrize("path", ["input", "child flow", "undo operator", "on_failure"])
-def test_a_flow_that_was_submitted_before_the_upgrade_keeps_its_keys(d, path):
-    offer(d.system.catalog, "w2", format=4)
-    run = d.submit(order, path)
-    offer(d.system.catalog, "w2", format=5)
+def test_a_flow_that_was_submitted_before_the_upgrade_keeps_its_keys(d, path, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr("dida.scheduler.ledger.life.transitions.BY_CONTENT", 0)  # as in the rows from before format 5
+        run = d.submit(order, path)
     ada, bob = keys_after_recoveries(d, run, ["Ada", "Bob"])
     assert ada == bob
 

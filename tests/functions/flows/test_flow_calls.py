@@ -160,6 +160,7 @@ def test_a_full_storage_holds_flows_back_until_there_is_room(dida_client):
     dida_client.system.durable.storage_state = dida_client.system.durable.ledger.storage = {
         "crowded": True,
         "brimming": True,
+        "stored": 0,
     }
     dida_client.advance(2)
     assert "room in the storage" in run.status()["waiting_for"]

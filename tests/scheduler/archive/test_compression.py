@@ -33,6 +33,13 @@ def kinds(archive):
     return [kind for (kind,) in archive.open().execute("SELECT typeof(detail) FROM runs ORDER BY number")]
 
 
+def as_earlier_releases_wrote(archive):
+    with archive.open() as db:
+        db.execute("UPDATE runs SET detail = expand(detail)")
+        db.execute("PRAGMA user_version = 1")
+    archive.close()
+
+
 def test_the_stored_format_stays_as_it_was_released():
     assert sha256(details.DICTIONARY).hexdigest()[:16] == "00c1d4ed740dea54"
     assert details.expand(bytes.fromhex("8397058757822b5cb80400")) == '{"text":"é","tree":null}'
@@ -51,7 +58,7 @@ def test_old_and_compressed_entries_read_alike(archive):
     entries = [order(0, NOW), failure(1, NOW + 1), order(2, NOW + 2), failure(3, NOW + 3, "KeyError")]
     entries.append(replace(order(4, NOW + 4), detail=json.dumps({"text": "…\0" + os.urandom(9000).hex()})))
     archive.put(entries[:2])
-    archive.start_compressing()
+    as_earlier_releases_wrote(archive)
     archive.put(entries[2:], compressed={entries[3].detail: details.compress(entries[3].detail)})
     assert kinds(archive) == ["text", "text", "blob", "blob", "blob"]
     assert [archive.get(each.id) for each in entries] == entries
@@ -61,11 +68,9 @@ def test_old_and_compressed_entries_read_alike(archive):
     assert sorted(cause["type"] for cause in causes) == ["KeyError", "ValueError"]
 
 
-def test_a_file_keeps_the_format_of_earlier_releases_until_it_is_compressed(archive):
+def test_a_file_of_an_earlier_format_is_raised_and_one_of_a_later_refused(archive):
     archive.put([order(0, NOW)])
-    assert archive.open().execute("PRAGMA user_version").fetchone() == (1,)
-    archive.start_compressing()
-    archive.close()
+    as_earlier_releases_wrote(archive)
     archive.put([order(1, NOW)])
     assert archive.open().execute("PRAGMA user_version").fetchone() == (2,)
     archive.open().execute("PRAGMA user_version = 3")
@@ -75,30 +80,26 @@ def test_a_file_keeps_the_format_of_earlier_releases_until_it_is_compressed(arch
     for file in archive.path.parent.iterdir():
         file.unlink()
     archive.put([order(2, NOW)])
-    assert kinds(archive) == ["text"]
+    assert kinds(archive) == ["blob"]
 
 
 def test_a_page_of_changes_is_limited_by_its_expanded_size(archive):
-    archive.start_compressing()
     archive.put([replace(order(n, NOW), detail="x" * 100_000) for n in range(10)])
     assert len(archive.changes("other", {})["entries"]) == 3
 
 
 def test_the_blobs_of_a_compressed_run_are_found(archive):
-    archive.start_compressing()
     archive.put([entry := replace(order(0, NOW), detail=json.dumps({"text": f"dida-blob:text:{'ab' * 32}:9"}))])
     assert archive.blobs([entry.id]) == {"ab" * 32: NOW}
 
 
 def test_an_earlier_releases_failure_gets_its_cause(archive):
     entry = failure(0, NOW)
-    archive.start_compressing()
     archive.put([replace(entry, summary=entry.summary.replace('"cause"', '"other"'))], "old", 1)
     assert archive.causes(archived.search(ListFailures(), None), [])["failures"][0]["type"] == "ValueError"
 
 
 def test_nothing_of_a_deleted_run_stays_in_the_file(archive):
-    archive.start_compressing()
     archive.put([entry := order(0, NOW)])
 
     def is_stored():
@@ -112,7 +113,6 @@ def test_nothing_of_a_deleted_run_stays_in_the_file(archive):
 
 @pytest.mark.parametrize("damage", ["substr(detail, 1, 20)", "x'ffff'"])
 def test_a_damaged_detail_is_reported(archive, damage):
-    archive.start_compressing()
     archive.put([entry := order(0, NOW)])
     with archive.open() as db:
         db.execute(f"UPDATE runs SET detail = {damage}")
@@ -122,7 +122,6 @@ def test_a_damaged_detail_is_reported(archive, damage):
 
 
 def test_a_backup_of_the_file_is_restored_whole(archive, tmp_path):
-    archive.start_compressing()
     archive.put([entry := order(0, NOW)])
     history_backup.backup(tmp_path, "sc1", tmp_path / "saved")
     history_backup.restore(tmp_path / "saved", tmp_path / "sc1", "sc1")
@@ -139,7 +138,7 @@ def test_times_are_the_same_for_the_entries_of_earlier_releases(archive, monkeyp
     entries = [(order if n % 4 else failure)(n, NOW + n // 7) for n in range(count)]
     archive.put([*entries, failure(count, NOW - 1), failure(count + 1, NOW)])
     with archive.open() as db:
-        db.execute(f"UPDATE runs SET times = NULL WHERE {old}")
+        db.execute(f"UPDATE runs SET detail = expand(detail), times = NULL WHERE {old}")
     expected, total, cursor, pages = TimesPage(), Times(), None, 0
     for entry in entries:
         expected.add(entry.detail)
@@ -155,7 +154,7 @@ def test_a_page_of_times_reads_a_bounded_size_of_old_details(archive, monkeypatc
     monkeypatch.setattr(history, "TIMES_BYTES", 100_000)
     archive.put([replace(entry := order(n, NOW), detail=entry.detail + " " * 1000) for n in range(300)])
     with archive.open() as db:
-        db.execute("UPDATE runs SET times = NULL")
+        db.execute("UPDATE runs SET detail = expand(detail), times = NULL")
     assert archive.operator_times(EVERYTHING, None, []).of("ship").report()["runs"] == 200
 
 

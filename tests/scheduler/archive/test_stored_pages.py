@@ -35,19 +35,17 @@ def copy(source, target):
     return copied
 
 
-@pytest.mark.parametrize("compresses", [True, False])
-def test_a_copy_has_the_same_rows_and_sends_none_back(archives, compresses):
+def test_a_copy_has_the_same_rows_and_sends_none_back(archives):
     source, target = archives
     source.put([failure(0, NOW, "KeyError"), Entry("r9999-gone", 1, DELETED, 0, 1)])
-    source.start_compressing()
+    with source.open() as db:
+        db.execute("UPDATE runs SET detail = expand(detail)")  # as releases before 0.7 stored it
     source.put([order(number, NOW + number) for number in range(1, 600)])
     target.open()
-    if compresses:
-        target.start_compressing()
 
     assert sum(bool(entry.compressed) for entry in copy(source, target)) == 599
     assert target.open().execute(COLUMNS).fetchall() == source.open().execute(COLUMNS).fetchall()
-    assert bool(target.open().execute("SELECT 1 FROM runs WHERE typeof(detail) = 'blob'").fetchall()) == compresses
+    assert target.open().execute("SELECT 1 FROM runs WHERE typeof(detail) = 'blob'").fetchall()
     target.put([own := order(600, NOW)])
     assert [entry.id for entry in copy(target, source)] == [own.id]
 

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from dida.errors import Unavailable, Unreachable
 from dida.protocols.wire.chains import Execute
 from dida.protocols.wire.durable import ChangeQueue, Retry, Signal
-from dida.protocols.wire.flows import SEMANTICS, Command, Event, Output, Turn, Turned
+from dida.protocols.wire.flows import Command, Event, Output, Turn, Turned
 from dida.protocols.wire.grammar import unstructure
 from dida.protocols.wire.live import ReadStream, Upgrade
 from dida.protocols.wire.messages import Error, No
@@ -15,7 +15,6 @@ from dida.scheduler.core.effects import FenceRun
 from dida.scheduler.ledger.replay.turns import MAX_LOSSES, TURN_DEADLINE_SECONDS
 from dida.scheduler.ledger.steps.step_times import StepTimes
 from tests.support.leaders import LeadingScheduler
-from tests.support.specs import offer
 
 CALL_A, CALL_B = Command("call", "a"), Command("call", "b")
 
@@ -331,12 +330,6 @@ def test_an_upgrade_does_not_revive_a_flow_that_has_ended_during_its_replay(lead
     leader.ledger.jobs.flows.fail(job, "has reached its deadline")
     answer_turn(leader, wait)
     assert (job.phase, replies[0].object["upgraded"]) == ("failed", False)
-
-
-def test_a_flow_is_replayed_only_by_workers_that_know_its_rules(leader):
-    job = leader.submit("main")
-    offer(leader.runs.catalog, "w1", semantics=SEMANTICS - 1)
-    assert leader.ledger.jobs.flows.builds.candidates(job, leader.workers.reachable) == ["w2"]
 
 
 @pytest.mark.parametrize("has_executed", [False, True])

@@ -31,7 +31,7 @@ def test_a_jump_that_is_corrected_loses_nothing(keep, fails_over):
     ledger.wall -= YEAR
     ledger.advance(MAX_AGE)
     ledger.advance()
-    assert ledger.records == {}
+    assert ledger.work == {}
 
 
 def test_a_jump_that_lasts_a_day_is_believed():

@@ -13,20 +13,22 @@ from tests.support.leaders import LeadingScheduler
 from tests.support.ledgers import StoredLedger
 
 
-def test_the_row_is_written_once_all_know_format_7_and_never_falls():
-    it, written = StoredLedger(), []
-    for format in (0, 6, 7, 7, 6):
-        it.environment.scheduler_format = format
+def test_the_row_rises_once_all_schedulers_and_workers_know_the_format_and_never_falls():
+    it, written = StoredLedger(scheduler_format=7), []
+    for schedulers, workers in ((7, 8), (8, 7), (8, 8), (8, 8), (7, 7)):
+        it.environment.scheduler_format, it.environment.worker_format = schedulers, lambda workers=workers: workers
         it.ledger.tick()
         written.append(it.ledger.table.flush()[0])
-    assert written == [{}, {}, {"Format/ledger": '{"id":"ledger","number":7}'}, {}, {}]
+    assert written == [{}, {}, {"Format/ledger": '{"id":"ledger","number":8}'}, {}, {}]
 
 
-def test_the_commit_that_raises_the_format_has_the_row():
+def test_the_leader_row_announces_a_format_only_after_its_row_is_committed():
     leader = LeadingScheduler()
     leader.tick(1.0)
-    commits = (query.request.writes for query in leader.asked(LedgerCommit))
-    assert "Format/ledger" in next(writes for writes in commits if json.loads(writes[LEADER]).get("format"))
+    commits = [query.request.writes for query in leader.asked(LedgerCommit)]
+    marked = next(number for number, writes in enumerate(commits) if "Format/ledger" in writes)
+    announced = next(number for number, writes in enumerate(commits) if json.loads(writes[LEADER]).get("format"))
+    assert announced == marked + 1
 
 
 def test_a_ledger_of_a_later_format_is_refused():

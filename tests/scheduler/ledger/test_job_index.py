@@ -40,7 +40,7 @@ def change(it, job, random):
 @pytest.mark.parametrize("seed", range(3))
 def test_the_indexes_survive_retries_packing_deletions_and_failovers(seed, monkeypatch):
     monkeypatch.setattr(job_index, "MAX_UNSORTED", 3)
-    it, random = StoredLedger(room=4, scheduler_format=7, loose_rows=2, pack_rows=2), Random(seed)
+    it, random = StoredLedger(room=4, loose_rows=2, pack_rows=2), Random(seed)
     for _ in range(300):
         if random.random() < 0.3 or not it.jobs.all:
             submit(it, random)

@@ -28,7 +28,7 @@ class Labelled(StoredLedger):
             self.runs.policy.on_worker(id)
             list_code(catalog, id, operators)
             add_labels(catalog, id, labels, {"gpu": "gpu"})
-            offer(catalog, id, threads=2, deployable=False)
+            offer(catalog, id, threads=2)
         super().__init__(room=4, catalog=catalog, labelled_threads=lambda label: self.gpu_threads)
 
     def waiting_for(self, id):
@@ -212,7 +212,7 @@ def test_a_run_awaits_its_operator_without_a_slot_until_a_reload_or_a_deployment
     assert stored.advance(10_000) == []
     assert stored.waiting_for(run) == "a worker that has shop.new"
     if code:
-        offer(catalog, "w1", deployable=True)
+        offer(catalog, "w1")
         catalog.declared.on_bundle(code, Manifest({"shop.new": "shop.py"}))
         stored.jobs.code = code
     else:
@@ -231,7 +231,7 @@ def test_a_launched_step_whose_operator_vanishes_moves_to_a_deployment_that_has_
     children, (child,) = launched(stored, CPU)
     stored.advance(10_000)
     assert not list(children.resume(CPU)) and not stored.jobs.backlogs["default"].running
-    offer(catalog, "w1", deployable=True)
+    offer(catalog, "w1")
     catalog.declared.on_bundle("v2", Manifest({"cpu": "cpu.py"}))
     stored.jobs.code = "v2"
     assert list(children.resume(CPU)) == [child] and child.code == "v2"

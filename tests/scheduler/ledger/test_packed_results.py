@@ -19,8 +19,8 @@ from tests.support.ledgers import StoredLedger
 
 
 class Stored(StoredLedger):
-    def __init__(self, scheduler_format=7, pack_rows=3, loose_rows=2):
-        super().__init__(scheduler_format=scheduler_format, pack_rows=pack_rows, loose_rows=loose_rows)
+    def __init__(self, pack_rows=3, loose_rows=2):
+        super().__init__(pack_rows=pack_rows, loose_rows=loose_rows)
 
     def put(self, key, value="v", crowded=False, **members):
         return self.ledger.results.put(PutResult(key, value, **members), self.wall, crowded)
@@ -99,11 +99,11 @@ def test_the_results_of_a_closed_group_are_packed_and_it_stays_closed(it):
     assert not it.read("g/late")
 
 
-def test_an_upgrade_packs_what_has_gathered_in_bounded_batches():
-    it = Stored(scheduler_format=6)
+def test_a_leader_packs_what_has_gathered_in_bounded_batches():
+    it = Stored(loose_rows=1000)
     it.fill(41)
-    assert len(it.records) == len(it.loose) == 41
-    it.environment.scheduler_format = 7
+    assert len(it.loose) == 41
+    it.environment.loose_rows = 2
     counts = []
     for _ in range(4):
         it.ledger.tick()
@@ -311,8 +311,8 @@ def test_packing_changes_no_answer(seed, monkeypatch):
         monkeypatch.setattr(packs, "_hash", lambda name: bytes([0, 0, 0, sum(name.encode()) % 5]))
     monkeypatch.setattr(results, "EXPIRED_IN_PACK_SECONDS", 10.0)
     keys, seen = [*(f'k"{number}…' for number in range(24)), "g", "h", "g/1", "h/1"], []
-    for format in (6, 7):
-        it, rng, answers, most = Stored(format), Random(seed), [], 0
+    for loose_rows in (10_000, 2):
+        it, rng, answers, most = Stored(loose_rows=loose_rows), Random(seed), [], 0
         for _ in range(150):
             for _ in range(rng.randrange(4)):
                 finality = rng.choice(("interim", "finished", "finished", "sealed"))
@@ -325,6 +325,6 @@ def test_packing_changes_no_answer(seed, monkeypatch):
             answers.append((it.read(*keys), "sensitive" in it.page(*keys)))
             assert len(stored := it.packed + it.loose) == len(set(stored))
             most = max(most, len(it.packed))
-        assert bool(most) == (format == 7)
+        assert bool(most) == (loose_rows == 2)
         seen.append(answers)
     assert seen[0] == seen[1]

@@ -192,7 +192,7 @@ def test_a_chain_keeps_the_only_slot_between_its_steps():
 def test_a_nearly_full_storage_takes_no_runs_and_a_full_one_starts_none():
     it = StoredLedger()
     run = it.submit()
-    it.ledger.storage = {"crowded": True, "brimming": True}
+    it.ledger.storage = {"crowded": True, "brimming": True, "stored": 0}
     assert it.advance() == []
     with pytest.raises(Unavailable, match="nearly full"):
         it.submit()

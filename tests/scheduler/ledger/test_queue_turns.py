@@ -33,7 +33,7 @@ class Busy(StoredLedger):
         list_code(catalog, "w1", operators)
         add_labels(catalog, "w1", ["gpu"], {"gpu": "gpu"})
         add_pool(catalog, "w1", places, ["pooled"])
-        offer(catalog, "w1", threads=4, deployable=False)
+        offer(catalog, "w1", threads=4)
         super().__init__(
             room=4,
             catalog=catalog,
@@ -233,7 +233,7 @@ def test_a_run_finds_its_task_under_a_new_name(sent_as, listed, runs_as, expects
 
 def test_a_run_is_stranded_if_its_deployment_lacks_an_operator_that_all_workers_have_in_their_own_code():
     busy = Busy()
-    offer(busy.runs.catalog, "w1", deployable=True)
+    offer(busy.runs.catalog, "w1")
     busy.runs.catalog.declared.on_bundle("v1", Manifest({"other": "other.py"}))
     job = busy.jobs.all[busy.submit(operators=("plain",))]
     assert busy.jobs.labels.stranded(job) is None

@@ -13,7 +13,7 @@ KEYED, GENERATED = receipt_id(False, "call"), receipt_id(True, "call")
 
 @pytest.fixture(params=["rows", "packs"])
 def stored(request):
-    return StoredLedger(scheduler_format=7, **({"pack_rows": 1, "loose_rows": 0} if request.param == "packs" else {}))
+    return StoredLedger(**({"pack_rows": 1, "loose_rows": 0} if request.param == "packs" else {}))
 
 
 def pass_time(stored, seconds):
@@ -60,7 +60,7 @@ def test_a_nearly_full_storage_shrinks_the_budget(stored):
 
 
 def test_a_full_storage_gets_no_receipt_until_it_has_room(stored):
-    for flags, found in [({"crowded": True, "brimming": True}, None), ({}, "purged")]:
+    for flags, found in [({"crowded": True, "brimming": True, "stored": 0}, None), ({}, "purged")]:
         stored.ledger.storage = flags
         stored.advance(1)
         stored.jobs.receipts.add(KEYED, "purged")
@@ -68,7 +68,7 @@ def test_a_full_storage_gets_no_receipt_until_it_has_room(stored):
 
 
 def test_a_receipt_holds_after_an_earlier_release_has_packed_it_with_the_keys_of_runs():
-    stored = StoredLedger(scheduler_format=7, pack_rows=1, loose_rows=0)
+    stored = StoredLedger(pack_rows=1, loose_rows=0)
     stored.jobs.retention.add_key(Key(KEYED, "one", stored.wall + DAY))
     pass_time(stored, 60)
     assert [key for key in stored.records if key.startswith(("Key/", "Pack/"))] == ["Pack/Key/1"]

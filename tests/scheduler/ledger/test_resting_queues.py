@@ -20,7 +20,7 @@ class Busy(StoredLedger):
     def __init__(self, queues, **limits):
         self.processes, self.workers = 2, {"w": None}
         places = {"processes": lambda label: self.processes, "labelled_threads": lambda label: min(self.room, 2)}
-        super().__init__(room=4, workers=lambda: self.workers, scheduler_format=7, **places)
+        super().__init__(room=4, workers=lambda: self.workers, **places)
         self.offer(OPERATORS)
         self.queues = [f"q{number}" for number in range(queues)]
         for name in self.queues:

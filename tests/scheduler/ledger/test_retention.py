@@ -22,7 +22,7 @@ class Ended(StoredLedger):
     """It makes no packs unless it is told how many rows to leave."""
 
     def __init__(self, loose_rows=1000, **limits):
-        super().__init__(scheduler_format=7, pack_rows=2, loose_rows=loose_rows, **limits)
+        super().__init__(pack_rows=2, loose_rows=loose_rows, **limits)
         self.made = 0
         self.advance()
 

@@ -147,7 +147,7 @@ def test_a_queue_that_the_code_names_takes_runs_at_once_and_keeps_later_limits(i
 
 
 def test_a_queue_that_a_sender_has_created_releases_its_runs_once_the_code_names_it():
-    it = StoredLedger(scheduler_format=5, workers=lambda: {"w1": ("w1", 1)}, has_worker_token=lambda: True)
+    it = StoredLedger(workers=lambda: {"w1": ("w1", 1)}, has_worker_token=lambda: True)
     runs = [it.submit(queue="mail") for _ in range(2)]
     assert it.advance() == []
 

@@ -97,7 +97,7 @@ def test_a_fleet_keeps_a_bounded_number_of_answers():
 
 def test_the_answers_follow_the_deployments():
     catalog, fleet = Catalog(), fleet_of(["w1"])
-    offer(catalog, "w1", deployable=True)
+    offer(catalog, "w1")
     add_pool(catalog, "w1", 4, ["a"])
     offer(catalog, "w1", pool_group="host", concurrency=2)
     catalog.declared.on_bundle("v1", Manifest(operators={"a": "a.py"}))

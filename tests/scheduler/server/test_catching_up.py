@@ -531,6 +531,5 @@ def test_a_damaged_detail_is_asked_for_again_instead_of_stored(it, monkeypatch):
     it.tick(it.leader)
     monkeypatch.setattr(it, "_ask", ask)
     standby = it.archiver()
-    standby.archive.start_compressing()
     Deferred.fromCoroutine(standby._pull(Address("leader", 1)))
     assert standby.archive.get(run).detail == it.leader.archive.get(run).detail

@@ -34,6 +34,7 @@ from dida.scheduler.ledger.steps.postponed import PostponedSteps
 from dida.scheduler.ledger.steps.record_lines import RecordLines
 from dida.scheduler.ledger.steps.waiters import Waiters
 from dida.scheduler.ledger.store.effects import Changed, LedgerEnvironment, Release
+from dida.scheduler.ledger.store.formats import stored_format
 from dida.scheduler.ledger.store.job_index import JobIndex
 from dida.scheduler.ledger.store.rows import (
     DEFAULT_QUEUE,
@@ -70,6 +71,8 @@ class JobParts(ABC):
         """True while the storage is nearly full."""
         self.storage_limit = 0
         """The storage's limit in bytes while it is nearly full, or 0 if that is unknown."""
+        self.format = stored_format(table)
+        """The ledger's format, including a rise that awaits its commit."""
         self.halted = False
         """True while the storage is so full that only the runs in the `SlowLane` go on."""
         self.open = 0
