@@ -110,7 +110,7 @@ class Options(NodeOptions):
             number(1, 1_000_000, "operators"),
         ],
         drain_option(
-            "finish its work", None, f' (default: {DRAIN:g}, and {LONG_DRAIN:g} with defaults = "0.7" or later)'
+            "finish its work", None, f" (default: {LONG_DRAIN:g}, but {DRAIN:g} for a step that may never end)"
         ),
         [
             "operator-memory",

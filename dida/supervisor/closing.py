@@ -11,7 +11,7 @@ from dida.base.file_modes import PRIVATE_DIRECTORY
 from dida.base.ownership import make_directory
 from dida.base.permissions import CANNOT_IDENTIFY
 from dida.errors import UserError
-from dida.machine.project.access import CANNOT_ENFORCE, access_rules, access_table, must_identify_accounts
+from dida.machine.project.access import CANNOT_ENFORCE, access_rules, must_identify_accounts
 from dida.machine.project.config import Project
 from dida.protocols.socket_owners import can_identify_accounts
 from dida.supervisor.reporter import Reporter
@@ -36,11 +36,11 @@ def enforceable_rules(project: Project, reporter: Reporter) -> str | None:
 
 
 def close_blobs(project: Project, root: Path, reporter: Reporter) -> None:
-    """Try to keep other accounts out of the default blob directory, if the project restricts local accounts.
+    """Try to keep other accounts out of the default blob directory.
 
     A directory that the `blobs` setting names may be shared on purpose, so it only gets a warning.
     """
-    if access_table(project) is None or "://" in (project.blobs or ""):
+    if "://" in (project.blobs or ""):
         return
     path = Path(os.path.expanduser(project.blobs or own_blobs(project, root)))
     close_directory(path, reporter, is_own=not project.blobs)
