@@ -81,11 +81,3 @@ class Has(Struct, frozen=True):
     prepared: tuple[PreparedId, ...] = ()
     complete: bool = False
     """True if the replying node knows that all members have entered the view. Sent only with `majority` membership."""
-
-    transactions: bool = False
-    """True if the replying node's release supports the `commit` verb. Sent only during a view change."""
-    follows_list: bool = False
-    """True if the replying node belongs to a cluster, and its release records the list of servers in views.
-
-    It is sent only during a view change.
-    """

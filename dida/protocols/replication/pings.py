@@ -99,9 +99,6 @@ class Alive(Struct, frozen=True):
     slow: bool = False
     """True if the replying node's disk is so slow that the node should be left out of the view."""
 
-    transactions: bool = False
-    """True if the replying node's release supports the `commit` verb."""
-
 
 class LinkNews(Struct, frozen=True):
     """Extra fields in a storage node's reply, which report unreachable addresses or a shutdown.

@@ -335,14 +335,14 @@ class Join(PeerMessage, frozen=True):
     Otherwise None.
     """
     transactions: bool = False
-    """True if the sender's release supports the `commit` verb."""
+    """Written only for release 0.13.0 (`previous_release`)."""
     follows_list: bool = False
-    """True if the sender belongs to a cluster, and its release records the list of servers in views."""
+    """Written only for release 0.13.0 (`previous_release`)."""
     last_view: Rank | None = None
     """The rank of the view whose state the sender has recovered from its disk, or has kept when it left that view.
 
     It is reported even if the sender now uses a snapshot instead. It is `NO_VIEW` if the disk has no view. It is None
-    if the sender has neither a disk nor a kept state, or runs an older release.
+    if the sender has neither a disk nor a kept state.
     """
     kept_running: bool = False
     """True if the sender has been in a view since its process started, and kept its state when it left that view.
@@ -384,7 +384,7 @@ class Heard(Struct, frozen=True):
     It is None if that node is in a view, or has had no such sign.
     """
     era: int | None = None
-    """The `View.era` of the view named in `view`. It is None if no view is named, or the node runs an older release."""
+    """The `View.era` of the view named in `view`. It is None if no view is named."""
 
 
 class Load(PeerMessage, frozen=True):

@@ -13,3 +13,27 @@ EXECUTE: Flags = {"upgraded": True}
 PARENT: Flags = {"live": True, "decides": True, "lines": True}
 LEADER: Flags = {"upgraded": True, "may_postpone": True, "confirms_reads": True}
 OFFER: Flags = {"deployable": True, "apps": True, "blobs": True, "semantics": 1}
+
+HEARTBEAT_REPLY: Flags = {"transactions": True}
+JOIN_CLUSTER: Flags = {"follows_list": True, "worker_tokens": True}
+PCS_STATUS: Flags = {"worker_tokens": True}
+SYSTEM_STATE: Flags = {"honours_drain": True, "latest_defaults": "0.8"}
+WORKER_DEFAULTS = "0.8"
+"""The value of `WorkerStatus.defaults`."""
+
+
+def storage_member(is_in_cluster: bool) -> Flags:
+    """Return the flags of a storage node's `Join`, and of its replies during a view change."""
+    if is_in_cluster:
+        return {"transactions": True, "follows_list": True}
+    return {"transactions": True}
+
+
+def storage_presence(replica: int) -> Flags:
+    """Return the flags of a storage node's reply to a scheduler's announcement."""
+    return {"shares_commits": replica, "long_commits": True}
+
+
+def roster_entry(key: str) -> Flags:
+    """Return the flags of a `Roster` that admits the machine with that key."""
+    return {"upgraded": frozenset({key})}
