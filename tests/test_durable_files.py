@@ -13,7 +13,7 @@ from dida.blobs.files import Directory, prepare_directory
 from dida.machine.cluster import registrar
 from dida.machine.cluster.folder import KEY
 from dida.machine.pcs.kept_table import KeptTable
-from dida.machine.project.state import StateFolder
+from dida.machine.project.files import StateFolder
 from dida.protocols.security import authority
 from dida.protocols.security.files import replace_file
 from dida.scheduler.archive.history import FILE

@@ -32,7 +32,7 @@ MAX_VALUE = 256 * 2**20
 MAX_ESCAPED_CHARACTER_BYTES = 6
 """The maximum number of bytes that one character takes after JSON escaping."""
 BLOB_SETTING_ADVICE = "set blobs in dida.toml (--blobs of a scheduler)"
-NO_STORE = f"this system has no blob store: {BLOB_SETTING_ADVICE}, and upgrade any older node"
+NO_STORE = f"this system has no blob store: {BLOB_SETTING_ADVICE}"
 
 _REFERENCE = re.compile(PREFIX + r"(text|bytes|file|kept):([0-9a-f]{64}):(0|[1-9][0-9]{0,17})(?::([0-9a-f]{16}))?")
 

@@ -173,7 +173,8 @@ def recover(dest: str | None, at: str | None, host: str | None, new_cluster: boo
 
     Run it in an empty directory or a stopped project, and then dida up. Existing data is set aside.
     """
-    from dida.machine.project.state import FOLDER, refuse_second_system
+    from dida.machine.project.files import FOLDER
+    from dida.machine.project.state import refuse_second_system
     from dida.supervisor.recovery.steps import from_backup, from_survivor
 
     if dest is None and (at is not None or new_cluster):

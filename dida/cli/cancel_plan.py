@@ -17,7 +17,6 @@ from attrs import Factory, define
 
 from dida.client.results import RunInfo
 from dida.console.tables import counted
-from dida.protocols.wire.older_texts import is_epilogue
 from dida.protocols.wire.runs import COMPENSATION, EPILOGUE, GOING_ON
 
 Status = Mapping[str, Any]
@@ -97,7 +96,7 @@ def plan_cancellation(
 
     plan = CancellationPlan()
     for run in matches:
-        purpose = _purpose(run)
+        purpose = run.get("purpose", "")
         if purpose == COMPENSATION or (purpose == EPILOGUE and not are_named):
             plan.spared[purpose] += 1
         elif matching.isdisjoint(workflows_above(run)):
@@ -108,9 +107,3 @@ def plan_cancellation(
             outermost_first = reversed(list(workflows_above(run)))
             plan.skipped[run.run] = list(dropwhile(lambda id: id not in matching, outermost_first))
     return plan
-
-
-def _purpose(run: RunInfo) -> str:
-    if "purpose" in run:
-        return str(run["purpose"])
-    return EPILOGUE if is_epilogue(run["input"], run.get("sent_by", "")) else ""

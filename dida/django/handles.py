@@ -8,20 +8,17 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from dida.protocols.wire.run_ids import handle_for, key_of_handle, own_run
+from dida.protocols.wire.run_ids import key_of_handle
 
 if TYPE_CHECKING:
     from dida.client.sync import Client
-
-__all__ = ["handle_for", "joined_run", "own_run"]
 
 
 def joined_run(client: Client, id: str) -> str | None:
     """Return the id of the run that has answered a `unique` task's request, or None. Raises DidaError.
 
     That may be an existing run that the task was merged into. `id` is the task's result id, which stands for an
-    idempotency key. The run is found by listing the runs with that key, which works even with a scheduler of release
-    0.6.
+    idempotency key. The run is found by listing the runs with that key.
     """
     key = key_of_handle(id)
     runs = client.runs(key=key).runs if key else []

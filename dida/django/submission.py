@@ -21,13 +21,12 @@ from dida.client.sending.task_options import current_options
 from dida.django import api
 from dida.django.arguments import TaskCall
 from dida.django.client import Options, connected
-from dida.django.handles import handle_for
 from dida.django.registry import full_name, operator_name
 from dida.django.results import new_result, update
 from dida.errors import NoSuchOperator
 from dida.functions.origin import bulk_for_send, with_origin
 from dida.protocols.clock import monotonic
-from dida.protocols.wire.run_ids import computed
+from dida.protocols.wire.run_ids import computed, handle_for
 from dida.protocols.wire.runs import CallInfo, Run
 
 if TYPE_CHECKING:
@@ -136,7 +135,7 @@ class Submission:
     def _start(self, client: Client, request: Run) -> str:
         try:
             run = submit(client, request)
-        except NoSuchOperator as problem:  # from the test client, or a scheduler of release 0.7
+        except NoSuchOperator as problem:  # from the test client
             hint = f"the workers find tasks in each app's tasks.py, and in [app] modules ({problem.words[-1]})"
             raise NoSuchOperator(self._operator, f"cannot {self._action}: {hint}") from None
         if "unique" in self._task_options:

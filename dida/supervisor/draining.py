@@ -5,11 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from dida.machine.pcs.draining import DEADLOCKED, REPORT_TIME, DrainWatch
 from dida.protocols.wire.status import WorkerStatus, read_as
-from dida.protocols.wire.stops import Awaited
-
-__all__ = ["DEADLOCKED", "REPORT_TIME", "Awaited", "DrainWatch", "awaited_steps"]
 
 
 def awaited_steps(reply: Mapping[str, Any]) -> list[str]:

@@ -6,7 +6,7 @@ from dida.cli import connection
 from dida.cli.down import _report
 from dida.client.connections.sockets import Connections
 from dida.errors import TimedOut, Unavailable
-from dida.machine.project.state import read_state
+from dida.machine.project.locate import read_state
 from dida.protocols.wire.messages import Ok
 
 

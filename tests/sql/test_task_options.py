@@ -9,7 +9,7 @@ from django.test import override_settings
 
 import dida
 from dida.client.lowlevel import offer_operators
-from dida.django.handles import own_run
+from dida.protocols.wire.run_ids import own_run
 from dida.scheduler.ledger.ended.retention import KEY_AGE
 from tests.celery.test_task_options import TENANT, options
 

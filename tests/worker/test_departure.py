@@ -6,8 +6,9 @@ import pytest
 from twisted.internet.task import Clock
 from twisted.logger import capturedLogs, formatEvent
 
+from dida.machine.pcs.draining import DrainWatch
 from dida.protocols.wire.runs import Drain
-from dida.supervisor.draining import Awaited, DrainWatch
+from dida.protocols.wire.stops import Awaited
 from dida.worker.server.departure import Draining
 
 

@@ -68,7 +68,7 @@ class GatewayStore(BlobStore):
             reply = self._get(reference, 0, min(1, reference.size))
         except MissingBlob:
             return False
-        return reply.headers.get("Dida-Kept") != "false"  # a gateway of release 0.3 does not say
+        return reply.headers.get("Dida-Kept") == "true"
 
     def stream(self, reference: Reference) -> BinaryIO | None:
         try:

@@ -11,8 +11,6 @@ const SAMPLE = 200; // runs of each phase
 const SHOWN = 8;
 const LONG_WAIT = 60;
 
-const due = (queue) => queue.due ?? queue.queued; // a scheduler of 0.4.0 has only the coarser figures
-const late = (queue) => queue.late ?? queue.oldest_wait;
 const warning = (...text) => h("p", { className: "message warning" }, text);
 
 export const schedulerNotes = (nodes) =>
@@ -39,8 +37,8 @@ export function inProgress(signal, onCounted) {
     });
     totals.push(["queued", queued - delayed], ["queued", delayed, "scheduled"]);
     return [
-      queues.filter((it) => (it.paused && due(it)) || late(it) > LONG_WAIT).sort((a, b) => late(b) - late(a)).slice(0, SHOWN).map((it) =>
-        warning("Queue ", link("queues", it.name), ` is ${it.paused ? "paused" : "backed up"} with ${plural(due(it), "run")}.`, late(it) > 0 && ` The oldest has waited ${took(1000 * late(it))}.`)),
+      queues.filter((it) => (it.paused && it.due) || it.late > LONG_WAIT).sort((a, b) => b.late - a.late).slice(0, SHOWN).map((it) =>
+        warning("Queue ", link("queues", it.name), ` is ${it.paused ? "paused" : "backed up"} with ${plural(it.due, "run")}.`, it.late > 0 && ` The oldest has waited ${took(1000 * it.late)}.`)),
       schedules.filter((it) => it.problem).slice(0, SHOWN).map((it) => warning("Schedule ", link("schedules", it.name), ` cannot start runs: ${it.problem}`)),
       schedules.filter((it) => it.last_outcome === "failed" && !it.paused).slice(0, SHOWN).map((it) => warning("The last finished run of schedule ", link("schedules", it.name), " failed.")),
       section("In progress",

@@ -34,7 +34,6 @@ function recentCharts({ runs, interval }) {
 }
 
 function trendCharts(trend) {
-  if (!trend) return note("The leading scheduler does not record these charts. Finish the upgrade.");
   const { start, interval, finished, failed, omitted_queues: omitted } = trend;
   const clock = new Intl.DateTimeFormat([], { weekday: interval >= 3600 ? "short" : undefined, hour: "2-digit", minute: "2-digit", hourCycle: "h23" });
   const tick = (third) => clock.format(1000 * (start + interval * Math.round((third * (finished.length - 1)) / 3)));

@@ -20,8 +20,8 @@ function row(queue) {
   const limits = [concurrency && `concurrency ${count(concurrency)}`, rate && pace(rate), perKey && `${perKey} per key`,
     perKeyRate && `${pace(perKeyRate)} per key`, queue.fair && "fair", queue.on && `on ${queue.on}`];
   return [runsLink({ queue: name }, name), state(queue.paused ? "paused" : queue.undeclared ? "waiting" : "active"),
-    count(queue.scheduled ?? "–"), count(queue.due ?? queue.queued), count(queue.executing ?? queue.running), // 0.4.0 has only the coarser figures
-    took(1000 * (queue.late ?? queue.oldest_wait) || null), limits.filter(Boolean).join(", ") || "none",
+    count(queue.scheduled), count(queue.due), count(queue.executing),
+    took(1000 * queue.late || null), limits.filter(Boolean).join(", ") || "none",
     [pauseButton("queue", queue), action("Purge", "admin", () => purge(queue), { "aria-label": `Purge ${name}`, disabled: !queue.queued })]];
 }
 

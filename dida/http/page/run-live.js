@@ -19,7 +19,7 @@ export async function publishedValues(run, signal) {
     const rows = Object.entries(values).map(([name, found]) => [code(name), value(asText(found))]);
     return rows.length > 0 && section("Published", table(["name:text", "value:text"], rows));
   } catch (caught) {
-    if (caught.status !== 400) return section("Published", problem(caught)); // 400: the scheduler is too old
+    return section("Published", problem(caught));
   }
 }
 

@@ -16,7 +16,7 @@ export default function sentRuns(signal) {
       const page = await get(`v1/runs${search({ ...filter, limit: SHOWN })}`, signal).catch((error) => ({ error }));
       last = { ...page, state: run.state, time: performance.now() };
     }
-    if (last.error) return last.error.status !== 400 && section("Sent runs", problem(last.error)); // 400: the scheduler is too old
+    if (last.error) return section("Sent runs", problem(last.error));
     const rows = last.runs.map((each) => [runLink(each.run), state(phaseOf(each)), each.queue, callOf(each)]);
     return rows.length > 0 && section("Sent runs", table(["run", "state", "queue", "call:text code call"], rows), last.cursor && note(runsLink(filter, "All sent runs")));
   };

@@ -19,7 +19,7 @@ const endOf = (item) => item.end ?? (isOpen(item) ? now() : item.start);
 /** The states that a phase is shown as, with their counts. The API counts a wait that has timed out as failed. */
 function statesOf(level, phase) {
   const total = level.counts[phase] ?? 0;
-  const timedOut = level.timed_out ?? level.children.filter(hasTimedOut).length; // older schedulers do not count them
+  const timedOut = level.timed_out ?? 0;
   if (phase !== "failed" || !timedOut) return [[phase, total]];
   return [[phase, total - timedOut], [TIMED_OUT, timedOut]].filter(([, size]) => size > 0);
 }

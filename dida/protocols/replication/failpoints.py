@@ -47,8 +47,7 @@ def check_name(name: str) -> str:
 class CrashAt(Request, frozen=True, kw_only=True):
     """Asks a node to kill itself when it reaches a failpoint. The node replies `ok` only at that moment.
 
-    The crash is armed only while this request is open. This is a separate verb from `crash`, because an older node
-    would ignore a new field of `crash` and die at once.
+    The crash is armed only while this request is open.
     """
 
     usage: ClassVar[str] = "crash-at FAILPOINT [COUNT]"

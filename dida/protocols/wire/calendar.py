@@ -26,10 +26,7 @@ NICKNAMES = {
     "@annually": "0 0 1 1 *",
 }
 CELERY = "celery "
-"""The prefix that marks a cron expression as having Celery's semantics.
-
-Older releases reject the prefix, so they never mistake such an expression for ordinary cron.
-"""
+"""The prefix that marks a cron expression as having Celery's semantics."""
 _INTERVALS = {1: "every second", 60: "every minute", 3600: "hourly", 86_400: "daily", 7 * 86_400: "weekly"}
 
 

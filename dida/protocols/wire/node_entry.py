@@ -40,7 +40,4 @@ class NodeEntry:
     restarting: bool = False
     """Whether it has ended and will be restarted."""
     drain: float = 0.0
-    """The node's `--drain`: its usual seconds to finish its work when it stops. A worker may take longer.
-
-    An older PCS leaves this at 0.
-    """
+    """The node's `--drain`: its usual seconds to finish its work when it stops. A worker may take longer."""

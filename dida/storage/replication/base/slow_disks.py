@@ -74,7 +74,7 @@ class SlowDisks:
     _worst_at: float = -inf
     _own: deque[float] = Factory(lambda: deque([0.0] * MEDIAN_SYNC_SAMPLES, MEDIAN_SYNC_SAMPLES))
     _peers: dict[str, float] = Factory(dict)
-    """The longest recent sync time that each member has reported, in seconds. Earlier releases report none."""
+    """The longest recent sync time that each member has reported, in seconds."""
     _usual: float = 0.0
     """The last known sync time of the majority, in seconds: a majority of the members sync at least this fast."""
     _since: float = inf

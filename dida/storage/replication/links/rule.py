@@ -27,7 +27,7 @@ from dida.storage.replication.links.reach import UNREACHED_TIMEOUTS, Reach
 Report = tuple[str, ...] | None
 """The URLs that a node cannot reach.
 
-It is None if the node knows of no unreachable URL at any member, or if its software is too old to send reports.
+It is None if the node knows of no unreachable URL at any member.
 """
 
 
@@ -57,7 +57,7 @@ class LinkRule:
         """Return the URLs that this node cannot reach, for its report to the other members.
 
         Members that serve in a different view are omitted (see `on_apart`). Return None if no member is known to have
-        an unreachable URL. An empty tuple, unlike None, shows the others that this node supports reports.
+        an unreachable URL. An empty tuple, unlike None, shows the others that this node has heard of a broken link.
         """
         if not self.reach.unreached and not any(self._reports.values()):
             return None
@@ -137,7 +137,7 @@ class LinkRule:
             out = next((other for other in alternatives(ends) if self._leaves_quorum(members, other)), out)
         leader = min((member for member in members if member.replica not in out), key=lambda member: member.replica)
         if leader is not self.context.me and leader.component not in self._reports:
-            return frozenset()  # an earlier release would not take the lead
+            return frozenset()  # it knows of no broken link yet, so it would not take the lead
         return frozenset(member.component for member in members if member.replica in out)
 
     @property

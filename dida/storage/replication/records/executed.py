@@ -355,7 +355,7 @@ class ReplyCache:
         """The names of the expired sessions, followed by their last epochs (execution numbers).
 
         A joining node needs the names so that it never executes these sessions' updates. Each epoch is encoded as the
-        session's name, a newline and the number. Earlier releases store such a string as just another name.
+        session's name, a newline and the number.
         """
         return [*self._expired, *(f"{name}\n{number}" for name, number in self._last_epochs.items())]
 

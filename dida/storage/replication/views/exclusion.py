@@ -57,7 +57,6 @@ class Exclusion:
             era = own_view.era if own_view is not None else 0
         self.view = View(int(number), leader, reply.heard, previous=UNKNOWN_VIEW, era=era)
 
-        # Earlier releases read this entry as the note of a shutdown, and wait for `--older-deadline`.
         if self.context.disk is not None and recovered is not None and own_view is not None:
             recovered.noted = self.view
             self.context.disk.put(Noted(self.view))

@@ -243,10 +243,7 @@ class FirstView:
             risk = "once this group takes an update, those that only they have are lost"
             self.context.note_once(f"forced start without {', '.join(missing)}: {risk}")
 
-        holders = _holders_of(newest, requests)
-        if is_takeover:  # an older release would not lead this change, so it joins afterwards
-            holders = [each for each in holders if each.counts is not None] or holders
-        return self._lead(holders)
+        return self._lead(_holders_of(newest, requests))
 
     def _last_view(self, requests: Sequence[Join]) -> tuple[View, float, str]:
         """Return the newest view that these nodes know of, the seconds to wait for its members, and the reason."""
@@ -469,8 +466,7 @@ def _may_witness(request: Join, view: View) -> bool:
     """Return True if the sender of `request` may cast a tie-breaking vote in a change of `view`.
 
     The sender must never have entered `view` or a later view. To prove that, it must still have the data folder that
-    `view` lists. An emptied folder gets a new name, so it does not qualify. Neither does an older release, which does
-    not report its last view.
+    `view` lists. An emptied folder gets a new name, so it does not qualify.
     """
     if request.member.folder not in view.tie_breakers:
         return False
