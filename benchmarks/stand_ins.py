@@ -133,7 +133,7 @@ class Worker:
             "processes": self._processes,
             **dict.fromkeys(("deployable", "apps", "blobs"), True),
             "semantics": request["semantics"],
-            "format": request.get("format", 5),  # release 0.5 does not tell its own
+            "format": request["format"],
         }
 
     def _begin(self, step: dict[str, Any]) -> None:

@@ -12,7 +12,6 @@ import sqlalchemy
 from sqlalchemy.orm import sessionmaker
 
 import dida
-from tests.support.projects import client_with_defaults
 
 seen, failures = [], []
 
@@ -56,11 +55,10 @@ async def nap(flow: dida.Flow, seconds: int) -> int:
 
 
 @pytest.fixture
-def d(tmp_path):
+def d(dida_client):
     seen.clear()
     failures.clear()
-    with client_with_defaults(tmp_path, "0.8") as client:
-        yield client
+    return dida_client
 
 
 @pytest.fixture

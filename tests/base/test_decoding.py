@@ -8,7 +8,7 @@ import pytest
 RACE = """
 import dataclasses, threading, msgspec
 from concurrent.futures import ThreadPoolExecutor
-from dida import decoding
+from dida.base import decoding
 
 describing, finished = threading.Event(), threading.Event()
 

@@ -63,9 +63,8 @@ def test_check_names_the_bootsteps_that_do_not_run(app):
     app.steps["worker"].update([AfterProbe, NeedsPool])
     app.steps["consumer"].add("shop:Listener")
     assert sort_steps(app)[0] == [Probe, AfterProbe]
-    listener, pool, old_defaults = checks.warnings_for(app)
+    listener, pool = checks.warnings_for(app)
     assert "shop:Listener does not run" in listener and "NeedsPool does not run" in pool
-    assert 'set defaults = "0.8"' in old_defaults
 
 
 def test_a_handler_gets_printed_text_once_even_if_it_prints(capsys, caplog, monkeypatch):

@@ -141,13 +141,6 @@ def test_a_failure_hook_and_its_calls_are_spared_unless_they_are_named(d, task, 
     assert cancel("--task", name)[0] == {hook}
 
 
-def test_a_hook_is_spared_also_on_a_scheduler_that_does_not_mark_it(d, monkeypatch):
-    monkeypatch.setattr(Views, "_purpose", lambda views, job: "")
-    broken.enqueue().outcome()
-    send_charge.enqueue().value()
-    assert len(cancel("--queue", "cards")[0]) == len(queued(d)) == 1
-
-
 @pytest.mark.parametrize("is_nested", [False, True])
 @pytest.mark.parametrize("words", ["--queue cards", "--task charge"])
 def test_a_compensation_is_always_spared(d, is_nested, words):

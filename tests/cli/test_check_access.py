@@ -10,7 +10,7 @@ from dida.protocols.wire.deployments import Manifest
 @pytest.mark.parametrize(
     ("config", "can_identify", "note"),
     [
-        ("", True, "add an [access] table"),
+        ("", True, ""),
         ("[access]", True, ""),
         ("", False, "cannot tell which account"),
         ("[access]", False, "cannot be enforced"),

@@ -26,9 +26,8 @@ def test_a_silent_node_is_refused(monkeypatch):
         connection.urls_of(None)
 
 
-@pytest.mark.parametrize("profile", ["", 'url = "localhost:7"'])
-def test_a_fallback_is_named(profile, monkeypatch, capsys):
-    connection.PROFILE.write_text(profile)
+def test_a_fallback_is_named(monkeypatch, capsys):
+    connection.PROFILE.write_text('url = "localhost:7"')
     monkeypatch.setattr(Connections, "ask", lambda *arguments: Ok())
     assert connection.urls_of(None)[0] in capsys.readouterr().err
 

@@ -2,7 +2,6 @@
 
 import pytest
 from click.testing import CliRunner
-from msgspec.structs import replace
 
 from dida.cli.main import main
 from dida.machine.project.config import Project, load, resolved
@@ -66,7 +65,7 @@ def files_in(folder):
 )
 def test_an_existing_project_gets_only_settings_that_fit(tmp_path, monkeypatch, files, app):
     monkeypatch.delenv("DJANGO_SETTINGS_MODULE", raising=False)
-    assert init(write(tmp_path, files)).app == replace(app, defaults="0.8")
+    assert init(write(tmp_path, files)).app == app
     assert files_in(tmp_path) == {*files, "dida.toml", ".gitignore"}
     assert (tmp_path / ".gitignore").read_text() == ".dida\n/data\ndida.env\n"
 
@@ -89,7 +88,7 @@ def test_the_users_own_data_and_gitignore_stay(tmp_path):
 def test_a_new_project_imports_its_operators_and_keeps_the_records_that_are_there(tmp_path):
     DataFolder(str(tmp_path / "data" / "s1"), "storage", "s1").close()
     project = init(write(tmp_path, {"src/main.c": ""}))
-    assert (project.app, project.data) == (App(("operators",), (".",), defaults="0.8"), "data")
+    assert (project.app, project.data) == (App(("operators",), (".",)), "data")
     assert {".dida", "/data", ".env"} <= set((tmp_path / ".gitignore").read_text().split())
 
 

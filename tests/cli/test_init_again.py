@@ -29,7 +29,7 @@ def replaced():
     done = init("--celery", "installed:app")
     assert (done.exit_code, "replaced dida.toml" in done.output) == (0, True), done.output
     project = load(CONFIG, Project)
-    assert (project.app.celery, project.app.defaults) == ("installed:app", "0.8")
+    assert (project.app.celery, project.app.defaults) == ("installed:app", "")
     return project
 
 
@@ -86,7 +86,7 @@ def test_the_data_directory_stays(tmp_path):
         ("[app]\n", '[app]\nsetup = "jobs:prepare"\n'),
         ("[app]\n", '[app]\ndjango = "mine.settings"\n'),
         ("fork = true\n", ""),
-        ('defaults = "0.8"', 'defaults = "0.6"'),
+        ("fork = true\n", 'fork = true\ndefaults = "0.6"\n'),
         ("# env-file", "env-file"),
         ("[app]", "[app"),
     ],
@@ -104,14 +104,3 @@ def test_the_file_stays_if_the_new_name_is_invalid():
     init()
     before = CONFIG.read_text()
     assert (init("--celery", "shop/celery.py").exit_code, CONFIG.read_text()) == (2, before)
-
-
-def test_what_release_0_9_wrote_for_a_worker_with_its_own_settings_and_a_thread_pool_is_replaced(tmp_path):
-    write(tmp_path, {"manage.py": MANAGE, "jobs.py": JOBS})
-    init()
-    write(tmp_path, {"jobs.py": f"{JOBS}\n{MANAGE.replace('site.', 'worker_')}"})
-    write(tmp_path, {"worker_settings.py": 'CELERY_WORKER_POOL = "threads"'})
-    assert init("--celery", "jobs").exit_code == 0
-    app = load(CONFIG, Project).app
-    assert (app.django, app.fork) == ("worker_settings", False)
-    replaced()

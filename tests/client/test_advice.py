@@ -11,7 +11,6 @@ from dida.client.outcomes import Started
 from dida.client.requests.conversation import Conversation
 from dida.errors import TIMED_OUT
 from dida.protocols.wire.messages import Error
-from tests.support.projects import client_with_defaults
 
 
 @dida.task
@@ -19,9 +18,8 @@ def double(number: int) -> int:
     return 2 * number
 
 
-@dida.task(atomic=True)
-def sends() -> None:
-    double.enqueue(1)
+@dida.task
+def sends() -> None: ...
 
 
 @dida.task
@@ -35,7 +33,6 @@ async def doubles(flow: dida.Flow, numbers: list[int]) -> list[int]:
 
 
 CHECKS = {
-    "an atomic task sends double": lambda: sends.enqueue().value(),
     "sends.find has found a run of double": lambda: sends.find(double.enqueue(1).id),
     "finds: sends.find has found": lambda: finds.enqueue(double.enqueue(1).id).value(),
     "invalid timeout of late": lambda: dida.task(name="late", timeout="soon")(lambda: None),
@@ -43,27 +40,21 @@ CHECKS = {
 }
 
 
-@pytest.fixture
-def client(tmp_path):
-    with client_with_defaults(tmp_path, "0.7") as client:
-        yield client
-
-
 @pytest.mark.parametrize("text", CHECKS)
-def test_it_is_a_warning(client, text):
+def test_it_is_a_warning(dida_client, text):
     with pytest.warns(dida.DidaWarning, match=text):
         CHECKS[text]()
 
 
 @pytest.mark.parametrize("text", CHECKS)
-def test_it_is_logged_where_warnings_are_errors(client, text, caplog):
+def test_it_is_logged_where_warnings_are_errors(dida_client, text, caplog):
     with warnings.catch_warnings(action="error"):
         CHECKS[text]()
     assert text in caplog.text
 
 
 @pytest.mark.filterwarnings("ignore")
-def test_the_run_of_a_map_over_a_set_has_the_warning(client):
+def test_the_run_of_a_map_over_a_set_has_the_warning(dida_client):
     assert "sorted(items)" in doubles.enqueue([1, 2]).outcome().members["warnings"][0]
     assert "warnings" not in doubles.enqueue([1]).outcome().members
 

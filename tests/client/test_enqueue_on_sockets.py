@@ -35,7 +35,7 @@ class Project:
         self.on_pause = lambda: None
         self.addresses = root / ".dida/addresses.json"
         self.addresses.parent.mkdir()
-        (root / "dida.toml").write_text('[app]\nmodules = ["tasks"]\ndefaults = "0.7"\n')
+        (root / "dida.toml").write_text('[app]\nmodules = ["tasks"]\n')
 
     def start(self, port):
         self.port = port

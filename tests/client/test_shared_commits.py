@@ -9,7 +9,6 @@ from click.testing import CliRunner
 import dida
 from dida.cli.main import main
 from dida.client.sending import map_window, mapping
-from dida.errors import UnknownVerb
 from dida.protocols.wire.batches import CancelRuns, RetryRuns
 from dida.scheduler.core.effects import Wait
 
@@ -19,30 +18,21 @@ def check(ctx: dida.Context, text: str) -> str:
     return ctx.state.get("fixed", str)
 
 
-class Requests(Counter):
-    unknown = ()
-
-
 @pytest.fixture
 def requests(dida_client, monkeypatch):
     def counted(request):
         verb = request.usage.split()[0]
         counts[verb] += 1
-        if verb in counts.unknown:
-            raise UnknownVerb(verb)
         return answer(request)
 
-    counts, answer = Requests(), dida_client.system._answer
+    counts, answer = Counter(), dida_client.system._answer
     monkeypatch.setattr(dida_client.system, "_answer", counted)
     monkeypatch.setattr("dida.cli.cancel.system", lambda url: nullcontext(dida_client))
     return counts
 
 
-@pytest.mark.parametrize(
-    ("size", "unknown", "expected"), [(1, (), (1, 0)), (300_000, (), (3, 0)), (1, ("cancel-runs",), (1, 10))]
-)
-def test_cancelling(dida_client, requests, size, unknown, expected):
-    requests.unknown = unknown
+@pytest.mark.parametrize(("size", "expected"), [(1, (1, 0)), (300_000, (3, 0))])
+def test_cancelling(dida_client, requests, size, expected):
     dida_client.pause_queue("default")
     runs = [check.enqueue("x" * size) for _ in range(10)]
     done = CliRunner().invoke(main, ["cancel", "--task", "check", "-o", "value"])
@@ -64,17 +54,15 @@ def test_runs_that_have_ended_or_gone_since_the_listing_are_told_apart(dida_clie
     assert done.stdout.split() == [run.id for run in runs[::-2]]
 
 
-@pytest.mark.parametrize(("unknown", "expected"), [((), (1, 0)), (("retry-runs",), (1, 10))])
-def test_retrying(dida_client, requests, monkeypatch, unknown, expected):
+def test_retrying(dida_client, requests, monkeypatch):
     for module in (map_window, mapping):
         monkeypatch.setattr(module, "MAX_READING_SECONDS", 60)
-    requests.unknown = unknown
     keyed = check.options(key="k")
     list(keyed.map("x" * 10, return_exceptions=True))
     dida_client.state.set("fixed", "yes")
     check.enqueue("x")  # the first run after a write is sent alone
     assert list(keyed.map(["x"] * 10, retry_failed=True)) == ["yes"] * 10
-    assert (requests["retry-runs"], requests["retry"]) == expected
+    assert (requests["retry-runs"], requests["retry"]) == (1, 0)
 
 
 def test_the_reply_waits_for_the_commit(dida_client):

@@ -19,7 +19,7 @@ from dida.errors import BadRequest
 from dida.protocols.security import tokens
 from dida.protocols.wire import bundles
 from dida.protocols.wire.app import APP_FILE, App
-from dida.protocols.wire.bundles import MAX_UNPACKED_BYTES, app_in, unpack
+from dida.protocols.wire.bundles import MAX_UNPACKED_BYTES, RULES_FILE, app_in, unpack
 from dida.protocols.wire.requirements import Requirements
 from dida.storage.disk.folder import DataFolder
 from tests.support.apps import write
@@ -244,7 +244,7 @@ def test_a_database_that_is_left_behind_is_named_even_if_git_ignores_it(tmp_path
 @pytest.mark.parametrize("config", ["not toml", "[schedules.a.input]\napp = 1"])
 def test_a_plain_folder_ships_all_that_it_did(tmp_path, config):
     files = {"a.py": "", "key.pem": KEY, "a.sqlite3": "", "node_modules/a": "", "dida.toml": config}
-    assert set(unpack(bundle_of(write(tmp_path, files | {".gitignore": "*"})))) == set(files)
+    assert set(unpack(bundle_of(write(tmp_path, files | {".gitignore": "*"})))) == {*files, RULES_FILE}
 
 
 def test_only_the_roots_are_shipped_and_the_version_is_the_same_anywhere(tmp_path):

@@ -10,8 +10,7 @@ from dida.client.lowlevel import run_without_arguments
 from dida.client.requests import run_calls
 from dida.errors import BadRequest, NoSuchRun
 from dida.protocols.wire.records import short_id
-from dida.testing.chains import operator_for, target_of
-from tests.support.projects import client_with_defaults
+from dida.testing.chains import operator_for
 
 
 @dida.task(queue="mail", priority=5, name="mail.send")
@@ -127,13 +126,9 @@ def test_a_duration_has_three_spellings(dida_client, duration):
     assert dida_client.run("", [task], deadline=duration).value(timeout=duration) == 1
 
 
-@pytest.mark.parametrize(
-    ("release", "decorator", "seconds"), [("0.8", dida.task, 1), ("0.7", dida.task, 0.1), ("0.8", dida.operator, 0.1)]
-)
-def test_a_tasks_retries_begin_after_a_second(tmp_path, release, decorator, seconds):
-    with client_with_defaults(tmp_path, release):
-        folder = str(tmp_path / release / "operators")
-        assert operator_for(target_of(decorator(lambda: 1, name="task"), folder), folder).policy.backoff == seconds
+@pytest.mark.parametrize(("decorator", "seconds"), [(dida.task, 1), (dida.operator, 0.1)])
+def test_a_tasks_retries_begin_after_a_second(decorator, seconds):
+    assert operator_for(decorator(lambda: 1, name="task").__dida__, "operators").policy.backoff == seconds
 
 
 def test_a_datetime_as_delay_counts_from_the_send(dida_client, monkeypatch):
@@ -202,19 +197,13 @@ async def sell_async(ctx: dida.AsyncContext, options: dict) -> None:
 
 
 @pytest.mark.parametrize("task", [sell, sell_async])
-def test_an_atomic_task_may_send_only_what_a_repeated_try_would_not_double(tmp_path, task):
-    with client_with_defaults(tmp_path, "0.8") as client:
-        assert "workflow" in task.enqueue({}).outcome().reason
-        assert not places(client, "forward")
-        assert not client.state.get("sold", default=False)
-        task.enqueue({"key": "order-1"}).value()
-        task.enqueue({"unique": "order-2"}).value()
-        assert len(places(client, "mail.send")) == 2
-
-    with client_with_defaults(tmp_path, "0.7") as client:
-        with pytest.warns(dida.DidaWarning, match="on every try"):
-            task.enqueue({}).value()
-        assert len(places(client, "mail.send")) == 1
+def test_an_atomic_task_may_send_only_what_a_repeated_try_would_not_double(dida_client, task):
+    assert "workflow" in task.enqueue({}).outcome().reason
+    assert not places(dida_client, "forward")
+    assert not dida_client.state.get("sold", default=False)
+    task.enqueue({"key": "order-1"}).value()
+    task.enqueue({"unique": "order-2"}).value()
+    assert len(places(dida_client, "mail.send")) == 2
 
 
 @pytest.mark.parametrize("id", ["", "x" * 500], ids=["empty", "long"])

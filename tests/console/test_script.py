@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 from dida.base.addresses import Address
 from dida.base.versions import Version
 from dida.cli import main
-from dida.console import commands
 from dida.console.data_files import parse_data, parse_inputs
+from dida.console.puppetmaster import commands
 from dida.console.puppetmaster.files import find_file, read_file
 from dida.console.puppetmaster.script import first_members, in_order, parse_command, parse_script
 from dida.errors import UserError

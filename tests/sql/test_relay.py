@@ -66,7 +66,7 @@ class Scheduler:
         assert len(grammar.encode(request)) < grammar.MAX_LINE
         self.batches.append([run.input[:10] for run in request.runs])
         self.rechecked += [run.input for run in request.runs if run.id in request.recheck]
-        reply = {"refused": {}, "postponed": {}, "deleted": {}}
+        reply = {"refused": {}, "postponed": {}, "deleted": {}, "missing_queue": []}
         for run in request.runs:
             verdict = self.verdicts.get(run.input)
             if isinstance(verdict, Exception):
@@ -75,6 +75,7 @@ class Scheduler:
                 reply[verdict][run.id] = "not now"
             elif run.queue not in self.queues:
                 reply["refused"][run.id] = NO_QUEUE.format(run.queue)
+                reply["missing_queue"].append(run.id)
         return {**reply, "deleted": list(reply["deleted"])}
 
 

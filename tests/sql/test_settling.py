@@ -174,7 +174,7 @@ def test_a_cancelled_celery_task_ends_as_its_transaction_did(bank, send, commits
     assert (result.ready(), bank.heard) == (False, [])
     bank.is_down = False
     bank.d.advance(6)
-    assert (result.state, bank.heard) == (("SUCCESS", ["callback"]) if commits else ("REVOKED", ["errback"]))
+    assert (result.state, bank.heard) == (("SUCCESS", ["callback"]) if commits else ("REVOKED", []))
     assert bank.state == ("done" if commits else "cancelled", commits)
 
 

@@ -82,7 +82,7 @@ def test_no_way_of_discarding_a_task_overrules_its_commit(bank, app, send, monke
     bank.d.advance(6)
     succeeds = commits or event == "purge"
     assert (result.state, bank.state[1]) == ("SUCCESS" if succeeds else "REVOKED", succeeds)
-    assert bank.heard == (["callback"] if succeeds else ["errback"])
+    assert bank.heard == (["callback"] if succeeds else [])
 
 
 @either_way

@@ -12,8 +12,7 @@ from dida.machine.project.access import access_rules, access_warnings
 from dida.supervisor import closing
 from dida.supervisor.settings import settings
 
-NEW = '[app]\nmodules = ["tasks"]\ndefaults = "0.8"\n'
-OLD = NEW.replace("0.8", "0.7")
+APP = '[app]\nmodules = ["tasks"]\n'
 
 
 @pytest.fixture
@@ -36,14 +35,14 @@ def reporter():
 @pytest.mark.parametrize(
     ("text", "rules", "warning"),
     [
-        (OLD, "", ""),
-        (NEW, "{}", ""),
-        (OLD + "[access]", "{}", ""),
+        ("", "{}", ""),
+        (APP, "{}", ""),
+        (APP + "[access]", "{}", ""),
         ("[access]\nadmin = 'root'\nviewer = ['root', '*', 7]", '{"*":"viewer","0":"admin","7":"viewer"}', ""),
         ("[access]\nrunner = ['no-such-account']", "{}", "no account 'no-such-account'"),
-        ("tls = true\n" + NEW, "", ""),
+        ("tls = true\n" + APP, "", ""),
         ("tls = true\n[access]\nrunner = ['*']", "", "no effect with TLS"),
-        (NEW + "[gateway]\ninsecure-network = true", "", ""),
+        (APP + "[gateway]\ninsecure-network = true", "", ""),
     ],
 )
 def test_the_rules_follow_the_settings(project, text, rules, warning):
@@ -52,23 +51,23 @@ def test_the_rules_follow_the_settings(project, text, rules, warning):
 
 
 def test_a_flag_that_replaces_the_application_opens_nothing(project):
-    assert access_rules(project(NEW, operators=".")) == "{}"
+    assert access_rules(project(APP, operators=".")) == "{}"
 
 
 def test_a_system_that_cannot_tell_stays_open_and_says_so(project, reporter, monkeypatch):
     monkeypatch.setattr(closing, "can_identify_accounts", lambda: False)
-    assert closing.enforceable_rules(project(NEW), reporter) is None
+    assert closing.enforceable_rules(project(APP), reporter) is None
     assert "open to every local account" in reporter.said[0]
 
 
 @pytest.mark.parametrize(
     ("text", "before", "after", "said"),
     [
-        (NEW, None, 0o700, []),
-        ("tls = true\n" + NEW, 0o2775, 0o2770, ["note"]),
-        (NEW, 0o750, 0o750, []),
-        (OLD, 0o755, 0o755, []),
-        ("blobs = 'data/blobs'\n" + NEW, 0o755, 0o755, ["warning"]),
+        (APP, None, 0o700, []),
+        ("tls = true\n" + APP, 0o2775, 0o2770, ["note"]),
+        (APP, 0o750, 0o750, []),
+        ("", 0o755, 0o750, ["note"]),
+        ("blobs = 'data/blobs'\n" + APP, 0o755, 0o755, ["warning"]),
     ],
 )
 def test_others_lose_the_projects_own_blob_directory(project, reporter, tmp_path, text, before, after, said):
@@ -82,7 +81,7 @@ def test_others_lose_the_projects_own_blob_directory(project, reporter, tmp_path
 
 
 def test_insecure_network_counts_in_the_table_of_a_reserved_worker(project):
-    assert access_rules(project(NEW + "[workers.gpu]\nqueues = ['gpu']\ninsecure-network = true")) == ""
+    assert access_rules(project(APP + "[workers.gpu]\nqueues = ['gpu']\ninsecure-network = true")) == ""
 
 
 @pytest.mark.parametrize(("user", "owner", "warns"), [(0, 54321, True), (0, 0, False), (54322, 54321, False)])

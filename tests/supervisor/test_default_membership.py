@@ -12,7 +12,7 @@ from dida.protocols.wire.app import App
 from dida.supervisor.node_options import node_options
 from dida.supervisor.settings import fixed_part
 
-NEW = {"data": "data", "app": App(("tasks",), defaults="0.8")}
+NEW = {"data": "data"}
 
 
 @pytest.mark.parametrize(
@@ -24,8 +24,7 @@ NEW = {"data": "data", "app": App(("tasks",), defaults="0.8")}
         ({"storage_nodes": 2}, False),
         ({"storage": {"membership": "available"}}, False),
         ({"data": None}, False),
-        ({"app": None}, False),
-        ({"app": App(("tasks",), defaults="0.7")}, False),
+        ({"app": App(("tasks",), defaults="0.7")}, True),
     ],
 )
 def test_groups_of_three_with_disks_use_majority(changes, expected):
@@ -33,7 +32,7 @@ def test_groups_of_three_with_disks_use_majority(changes, expected):
     assert ("storage.membership=majority" in node_options(project, "dida.toml")) == expected
 
 
-@pytest.mark.parametrize("changes", [{}, {"app": None}, {"storage_nodes": 1}])
+@pytest.mark.parametrize("changes", [{}, {"storage_nodes": 1}])
 def test_a_restart_keeps_the_membership_of_the_start(changes):
     started = with_default_membership(Project(**NEW | changes))
     restarted = with_default_membership(Project(**NEW), fixed_part(started, False))
@@ -41,17 +40,11 @@ def test_a_restart_keeps_the_membership_of_the_start(changes):
 
 
 @pytest.mark.parametrize(
-    ("membership", "defaults", "pcs", "notes"),
-    [
-        ("available", "0.8", "a:1", 1),
-        ("majority", "0.8", "a:1", 0),
-        ("available", "0.7", "a:1", 0),
-        ("available", "0.8", "", 0),
-    ],
+    ("membership", "pcs", "notes"), [("available", "a:1", 1), ("majority", "a:1", 0), ("available", "", 0)]
 )
-def test_the_status_says_that_the_switch_is_pending(tmp_path, monkeypatch, membership, defaults, pcs, notes):
+def test_the_status_says_that_the_switch_is_pending(tmp_path, monkeypatch, membership, pcs, notes):
     monkeypatch.setattr(pending_settings, "running_pid", lambda folder: 1)
-    (tmp_path / "dida.toml").write_text(f'data = "data"\n[app]\nmodules = ["tasks"]\ndefaults = "{defaults}"')
+    (tmp_path / "dida.toml").write_text('data = "data"')
     files = StateFolder.of_project(tmp_path)
     files.path.mkdir()
     files.system.write_bytes(json.encode(SystemState([], pcs=pcs, access=None)))

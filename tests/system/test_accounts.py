@@ -56,7 +56,7 @@ def machine():
         os.chmod(folder, 0o755)
         machine = Machine(folder)
         settings = f"ports = {free_port()}\nworker-nodes = 1\nstorage-nodes = 1\ndata = 'data'\n"
-        settings += f"[app]\nmodules = ['tasks']\ndefaults = '0.8'\n[access]\nrunner = [{RUNNER}]\n"
+        settings += f"[app]\nmodules = ['tasks']\n[access]\nrunner = [{RUNNER}]\n"
         write(machine.folder, {"dida.toml": settings, "tasks.py": TASKS})
         try:
             machine("up --detach")

@@ -26,7 +26,6 @@ data = "data"
 worker-nodes = 1
 {}
 [app]
-defaults = "0.6"
 celery = "jobs:app"
 modules = ["steps"]
 fork = true

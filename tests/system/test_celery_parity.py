@@ -72,7 +72,7 @@ def celery_worker(machine, port):
 @contextmanager
 def dida_system(machine, pool):
     nodes = f"ports = {free_port()}\nworker-nodes = 1\nstorage-nodes = 1"
-    app = 'defaults = "0.6"\ncelery = "monitored_app"\nbeat = true'
+    app = 'celery = "monitored_app"\nbeat = true'
     (machine.folder / "dida.toml").write_text(f"{nodes}\n[app]\n{app}\n{pool}")
     machine("up --detach --data data")
     yield

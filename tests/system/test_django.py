@@ -63,16 +63,15 @@ def test_dida_client_sets_django_up_if_nobody_has(variables, tmp_path):
 
 
 @pytest.mark.release
-@pytest.mark.parametrize(("defaults", "is_limited"), [("", "True"), ("0.6", "False")])
-def test_the_new_defaults_take_the_time_limit_off_tasks(variables, defaults, is_limited):
-    code = f"""
+def test_a_task_has_no_time_limit(variables):
+    code = """
 import os
 from dida.worker.runner.code.source import App, CodeSource
 from dida.worker.runner.policy import policy_of
-code = CodeSource(os.getcwd(), App(path=(".",), django="mysite.settings", defaults={defaults!r})).open()
+code = CodeSource(os.getcwd(), App(path=(".",), django="mysite.settings")).open()
 print(policy_of(code.find("same"), None).timeout == 30)
 """
-    assert python(*variables, "-c", code)[1].split() == [is_limited]
+    assert python(*variables, "-c", code)[1].split() == ["False"]
 
 
 def test_a_sender_that_knows_a_task_by_its_former_name_still_reaches_it(system, variables):

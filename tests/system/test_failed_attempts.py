@@ -20,7 +20,6 @@ worker-nodes = 1
 modules = ["shop"]
 django = "settings"
 celery = "shop:app"
-defaults = "0.8"
 """
 DJANGO = """
 SECRET_KEY = "x"

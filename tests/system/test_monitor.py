@@ -3,17 +3,10 @@
 # ruff: noqa: F811 - a fixture of another file is an argument
 
 import re
-from contextlib import ExitStack
 from xml.etree import ElementTree
-
-import pytest
 
 from tests.support.monitored import TIME
 from tests.system.test_scripts import ONE_OF_EACH, SCRIPTS, STORAGE, console  # noqa: F401 - a fixture
-from tools.bank import check_out
-from tools.harness.netcat import ask
-from tools.harness.nodes import NodeProcess, free_port
-from tools.harness.secured import SECURED
 
 
 def messages(lines):
@@ -64,21 +57,3 @@ def test_a_crash_that_never_happens_fails_the_script_which_is_still_drawn(consol
     assert status == 1
     assert any("the crash did not happen: s1 has not reached prepare.send 2 times" in line for line in lines), lines
     assert "write a 1" in labels(console.folder / "failed.svg")
-
-
-@pytest.mark.release
-@pytest.mark.skipif(SECURED, reason="the daemon has no certificate")
-def test_an_older_node_gets_one_note_and_is_not_killed_by_an_armed_crash(console, tmp_path):
-    variables = {"PYTHONPATH": str(check_out("4cc3a09e", tmp_path / "old"))}
-    port = free_port()
-    with ExitStack() as cleanup:
-        words = ["--id=s1", "--replica=1", f"--url=localhost:{port}"]
-        node = NodeProcess("dida-storage", *words, folder=tmp_path, port=port, more=variables)
-        cleanup.callback(node.kill)
-        node.wait_ready()
-        script = "monitor\nwrite a 1\nmonitor records\ncrash s1 at prepare.send\n"
-        status, lines = console.play(script, "--attach", f"localhost:{port}")
-        assert status == 1
-        assert sum("s1 runs an older release without a monitor" in line for line in lines) == 1, lines
-        assert any("cannot crash at a failpoint: upgrade it" in line for line in lines), lines
-        assert ask(port, "ping") == "ok"

@@ -16,7 +16,6 @@ worker-nodes = 1
 
 [app]
 celery = "shop:app"
-defaults = "0.6"
 
 [workers.checkout]
 queues = ["checkout"]

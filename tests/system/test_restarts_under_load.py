@@ -30,7 +30,6 @@ data = "data"
 worker-nodes = 1
 {more}
 [app]
-defaults = "0.6"
 modules = ["flows"]
 django = "settings"
 celery = "jobs:app"

@@ -9,7 +9,7 @@ from tools.harness.secured import SECURED
 
 pytestmark = pytest.mark.skipif(SECURED, reason="the system has no certificates")
 
-CONFIG = 'data = "data"\nstorage-nodes = 1\nworker-nodes = 1\n[app]\nmodules = ["jobs"]\ndefaults = "0.8"\n'
+CONFIG = 'data = "data"\nstorage-nodes = 1\nworker-nodes = 1\n[app]\nmodules = ["jobs"]\n'
 TASKS = """
 import asyncio, os, threading, time
 import dida

@@ -21,7 +21,6 @@ worker-nodes = 1
 [cluster]
 servers = {list(SERVERS)}
 [app]
-defaults = "0.8"
 modules = ["flows"]
 django = "settings"
 celery = "jobs:app"

@@ -33,7 +33,6 @@ threads = 128
 modules = ["shop"]
 django = "settings"
 celery = "shop:app"
-defaults = "0.8"
 fork = true
 sensitive = ["celery_log_in", "with_handler", "card"]
 [schedules.nightly]

@@ -1,16 +1,14 @@
 """Servers join and leave under load, while a worker machine and a client go on without joining again."""
 
-import subprocess
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from tests.support.machines import Machine
 from tests.system.test_cluster_hosts import APP, Load
-from tools.harness.nodes import ROOT, free_port
+from tools.harness.nodes import free_port
 
 pytestmark = [pytest.mark.system, pytest.mark.long, pytest.mark.timeout(900)]
-FIXED_LIST_RELEASE = "9d2203a"
 
 
 @pytest.fixture
@@ -21,13 +19,13 @@ def machines(tmp_path):
         each.power_off()
 
 
-def found(first, worker, laptop, settings=""):
-    (first.folder / "dida.toml").write_text(f"ports = {free_port()}\nworker-nodes = 1\n[cluster]\n{settings}")
+def found(first, worker, laptop):
+    (first.folder / "dida.toml").write_text(f"ports = {free_port()}\nworker-nodes = 1\n[cluster]\n")
     first(f"up --host {first.name} --detach")
     worker.join(first, "worker")
     laptop.join(first, "admin")
     (laptop.folder / "shop.py").write_text(APP)
-    (laptop.folder / "dida.toml").write_text(f'[app]\nmodules = ["shop"]\n[cluster]\n{settings}')
+    (laptop.folder / "dida.toml").write_text('[app]\nmodules = ["shop"]\n[cluster]\n')
     laptop("deploy")
 
 
@@ -72,31 +70,3 @@ def test_one_server_becomes_three_five_one_and_three(machines):
     first.power_off()
     second.power_off()
     assert "dida recover" in third.refused(f"remove {first.name}")
-
-
-def test_a_cluster_with_a_fixed_list_upgrades_and_grows(machines, tmp_path):
-    archive = subprocess.run(["git", "archive", FIXED_LIST_RELEASE], cwd=ROOT, capture_output=True)
-    if archive.returncode:
-        pytest.skip("this checkout lacks the earlier release")
-    subprocess.run(["tar", "x"], input=archive.stdout, cwd=tmp_path, check=True)
-    first, second, third, fourth, fifth, worker, laptop = machines
-    for each in (first, second, third, worker, laptop):
-        each.prefix = ["env", f"PYTHONPATH={tmp_path}"]
-    found(first, worker, laptop, f"servers = {[first.name, second.name, third.name]}\n")
-    second.join(first, "server")
-    third.join(first, "server")
-    with Load(laptop) as load:
-        for each in (first, second, third, worker):
-            if each is not first:
-                refusal = fourth.refused(f"{first('invite --role server')} --host {fourth.name} --detach")
-                assert "until every machine is upgraded" in refusal and each.name in refusal
-            each("down")
-            each.prefix = ["env"]
-            each("up --detach")
-            first.becomes("healthy")
-            load.goes_on()
-        fourth.join(first, "server")
-        fifth.join(second, "server")
-        assert storage_when_healthy(worker) == ["s1", "s2", "s3", "s4", "s5"]
-        load.goes_on()
-    assert load.errors == []

@@ -36,8 +36,8 @@ def held(name: str) -> None:
 
 
 class Project(Machine):
-    def up(self, app="", more=""):
-        config = f'data = "data"\nstorage-nodes = 1\nworker-nodes = 1\n{more}\n[app]\nmodules = ["jobs"]\n{app}'
+    def up(self, more=""):
+        config = f'data = "data"\nstorage-nodes = 1\nworker-nodes = 1\n{more}\n[app]\nmodules = ["jobs"]\n'
         write(self.folder, {"jobs.py": APP, "dida.toml": config})
         self(f"up --detach --ports {free_port()}")
 
@@ -66,7 +66,7 @@ def project(tmp_path):
 
 @pytest.mark.release
 def test_a_stop_awaits_durable_steps_which_find_their_system_throughout(project):
-    project.up('defaults = "0.6"', "tls = true")
+    project.up("tls = true")
     awaited, plain = project.begin("durable"), project.begin("plain", durable=False)
     output = project.root / "output"
     with output.open("w") as file, project.popen([*DIDA, "down"], stdout=file, stderr=file) as down:
@@ -82,7 +82,7 @@ def test_a_stop_awaits_durable_steps_which_find_their_system_throughout(project)
 
 @pytest.mark.long
 def test_a_second_signal_and_wait_end_the_drain(project):
-    project.up('defaults = "0.6"', "[worker]\ndrain = 3600")
+    project.up("[worker]\ndrain = 3600")
     step = project.begin("endless")
     project.terminate()
     until("it says what it awaits", lambda: f"is finishing {step}" in project.log())
@@ -95,18 +95,9 @@ def test_a_second_signal_and_wait_end_the_drain(project):
         assert "interrupting 1 run" in project(f"down --wait {seconds}")
 
 
-@pytest.mark.long
-def test_without_defaults_a_signal_interrupts_and_names_the_steps(project):
-    project.up(more="[worker]\ndrain = 3600")
-    step = project.begin("endless")
-    project.terminate()
-    project.await_silence(60)
-    assert f"interrupt {step}" in project.log()
-
-
 @pytest.mark.parametrize("is_stopping", [True, False])
 def test_the_stop_of_a_killed_supervisor_is_orderly(project, is_stopping):
-    project.up('defaults = "0.7"')
+    project.up()
     step = project.begin("first")
     if is_stopping:
         project.terminate()

@@ -85,7 +85,6 @@ worker-nodes = 1
 [app]
 modules = ["jobs"]
 celery = "jobs:app"
-defaults = "0.8"
 [worker]
 threads = {THREADS}
 [queues.mail]

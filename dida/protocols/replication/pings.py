@@ -98,6 +98,8 @@ class Alive(Struct, frozen=True):
     """The duration of the replying node's slowest recent disk sync, in seconds."""
     slow: bool = False
     """True if the replying node's disk is so slow that the node should be left out of the view."""
+    transactions: bool = False
+    """Written only for release 0.13.0 (`previous_release`)."""
 
 
 class LinkNews(Struct, frozen=True):

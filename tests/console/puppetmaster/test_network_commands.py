@@ -91,12 +91,6 @@ def test_the_status_is_degraded_until_the_session_ends(scene):
     assert scene.network.health().verdict == "healthy"
 
 
-def too_old(scene):
-    node = scene.network.nodes["sc2"]
-    node.vocabulary = {verb: kind for verb, kind in node.vocabulary.items() if verb != "cut"}
-    return "sc2 runs an older release"
-
-
 def paused(scene):
     scene.nodes["sc2"].paused = True
     return "sc2 is paused"
@@ -124,7 +118,7 @@ def not_allowed(scene):
     return "add --allow-cuts"
 
 
-@pytest.mark.parametrize("obstacle", [too_old, paused, silent, attached_by_another_name, behind_a_proxy, not_allowed])
+@pytest.mark.parametrize("obstacle", [paused, silent, attached_by_another_name, behind_a_proxy, not_allowed])
 def test_a_cut_that_would_be_partial_changes_nothing(scene, obstacle):
     scene.play("cut w1 from w2")
     reason = obstacle(scene)

@@ -228,7 +228,7 @@ def test_a_schedule_backs_up_once_for_each_time_and_reports_failures(system, dir
     monkeypatch.setattr(schedule, "Connections", lambda access: system)
     plan = schedule.Plan(directory.where, 100.0, 5)
     for now in (1000.0, 1099.0, 1100.0, 1200.0, 1251.0):
-        for module in ("pcs.backups", "backup.creation"):
+        for module in ("machine.pcs.backups", "supervisor.backup.creation"):
             monkeypatch.setattr(f"dida.{module}.time_of_day", lambda now=now: now)
         if now == 1200:
             system.views = {}
