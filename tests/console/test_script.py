@@ -11,7 +11,15 @@ from dida.base.addresses import Address
 from dida.base.versions import Version
 from dida.cli import main
 from dida.console.data_files import parse_data, parse_inputs
-from dida.console.puppetmaster import commands
+from dida.console.puppetmaster.commands import COMMANDS, HelpCommand
+from dida.console.puppetmaster.commands.base import Command
+from dida.console.puppetmaster.commands.expectations import ExpectCommand, ExpectRunCommand, WaitCommand
+from dida.console.puppetmaster.commands.faults import CrashCommand, DebugCommand, StopCommand
+from dida.console.puppetmaster.commands.loading import PopulateCommand
+from dida.console.puppetmaster.commands.nodes import SchedulerCommand, StorageCommand, WorkerCommand
+from dida.console.puppetmaster.commands.queries import ListGlobalCommand, ListServerCommand, StatusCommand
+from dida.console.puppetmaster.commands.records import ReadCommand, UpdateIfCommand, WriteCommand
+from dida.console.puppetmaster.commands.runs import ClientCommand, MapCommand, RunCommand
 from dida.console.puppetmaster.files import find_file, read_file
 from dida.console.puppetmaster.script import first_members, in_order, parse_command, parse_script
 from dida.errors import UserError
@@ -20,41 +28,41 @@ from dida.errors import UserError
 @pytest.mark.parametrize(
     ("text", "command"),
     [
-        ("scheduler sc1 http://localhost:2000", commands.SchedulerCommand("sc1", Address("localhost", 2000))),
-        ("scheduler 1 localhost:2000 5", commands.SchedulerCommand("1", Address("localhost", 2000), "5")),
-        ("storage s1 tcp://localhost:5001 100", commands.StorageCommand("s1", Address("localhost", 5001), 100)),
-        ("worker\tw1   HTTP://LOCALHOST:4001/ 0  ", commands.WorkerCommand("w1", Address("localhost", 4001), 0)),
-        ("client 23 app", commands.ClientCommand("23", "app")),
-        ("populate data # the four records", commands.PopulateCommand("data")),
-        ("status", commands.StatusCommand()),
-        ("listServer s1", commands.ListServerCommand("s1")),
-        ("listglobal", commands.ListGlobalCommand()),
-        ("debug", commands.DebugCommand()),
-        ("stop s1", commands.StopCommand("s1")),
-        ("read 13", commands.ReadCommand("13")),
-        ("READ 13 4.1", commands.ReadCommand("13", Version(4, 1))),
-        ('write "my key" "a value"', commands.WriteCommand("my key", "a value")),
-        ('updateif k "" new', commands.UpdateIfCommand("k", "", "new")),
-        ("updateIfValueIs k 1 2", commands.UpdateIfCommand("k", "1", "2")),
-        ("run 13 AddOperator", commands.RunCommand("13", ("AddOperator",))),
-        ('run "a b" AddOperator  IncrementOperator', commands.RunCommand("a b", ("AddOperator", "IncrementOperator"))),
-        ('client "hello world" "my app"', commands.ClientCommand("hello world", "my app")),
-        ('"client" "" app', commands.ClientCommand("", "app")),
-        ('populate "my data" # the four records', commands.PopulateCommand("my data")),
-        ('expect "my key" "a  b"', commands.ExpectCommand("my key", "a  b")),
-        ('expect k a "b  c"', commands.ExpectCommand("k", "a b  c")),
-        ('expect-run LAST done "a b"', commands.ExpectRunCommand(0, "done", "a b")),
-        ('map "my app" "my inputs"', commands.MapCommand("my app", "my inputs")),
-        ("storage s1 localhost:5001", commands.StorageCommand("s1", Address("localhost", 5001), 0)),
-        ("worker w1 localhost:4001", commands.WorkerCommand("w1", Address("localhost", 4001), 0)),
-        ("wait_interval 5000", commands.WaitCommand(5000)),
-        ("crash 1", commands.CrashCommand("1")),
-        ("wait 1000", commands.WaitCommand(1000)),
+        ("scheduler sc1 http://localhost:2000", SchedulerCommand("sc1", Address("localhost", 2000))),
+        ("scheduler 1 localhost:2000 5", SchedulerCommand("1", Address("localhost", 2000), "5")),
+        ("storage s1 tcp://localhost:5001 100", StorageCommand("s1", Address("localhost", 5001), 100)),
+        ("worker\tw1   HTTP://LOCALHOST:4001/ 0  ", WorkerCommand("w1", Address("localhost", 4001), 0)),
+        ("client 23 app", ClientCommand("23", "app")),
+        ("populate data # the four records", PopulateCommand("data")),
+        ("status", StatusCommand()),
+        ("listServer s1", ListServerCommand("s1")),
+        ("listglobal", ListGlobalCommand()),
+        ("debug", DebugCommand()),
+        ("stop s1", StopCommand("s1")),
+        ("read 13", ReadCommand("13")),
+        ("READ 13 4.1", ReadCommand("13", Version(4, 1))),
+        ('write "my key" "a value"', WriteCommand("my key", "a value")),
+        ('updateif k "" new', UpdateIfCommand("k", "", "new")),
+        ("updateIfValueIs k 1 2", UpdateIfCommand("k", "1", "2")),
+        ("run 13 AddOperator", RunCommand("13", ("AddOperator",))),
+        ('run "a b" AddOperator  IncrementOperator', RunCommand("a b", ("AddOperator", "IncrementOperator"))),
+        ('client "hello world" "my app"', ClientCommand("hello world", "my app")),
+        ('"client" "" app', ClientCommand("", "app")),
+        ('populate "my data" # the four records', PopulateCommand("my data")),
+        ('expect "my key" "a  b"', ExpectCommand("my key", "a  b")),
+        ('expect k a "b  c"', ExpectCommand("k", "a b  c")),
+        ('expect-run LAST done "a b"', ExpectRunCommand(0, "done", "a b")),
+        ('map "my app" "my inputs"', MapCommand("my app", "my inputs")),
+        ("storage s1 localhost:5001", StorageCommand("s1", Address("localhost", 5001), 0)),
+        ("worker w1 localhost:4001", WorkerCommand("w1", Address("localhost", 4001), 0)),
+        ("wait_interval 5000", WaitCommand(5000)),
+        ("crash 1", CrashCommand("1")),
+        ("wait 1000", WaitCommand(1000)),
         ("", None),
         ("   # only a comment", None),
     ],
 )
-def test_forms(text: str, command: commands.Command | None) -> None:
+def test_forms(text: str, command: Command | None) -> None:
     """Every command is understood, with any blanks, any form of URL and any kind of id."""
     assert parse_command(text) == command
 
@@ -123,7 +131,7 @@ def test_utf_16(encoding: str) -> None:
     """What an editor, or a shell's `>`, has saved as UTF-16 is read, as its byte-order mark says what it is."""
     mark = "" if encoding == "utf-16" else "\ufeff"
     (line,) = parse_script(f"{mark}client añ app\r\n".encode(encoding))
-    assert (line.number, line.command) == (1, commands.ClientCommand("añ", "app"))
+    assert (line.number, line.command) == (1, ClientCommand("añ", "app"))
     (bad,) = parse_script(b"\xff\xfe\x00\xd8")
     assert "not UTF-8 at byte 1" in bad.problem
 
@@ -138,7 +146,7 @@ def test_bytes_that_are_no_text() -> None:
     bad, good = parse_script(b"client \xff app\nstatus\n")
     assert (bad.number, bad.command) == (1, None)
     assert "not UTF-8 at byte 8" in bad.problem
-    assert good.command == commands.StatusCommand()
+    assert good.command == StatusCommand()
 
 
 @given(st.binary(max_size=200))
@@ -257,15 +265,15 @@ def test_files_that_are_not_there(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
 @pytest.mark.parametrize("text", ["listServer s1 --json", "LISTSERVER --json s1"])
 def test_json(text: str) -> None:
     """--json may stand anywhere; elsewhere it is a word like others."""
-    assert parse_command(text) == commands.ListServerCommand("s1", json=True)
-    assert parse_command("client --json app") == commands.ClientCommand("--json", "app")
+    assert parse_command(text) == ListServerCommand("s1", json=True)
+    assert parse_command("client --json app") == ClientCommand("--json", "app")
 
 
 def test_help_of_a_command() -> None:
     """The command may be written in any case."""
     assert [parse_command("help"), parse_command("help LISTglobal")] == [
-        commands.HelpCommand(),
-        commands.HelpCommand("listGlobal"),
+        HelpCommand(),
+        HelpCommand("listGlobal"),
     ]
 
 
@@ -288,6 +296,6 @@ def test_the_format_of_populate_may_come_first():
 @pytest.mark.parametrize("word", [word for words in main.COMMANDS.values() for word in words])
 def test_a_command_of_dida_is_pointed_to(word: str) -> None:
     """Unless the console has it too, under that name or another."""
-    if word not in {"get", "put", "history", *(kind.usage.split()[0] for kind in commands.COMMANDS)}:
+    if word not in {"get", "put", "history", *(kind.usage.split()[0] for kind in COMMANDS)}:
         with pytest.raises(UserError, match=f"^unknown command '{word}': .*use dida {word} in a shell"):
             parse_command(f"{word} r2")
