@@ -3,16 +3,6 @@
 The name is part of users' module names, and so of their pickles. Importing it installs the finder for those modules.
 """
 
-from dida.worker.runner.code.packages import (
-    PREFIX,
-    Finder,
-    Loader,
-    forget_stale,
-    is_current,
-    is_within,
-    loader_of,
-    name_of,
-)
+import dida.worker.runner.code.packages  # noqa: F401 - it installs the finder
 
-__all__ = ["PREFIX", "Finder", "Loader", "forget_stale", "is_current", "is_within", "loader_of", "name_of"]
 __path__: list[str] = []

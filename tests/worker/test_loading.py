@@ -14,7 +14,6 @@ from typing import Any
 
 import pytest
 
-from dida.worker.loaded import Loader
 from dida.worker.runner.code.loading import (
     AmbiguousOperator,
     BrokenFile,
@@ -24,6 +23,7 @@ from dida.worker.runner.code.loading import (
     NoSuchOperator,
     OperatorFolder,
 )
+from dida.worker.runner.code.packages import Loader
 from dida.worker.runner.code.sources import Text
 
 OPERATOR = """

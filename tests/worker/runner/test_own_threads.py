@@ -13,15 +13,15 @@ import pytest
 import dida
 from dida.client.sending.task_options import current_options
 from dida.functions.origin import current_run, waiting_for
+from dida.testing import local_client
 from dida.worker.hosts.connection import Connection
-from tests.support.projects import client_with_defaults
 
 session = ContextVar("session", default=None)
 
 
 @pytest.fixture
-def client(tmp_path):
-    with client_with_defaults(tmp_path, "0.8") as client:
+def client():
+    with local_client() as client:
         yield client
 
 
