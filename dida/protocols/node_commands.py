@@ -90,8 +90,11 @@ class NodeCommands:
     """How many times data has been received on the node's port."""
     recorder: RequestRecorder | None = None
     """The handler of `monitor` and `caller` requests, or None if the node does not have those verbs."""
-    about_port: Callable[[], Mapping[str, object]] = dict
-    """Returns the `status` fields that the node's service adds, such as its release and its address for `metrics`."""
+    about_port: Callable[[], Mapping[str, object]] = staticmethod(lambda: {"release": "unknown"})
+    """Returns the `status` fields that the node's service adds, such as its release and its address for `metrics`.
+
+    A node without a service still names a release, or others would refuse it as one of the first.
+    """
 
     def peer_request(self, request: Any, connection: Any) -> Answer:
         """Answer a request that needs its connection (`Request.of_connection`). Nodes with such verbs override this."""

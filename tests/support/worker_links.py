@@ -1,10 +1,10 @@
-"""A scheduler's link to a worker that replies at once, or never."""
+"""A scheduler's link to a worker that replies at once, or to nothing but `status`."""
 
 from unittest.mock import Mock
 
 from twisted.internet.defer import Deferred, succeed
 
-from dida.protocols.wire.messages import Ok
+from dida.protocols.wire.messages import Ok, Status
 from dida.protocols.wire.runs import ListOperators
 
 
@@ -16,6 +16,6 @@ class Link:
 
     def ask(self, request, timeout):
         self.sent.append(request)
-        if self.is_mute:
+        if self.is_mute and not isinstance(request, Status):
             return Deferred()
         return succeed(Ok((), dict(self.listing)) if isinstance(request, ListOperators) else Ok())

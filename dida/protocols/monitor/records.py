@@ -29,6 +29,7 @@ from dida.protocols.wire.messages import (
     Write,
 )
 from dida.protocols.wire.monitor import PINGS, RECORDS
+from dida.protocols.wire.releases import Announcement
 
 
 def with_words(reply: Ok | No) -> str:
@@ -109,7 +110,10 @@ MEANINGS: Meanings = {
     Commit: _commit,
     ListRecords: _list,
     LedgerCommit: _ledger_commit,
-    SchedulerAt: lambda request: Meaning(PINGS, [f"announcement: the scheduler is at {request.url}"]),
+    **dict.fromkeys(
+        (SchedulerAt, Announcement),
+        lambda request: Meaning(PINGS, [f"announcement: the scheduler is at {request.url}"]),
+    ),
     Versions: lambda request: _about_records(f"versions {word(request.key)}"),
     Home: lambda request: _about_records(f"home {word(request.key)}"),
     Note: lambda request: Meaning(RECORDS, ["note: a part of a run's journal"]),
