@@ -10,12 +10,11 @@ SCHEDULER_PORT = 2000
 
 
 class LoadedDaemons(LoadedMachines):
-    """`options` are those of the storage nodes. `trees` has the source tree of each host that runs another release."""
+    """`options` are those of the storage nodes."""
 
-    def __init__(self, root, hosts, options=(), trees=None):
+    def __init__(self, root, hosts, options=()):
         super().__init__(root, hosts)
         self._options = options
-        self._trees = trees or {}
         self._members = [f"--storage={n}=s{n}@{self.host(n)}:{STORAGE_PORT}" for n in SERVERS]
 
     def begin(self, actions=ACTIONS):
@@ -42,7 +41,7 @@ class LoadedDaemons(LoadedMachines):
             self._processes[number] = self._twistd(number, f"host{number}", words)
 
     def _twistd(self, number, log_name, words):
-        variables = {"DIDA_INSECURE_NETWORK": "yes", "PYTHONPATH": str(self._trees.get(number, ROOT))}
+        variables = {"DIDA_INSECURE_NETWORK": "yes", "PYTHONPATH": str(ROOT)}
         return self._launch(number, log_name, [*TWISTD, "-n", *words], variables)
 
     def status(self, number, port=STORAGE_PORT):

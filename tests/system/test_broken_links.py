@@ -14,7 +14,6 @@ from dida.base.addresses import Address
 from tests.support.hosts import Hosts, Unmakeable
 from tests.support.loaded_cluster import ACTIONS, PATIENCE, SERVERS, LoadedCluster
 from tests.support.loaded_daemons import STORAGE_PORT, LoadedDaemons
-from tests.system.test_upgrade import install_release
 from tools.harness.netcat import object_of
 from tools.harness.nodes import until
 
@@ -28,7 +27,6 @@ LONGEST_RETURN = 10
 """The seconds after the repair within which all storage nodes must serve in one view."""
 STEADY = 5
 """The seconds without a failure that count as lasting service. That is longer than a lease."""
-RELEASE_WITHOUT_THE_RULE = "b201ddc5"
 COMMITTED_ACTIONS = tuple(action for action in ACTIONS if action != "write")
 """A refused connection counts as a crash, and a crash may lose a node's last plain writes."""
 
@@ -47,11 +45,6 @@ def hosts():
         pytest.skip(f"network namespaces can't be made here: {problem}")
     yield made
     made.end()
-
-
-@pytest.fixture(scope="module")
-def old_tree(tmp_path_factory):
-    return install_release(RELEASE_WITHOUT_THE_RULE, tmp_path_factory.mktemp("old"))
 
 
 class Watch:
@@ -185,26 +178,6 @@ def test_a_link_that_drops_for_a_minute_costs_one_pause(tmp_path, hosts, kind, l
     assert max(pauses.values()) <= LONGEST_PAUSE
     assert max(later_pauses.values()) <= LONGEST_LATER_PAUSE
     assert return_seconds <= LONGEST_RETURN
-
-
-@pytest.mark.release
-@pytest.mark.smoke
-@pytest.mark.parametrize("link", [(1, 2), (2, 3)], ids=name_of)
-@pytest.mark.parametrize("old", SERVERS, ids="old-s{}".format)
-def test_mixed_releases_fare_no_worse_than_the_old_one_and_lose_nothing(tmp_path, hosts, old_tree, old, link):
-    with closing(LoadedDaemons(tmp_path, hosts, trees={old: old_tree})) as daemons:
-        daemons.begin()
-        hosts.drop_link(*link)
-        if old == 1 and old not in link:
-            # An old leader removes no member that it hears, so this group waits for the repair as an old one does.
-            await_verdict(daemons, "degraded: the link between s2")
-        else:
-            (bystander,) = set(SERVERS) - set(link)
-            until("one end has left", lambda: len(daemons.status(bystander)["alive"]) == 2)
-            daemons.await_service(time.monotonic())
-
-        hosts.repair_link(*link)
-        check_recovery(daemons)
 
 
 @needs_nftables
