@@ -97,12 +97,19 @@ class Witness:
         if event.ordered and self.plan.links and not self.plan.lazy:
             self.undisputed.on_acknowledged(Shown(event.key, version, value))
         died = sum(since >= event.invoked for since in self.cluster.ended.values())  # and may have had it
-        if len(holders) + died < self.plan.write_concern and event.verb == "write":
+        if len(holders) + died < self._promised_holders(node) and event.verb == "write":
             self._report(f"{event}: acknowledged, but only {' '.join(holders)} has it")
         if event.everywhere:
             self._check_everywhere(event, value, version, node)
         if event.verb == "write":
             self.holders[Shown(event.key, version, value)] = holders
+
+    def _promised_holders(self, node: Node) -> int:
+        """Return on how many replicas a plain write must be when `node` acknowledges it."""
+        view = node.replica.context.view if node.replica is not None else None
+        if self.plan.write_concern or not self.plan.majority or view is None:
+            return self.plan.write_concern or 1
+        return len(view.members) // 2 + 1
 
     def _check_everywhere(self, event: Event, value: str, version: Version, node: Node) -> None:
         """Check that a write with the write concern `all` is on every living member.

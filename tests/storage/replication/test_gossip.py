@@ -770,3 +770,20 @@ def test_a_stream_that_only_a_rival_view_has_ended_counts_with_its_later_updates
     found = (PreparedId(THERE, 7, 1),)
     assert made.stands_at({stream: 3}, found)
     assert not made.stands_at({stream: 2}, found)
+
+
+@pytest.mark.parametrize(("count", "others"), [(1, 0), (3, 1), (4, 2), (5, 2)])
+def test_under_majority_a_write_waits_for_a_majority_by_default(count, others):
+    hand = Hand(count, majority=True, gossip_delay=60.0)
+    token = hand.ask(1, Write("k", "v"))
+    for message in hand.under_way("gossip", source=1)[:others]:
+        assert token not in hand.replies
+        hand.deliver(message)
+        hand.deliver(*hand.under_way("gossip", answers=True))
+    assert hand.replies[token].words == ("1.1",)
+
+
+@pytest.mark.parametrize("config", [{"majority": True, "write_concern": 1}, {}])
+def test_a_write_is_answered_at_once_under_available_or_with_a_concern_of_one(config):
+    hand = Hand(3, gossip_delay=60.0, **config)
+    assert hand.ask(1, Write("k", "v")) in hand.replies

@@ -19,7 +19,8 @@ class Config:
     The last group also takes the replicas that are left over.
     """
     max_versions: int = 10
-    write_concern: int = 1
+    write_concern: int = 0
+    """How many members hold a plain write before its reply. With 0, `ReplicaContext.least_holders` decides."""
     majority: bool = False
     ping_interval: float = 0.5
     ping_timeout: float = 2.0
