@@ -111,6 +111,8 @@ class Obstacle(Enum):
     OTHER_SHARD = auto()
     VIEW_CHANGE = auto()
     NO_LEASE = auto()
+    OUTVOTED = auto()
+    """More listed nodes have the records of another group than this view has members."""
     LOCKED = auto()
     """A transaction has locked the key."""
     LOG_FULL = auto()

@@ -13,6 +13,12 @@ REPORTED_SECONDS = 5.0
 While the cause lasts, the refusal recurs every second, when the nodes probe each other.
 """
 MAX_REPORTED = 10
+OTHER_GROUP = "other_group"
+"""The field of a refusal which says that the two nodes have the records of unrelated groups."""
+ANOTHER_GROUP = (
+    "one of them was restored, forced, or began with --begin or without --data; "
+    "compare their folders (dida data show), and start the nodes whose records are not wanted with empty ones"
+)
 
 
 @define
@@ -21,6 +27,28 @@ class Refusals:
 
     context: ReplicaContext
     _last_seen: dict[str, float] = Factory(dict)
+    _of_other_groups: dict[str, float] = Factory(dict)
+    """The URLs of the listed nodes that refuse this one as a node of another group, each with its latest refusal."""
+
+    def on_other_group(self, url: str, now: float) -> None:
+        """Note that a listed node has refused this one, because it has the records of another group."""
+        self._of_other_groups[url] = now
+
+    def opponents(self, now: float) -> list[str]:
+        """Return the URLs of the listed nodes that keep refusing this one as a node of another group."""
+        return sorted(url for url, seen in self._of_other_groups.items() if now - seen < REPORTED_SECONDS)
+
+    def is_outvoted(self, now: float) -> bool:
+        """Return True if more listed nodes refuse this node's view than it has members. It must not serve then."""
+        view = self.context.view
+        return bool(self._of_other_groups) and view is not None and len(self.opponents(now)) > len(view.members)
+
+    def obstacle(self, now: float) -> str:
+        """Return the message for a node that does not serve because of its `opponents`."""
+        return (
+            f"{self.context.me.id} does not serve, because the records in its folder are not those of"
+            f" {', '.join(self.opponents(now))}: {ANOTHER_GROUP}"
+        )
 
     def report(self, text: str, now: float) -> None:
         """Log a refusal. In `available` mode, also show it in the status, since both sides may be serving."""
