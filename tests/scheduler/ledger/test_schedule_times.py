@@ -67,6 +67,24 @@ def test_missed_times_are_caught_up_as_asked(when, cause, catch_up, minutes):
     assert times(it, 30) == [START + 60 * 251]
 
 
+@pytest.mark.parametrize("cause", ["outage", "clock step"])
+@MINUTELY
+def test_all_missed_times_run_one_after_the_other_under_the_default_overlap(when, cause):
+    it = scheduled(catch_up="all", overlap="skip", **when)
+    it.wall += 6.5 * 60
+    if cause == "outage":
+        it.fail_over()
+    for minute in range(1, 7):
+        (run,) = it.advance(0)
+        assert it.jobs.all[run].not_before == START + 60 * minute
+        it.finish(run)
+
+    (slow,) = it.advance(30)
+    assert it.advance(60) == []
+    it.finish(slow)
+    assert times(it, 0) == []  # a time that came during a run was not missed
+
+
 def test_a_failover_does_not_count_as_a_missed_time():
     it = scheduled(every=60, catch_up="none")
     it.fail_over()
