@@ -1,6 +1,7 @@
 """Lists cut long texts at the end, so the reason of a failure has its exception first there."""
 
 from contextlib import nullcontext
+from typing import Literal
 
 import pytest
 from click.testing import CliRunner
@@ -15,6 +16,7 @@ from dida.console.tables import runs_table
 from dida.protocols.wire import grammar, older_texts
 from dida.protocols.wire.chains import Execute
 from dida.protocols.wire.history import ListFailures
+from dida.protocols.wire.rejections import without_value
 from dida.scheduler.core import figures
 from dida.scheduler.core.ended import Ended
 from dida.scheduler.runs import endings, placement, recovery, reported
@@ -218,3 +220,19 @@ def test_a_request_is_not_called_a_signal(dida_client):
     with pytest.raises(dida.DidaError):
         run.ask("add", "two")
     assert "(the last request was rejected: " in run.status().waiting_for
+
+
+def test_only_its_sender_sees_the_value_of_a_rejected_signal(dida_client):
+    @dida.flow
+    async def approves(flow) -> None:
+        await flow.signal("answer", Literal["yes", "no"])
+
+    run = dida_client.submit(approves)
+    with pytest.raises(dida.DidaError, match="hunter2"):
+        run.signal("answer", "hunter2")
+    assert "was rejected: invalid value for signal answer: a plain value does not fit" in run.status().waiting_for
+    assert "hunter2" not in f"{run.status()!r} {run.children()!r}"
+
+
+def test_a_reason_of_an_older_release_is_masked():
+    assert "hunter2" not in without_value("invalid value for signal answer: 'hunter2' is not one of yes, no")

@@ -42,7 +42,10 @@ def request_id(request: AskFlow) -> str:
 
 def is_unread(jobs: Jobs, run: str, signal: str) -> bool:
     """Return True if a flow has not read the signal with that id. Raises BadRequest if it has rejected it."""
-    fate = history.signals.get(signal) if (history := jobs.history_of(run)) else None
+    if (history := jobs.history_of(run)) is None:
+        return False
+    fate = history.signals.get(signal)
     if fate and isinstance(fate, str):
-        raise BadRequest(f"{fate}; the flow is still waiting")
+        id, details = history.last_rejection
+        raise BadRequest(f"{details if id == signal else fate}; the flow is still waiting")
     return bool(fate)
