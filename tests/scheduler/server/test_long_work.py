@@ -6,7 +6,6 @@ import pytest
 import pytest_twisted
 
 from dida.base.addresses import StorageAddress
-from dida.scheduler.core import election
 from dida.scheduler.runs import placement, recovery, reported
 from dida.scheduler.runs.recovery import MAX_SUSPECTED_CRASHES
 from dida.scheduler.runs.runs import Runs
@@ -142,8 +141,9 @@ async def test_an_orderly_restart_resumes_at_the_unfinished_step(system, tmp_pat
 
 
 @pytest_twisted.ensureDeferred
-async def test_plain_runs_work_while_the_storage_has_never_replied(system, monkeypatch):
-    monkeypatch.setattr(election, "STORAGE_TIMEOUT", 0.1)
+async def test_no_run_starts_while_the_storage_has_not_said_whether_code_is_deployed(system):
     define(system, "Job", "pass")
     system.start(1, storage=[StorageAddress(1, "s1", refused())])
-    assert (await system.run("0 Job")).words[0] == "done"
+    system.scheduler.election._began -= 3600
+    reply = await system.ask('run 0 Job {"deadline": 0.2}')
+    assert reply.code == "unavailable" and "whether code is deployed" in reply.words[0]
