@@ -1,5 +1,7 @@
 """How commands apply `[queues]` ahead of new code, and what a sender hears when a queue's limits do not apply."""
 
+from contextlib import nullcontext
+
 import pytest
 
 import dida
@@ -34,15 +36,35 @@ def test_a_command_names_the_tables_that_differ_from_the_system(dida_client):
     assert "it does not apply [queues.changed], [queues.new] of dida.toml" in note
 
 
-def test_a_sender_hears_once_that_plain_runs_ignore_the_queue(dida_client, caplog):
-    @dida.task(queue="mail")
-    def send(number: int) -> int:
-        return number
+@dida.task(queue="mail")
+def send(number: int) -> int:
+    return number
 
-    assert send.enqueue(1).value() == 1
+
+@dida.task
+def forward(number: int) -> int:
+    with dida.connect() as d:
+        return d.call(send, number)
+
+
+@pytest.mark.parametrize("start", [lambda d: d.run("1", [send]), lambda d: d.run("1", ["send"])], ids=["code", "name"])
+def test_a_run_waits_in_the_paused_queue_of_its_first_task(dida_client, start):
+    assert dida_client.call(send, 1) == 1
+    dida_client.pause_queue("mail")
+    run = start(dida_client)
+    assert (run.status().phase, run.status().queue) == ("queued", "mail")
+    dida_client.resume_queue("mail")
+    assert run.outcome().output == "1"
+
+
+def test_a_run_skips_the_queue_if_its_caller_says_so_or_is_a_task(dida_client, caplog, monkeypatch):
+    assert [each.output for each in dida_client.map([1, 2], [send])] == ["1", "2"]
+    dida_client.pause_queue("mail")
+    assert dida_client.options(durable=False).call(send, 3) == 3
     assert not caplog.text
-    assert [each.output for each in dida_client.map([1, 2, 3], [send])] == ["1", "2", "3"]
-    assert caplog.text.count("a plain run of send ignores its queue mail") == 1
+
+    monkeypatch.setattr(dida, "connect", lambda: nullcontext(dida_client))
+    assert dida_client.call(forward, 4) == 4
 
 
 @pytest.mark.parametrize("problem", [TimedOut, UnknownOutcome])

@@ -62,7 +62,7 @@ export default async function start(main, { query, signal }) {
     const { run, warning } = await post("v1/runs", {
       ...(isSameCall ? { input_form: like.input_form } : {}),
       input: text, operators: [operator.value, ...chain.value.split(/[\s,]+/).filter(Boolean)],
-      durable: durable.checked, queue: queue.value || null, queue_key: key.value || null, priority: Number(priority.value), delay: delay.value || 0,
+      durable: durable.checked || null, queue: queue.value || null, queue_key: key.value || null, priority: Number(priority.value), delay: delay.value || 0,
     });
     navigate(runPath(run));
     return warning;
