@@ -22,6 +22,8 @@ from dida.worker.runner.executor import SharedExecutor
 
 T = TypeVar("T")
 
+_MYSQL_IN_TRANSACTION = 1
+"""The bit of the server's status that MySQL sets during a transaction."""
 _loops: WeakSet[asyncio.AbstractEventLoop] = WeakSet()
 """The event loops whose default executor has been replaced with an `_Executor`."""
 
@@ -73,6 +75,26 @@ def in_thread() -> Iterator[None]:
                 connection.close()
                 del connections[connection.alias]
         close_old_connections()
+        for connection in connections.all(initialized_only=True):
+            if connection.connection is not None and _is_left_in_transaction(connection):
+                connection.close()
+
+
+def _is_left_in_transaction(connection: Any) -> bool:
+    """Return True if the driver has a transaction open, even one that raw SQL has begun and Django knows nothing of."""
+    driver = connection.connection
+    if hasattr(driver, "in_transaction"):  # SQLite, and MySQL's own connector
+        return bool(driver.in_transaction)
+    if connection.vendor == "postgresql":
+        return bool(driver.info.transaction_status)
+    if hasattr(driver, "server_status"):  # PyMySQL
+        return bool(driver.server_status & _MYSQL_IN_TRANSACTION)
+    if connection.vendor == "mysql":  # mysqlclient cannot tell, so end any transaction
+        try:
+            driver.rollback()
+        except connection.Database.Error:
+            return True
+    return False
 
 
 def own_sync_thread() -> Iterator[None]:
