@@ -27,11 +27,8 @@ class Adapter(NamedTuple):
     """
     has_commit_hooks: bool = False
     """True if the framework itself can postpone a task until Django commits."""
-    entry_submodule: str = ""
-    """The submodule, such as `celery`, in which the framework looks for the application if given a package.
-
-    It is empty unless the framework's own worker imports the configured module before anything else.
-    """
+    is_imported_first: bool = False
+    """True if the framework's own worker imports the configured module before anything else."""
 
     def is_task(self, value: object) -> bool:
         """Return True if the value is one of the framework's tasks."""
@@ -51,7 +48,7 @@ def install_outbox_hooks() -> None:
 
 ADAPTERS = (
     Adapter("django", "dida.django", ("aenqueue", "name"), variable="DJANGO_SETTINGS_MODULE"),
-    Adapter("celery", "dida.celery", ("apply_async", "request_stack"), has_commit_hooks=True, entry_submodule="celery"),
+    Adapter("celery", "dida.celery", ("apply_async", "request_stack"), has_commit_hooks=True, is_imported_first=True),
 )
 """All adapters, in the order of their setup. Django is first, since a Celery application may read its settings."""
 

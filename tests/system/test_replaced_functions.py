@@ -8,8 +8,6 @@ from tools.doc_tables import DOCS
 APPLICATION = """
 import asyncio, functools, linecache, os, sys
 import dida
-from dida.protocols.wire.app import App
-from dida.worker.runner.code.import_order import ImportOrder
 
 def is_cached_from_outside(value):
     "A cache has no code of its own. A public function that the standard library itself caches is decorated."
@@ -61,8 +59,7 @@ def in_process() -> list[str]:
 async def after_a_workflow(flow: dida.Flow) -> list[str]:
     return list(replaced())
 
-with ImportOrder(App(django="settings", celery="jobs:app")).watching():  # as for a Django project with Celery
-    while_importing = list(replaced())
+while_importing = list(replaced())
 
 @dida.task
 def at_import() -> list[str]:

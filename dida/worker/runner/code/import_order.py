@@ -1,126 +1,55 @@
-"""Warns if a project relies on its Celery module being imported before Django's settings, as `celery -A` does.
+"""Imports a Django project's Celery module before Django's settings are read, as `celery -A` does.
 
-DIDA reads the settings first. The Celery module may run at any point of Django's setup, because an app imports it.
-Comparing the environment before and after would also blame it for what the settings and the apps set. So each change is
-attributed by the stack that makes it: `os.environ` calls `os.putenv` or `os.unsetenv` just before it changes.
+That module often loads the variables from which the settings take the database.
 """
 
 from __future__ import annotations
 
+import gc
 import os
-import sys
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
-from functools import partial
-from traceback import walk_stack, walk_tb
-from types import FrameType
+from collections.abc import Callable
+from itertools import islice
 
-from dida.protocols.wire.app import APP, App
+from dida.base.adapters import Adapter
+from dida.errors import UserError
+from dida.functions.flows.errors import causes
+from dida.protocols.wire.app import APP
+from dida.worker.runner.code.integration import Integration
 
 MAX_NAMED_VARIABLES = 8
-"""The maximum number of variables that a warning names, so that a whole .env file does not crowd out the advice."""
-ADVICE = (
-    f"to import it first, as celery -A does, remove django from {APP} and export DJANGO_SETTINGS_MODULE,"
-    " or import it in a setup function"
-)
+"""The maximum number of variables that a refusal names, so that a whole .env file does not crowd out the advice."""
 
 
-class ImportOrder:
-    """Detects environment variables that the Celery module changes after Django's settings were read.
+def import_first(
+    name: str, create: Callable[[], Integration], adapter: Adapter, framework: Integration, is_loaded_by_setup: bool
+) -> Integration | None:
+    """Call `create`, which imports the module `name`, before `framework` is set up. `adapter` is that framework's.
 
-    It is inactive unless `[app]` has both `django` and `celery`.
+    Return None if the module needs the framework first. Raises UserError if the framework's settings would then differ
+    from those that `[app]` names, or from those that `celery -A` would get.
     """
+    before, loaded_before = dict(os.environ), framework.loaded_settings()
+    chosen = before[adapter.variable]
+    try:
+        integration = create()
+    except Exception as problem:
+        if not any(map(framework.is_too_early, islice(causes(problem), 10))):
+            raise
+        integration = None
+    os.environ[adapter.variable] = chosen
+    if integration is None:
+        gc.collect()  # the signal handlers of the failed import would otherwise fire beside those of the next
 
-    def __init__(self, app: App) -> None:
-        self._setting = ""
-        """The key of `[app]` that names the settings."""
-        self._settings_modules: set[str] = set()
-        self._name = ""
-        self._entry_modules: set[str] = set()
-        """The modules that `celery -A` may import for the `celery` setting."""
-        for adapter, value in app.adapters().items():
-            if adapter.variable:
-                self._setting = adapter.setting
-                self._settings_modules = _with_packages(value)
-            elif adapter.entry_submodule:
-                self._name, has_attribute, _ = value.partition(":")
-                self._entry_modules = _with_packages(self._name)
-                if not has_attribute:
-                    self._entry_modules.add(f"{self._name}.{adapter.entry_submodule}")
-
-        self._applies = bool(self._settings_modules and self._entry_modules)
-        self._earlier_values: dict[str, str | None] = {}
-        self._changed: list[str] = []
-
-    @contextmanager
-    def watching(self) -> Iterator[None]:
-        """Record the environment variables that the Celery module changes during the `with` block.
-
-        The block is meant to set Django up.
-        """
-        if not self._applies:
-            yield
-            return
-
-        originals = {name: getattr(os, name) for name in ("putenv", "unsetenv")}
-        for name, original in originals.items():
-            setattr(os, name, partial(self._on_change, original))
-        try:
-            yield
-        finally:
-            for name, original in originals.items():
-                setattr(os, name, original)
-
-        self._changed = sorted(name for name, value in self._earlier_values.items() if os.environ.get(name) != value)
-
-    def _on_change(self, change: Callable[..., None], key: str | bytes, *value: str | bytes) -> None:
-        importing = _running_modules(walk_stack(sys._getframe()))
-        # If the settings or their package import the Celery module, it runs in time.
-        if importing & self._entry_modules and not importing & self._settings_modules:
-            name = os.fsdecode(key)
-            self._earlier_values.setdefault(name, os.environ.get(name))
-        change(key, *value)
-
-    def warnings(self) -> list[str]:
-        """Return a warning that names the variables which changed after Django's settings were read, if any did.
-
-        The warning omits their values, which may be secrets.
-        """
-        if not self._changed:
-            return []
-        names = ", ".join(self._changed[:MAX_NAMED_VARIABLES])
-        if len(self._changed) > MAX_NAMED_VARIABLES:
-            names += f" and {len(self._changed) - MAX_NAMED_VARIABLES} more"
-        return [f"importing {self._name} changes {names} after Django's settings were read: {ADVICE}"]
-
-    def hint(self, setting: str, problem: BaseException) -> str:
-        """Return advice to append to an error from Django's setup.
-
-        The advice is "" unless the import order may have caused the error.
-        """
-        if not self._applies or setting != self._setting or isinstance(problem, SyntaxError):
-            return ""
-        failed = _running_modules(walk_tb(problem.__traceback__))
-        if self._is_imported() or failed & (self._entry_modules - self._settings_modules):
-            return ""
-        return f". Django is set up before {self._name}, which may set variables or sys.path: {ADVICE}"
-
-    def _is_imported(self) -> bool:
-        """Return True if the project's Celery module has been imported.
-
-        The `celery` setting can refer to several modules. Either all of them must be loaded, or one that is not a
-        package.
-        """
-        if self._entry_modules <= sys.modules.keys():
-            return True
-        return any(name in sys.modules and not hasattr(sys.modules[name], "__path__") for name in self._entry_modules)
-
-
-def _with_packages(module: str) -> set[str]:
-    parts = module.split(".")
-    return {".".join(parts[: index + 1]) for index in range(len(parts))}
-
-
-def _running_modules(frames: Iterable[tuple[FrameType, int]]) -> set[str]:
-    """Return the names of the modules whose top-level code is among the frames."""
-    return {frame.f_globals.get("__name__", "") for frame, _ in frames if frame.f_code.co_name == "<module>"}
+    if not loaded_before and framework.loaded_settings() not in ("", chosen):
+        raise UserError(
+            f"importing {name} loads the settings {framework.loaded_settings()}, but {adapter.setting} names {chosen}:"
+            f" name the same settings in both, or remove {adapter.setting} from {APP}"
+        )
+    changed = sorted({variable for variable, _ in before.items() ^ os.environ.items()})
+    if is_loaded_by_setup and changed:
+        more = f" and {len(changed) - MAX_NAMED_VARIABLES} more" * (len(changed) > MAX_NAMED_VARIABLES)
+        raise UserError(
+            f"importing {name} changes {', '.join(changed[:MAX_NAMED_VARIABLES])}{more} after setup has loaded the"
+            " settings: import that module first in the setup function"
+        )
+    return integration

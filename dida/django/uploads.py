@@ -1,0 +1,39 @@
+"""Keeps a deployed project's file storages out of the deployment, which is a temporary copy of the code."""
+
+from __future__ import annotations
+
+import errno
+from pathlib import Path
+from typing import Any
+
+from django.core.files.storage import FileSystemStorage
+
+from dida.errors import UserError
+
+_ADVICE = "set MEDIA_ROOT, or the storage's location, to an absolute path that does not depend on BASE_DIR"
+
+
+def guard_storages(temporary: Path) -> None:
+    """Make Django's file storages fail with advice when they save under `temporary`, or miss a file there."""
+    storages: Any = FileSystemStorage
+    save, open_file = storages._save, storages._open
+
+    def is_temporary(storage: FileSystemStorage, name: str) -> bool:
+        return Path(storage.path(name)).resolve().is_relative_to(temporary)
+
+    def guarded_save(storage: FileSystemStorage, name: str, content: Any) -> Any:
+        if is_temporary(storage, name):
+            raise UserError(f"cannot save {name} inside the deployment, where it would be lost: {_ADVICE}")
+        return save(storage, name, content)
+
+    def guarded_open(storage: FileSystemStorage, name: str, mode: str = "rb") -> Any:
+        if is_temporary(storage, name):
+            if set(mode) & set("wax+"):
+                raise UserError(f"cannot write {name} inside the deployment, where it would be lost: {_ADVICE}")
+            if not storage.exists(name):
+                raise FileNotFoundError(
+                    errno.ENOENT, f"{name} is not in the deployment, which has no uploads: {_ADVICE}"
+                )
+        return open_file(storage, name, mode)
+
+    storages._save, storages._open = guarded_save, guarded_open
