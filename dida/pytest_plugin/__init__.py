@@ -12,18 +12,19 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from dida.client.connections.under_test import session
+
 if TYPE_CHECKING:
     from dida.client.sync import Client
 
 UNSEEN_FAILURES = "failed DIDA runs that the test never looked at"
 REAL_CONNECTIONS = "connections to a real DIDA system from tests with dida_client"
 MAX_LISTED_TESTS = 5
-_UNDER_TEST = "dida.client.connections.under_test"
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addini("dida_operators", "directory in which dida_client looks up operators by name", default="operators")
-    parser.addini("dida_connect", "the system that dida.connect() reaches without a URL: test or real", default="real")
+    parser.addini("dida_connect", "the system that tests reach without a URL: test or real", default="test")
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -41,13 +42,8 @@ def _apply_connect_setting(config: pytest.Config) -> None:
     value = config.getini("dida_connect")
     if value not in ("test", "real"):
         raise pytest.UsageError(f"invalid dida_connect {value!r}: write test or real")
-    if value == "real":
-        return
-    from dida.client.connections.under_test import session
-
-    before = session.connects_to_test
-    session.connects_to_test = True
-    config.add_cleanup(lambda: setattr(session, "connects_to_test", before))
+    before, session.connect = session.connect, value
+    config.add_cleanup(lambda: setattr(session, "connect", before))
 
 
 def _add_import_roots(config: pytest.Config) -> None:
@@ -84,8 +80,6 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 def pytest_runtest_teardown(item: pytest.Item) -> Iterator[None]:
     """After a test's fixtures are torn down, add its connections to a real DIDA system to its report."""
     yield
-    if _UNDER_TEST not in sys.modules:
-        return
     from dida.client.connections.under_test import session
 
     item.add_report_section("teardown", REAL_CONNECTIONS, "\n".join(sorted(session.notices)))

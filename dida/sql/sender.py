@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from dida.base.records import is_operator_name
 from dida.blobs.references import MAX_VALUE, expanded
+from dida.client.connections.under_test import check_real_system
 from dida.client.lowlevel import ask_leader, offer_operators, store_input
 from dida.client.sending.shared import submit, test_client
 from dida.errors import BadRequest, InvalidValue, UserError, shown
@@ -112,6 +113,8 @@ def envelope_for(input: str, operator: str, members: Mapping[str, Any], creates_
     """
     if not is_operator_name(operator):
         raise BadRequest(f"{shown(operator)} is not the name of a task")
+    if test_client() is None:  # a real system would relay the row
+        check_real_system(f"send {operator}")
     whole = str.__str__(expanded(input))
     try:
         size = len(whole.encode())

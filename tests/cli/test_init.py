@@ -183,39 +183,3 @@ def test_other_settings_than_those_of_manage_are_announced_and_never_guessed(
     output = CliRunner().invoke(main, ["init", str(tmp_path)]).output
     assert load(tmp_path / "dida.toml", Project).app.django == expected
     assert ("although manage.py uses" in output) == (expected == "jobs.prod")
-
-
-@pytest.mark.parametrize(
-    "files", [{}, PACKAGE, {"tox.ini": "[tox]\n# [pytest]"}, {"new/setup.cfg": "[flake8]"}, {"other/pytest.ini": ""}]
-)
-def test_the_samples_keep_connect_in_the_test_system(tmp_path, files):
-    init(write(tmp_path, files) / "new")
-    assert "\ndida_connect = test\n" in (tmp_path / "new/pytest.ini").read_text()
-    assert "pyproject.toml" in (tmp_path / "new/pytest.ini").read_text()
-
-
-@pytest.mark.parametrize(
-    "files",
-    [
-        {"a/new/pytest.ini": "[pytest]"},
-        {"a/new/tox.ini": "[tox]\n[pytest]  # ours"},
-        {"a/.pytest.ini": ""},
-        {"pytest.toml": ""},
-        {".pytest.toml": ""},
-        {"setup.cfg": "[tool:pytest]"},
-        {"pyproject.toml": "[tool.pytest.ini_options]"},
-        {"pyproject.toml": "[tool]\npytest.strict = true"},
-        {"pyproject.toml": "[tool.pytest"},
-    ],
-)
-def test_a_pytest_configuration_is_neither_changed_nor_hidden(tmp_path, monkeypatch, files):
-    folder = write(tmp_path, files) / "a/new"
-    folder.mkdir(parents=True, exist_ok=True)
-    monkeypatch.chdir(folder)
-    assert "\n  dida_connect = test\n" in CliRunner().invoke(main, ["init", "."]).output
-    assert not any("dida_connect" in (tmp_path / name).read_text() for name in files_in(tmp_path))
-
-
-def test_an_existing_project_is_told_the_setting_for_its_tests(tmp_path):
-    write(tmp_path, {"manage.py": MANAGE})
-    assert "dida_connect = test" in CliRunner().invoke(main, ["init", str(tmp_path)]).output

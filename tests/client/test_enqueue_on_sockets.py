@@ -3,7 +3,6 @@
 import asyncio
 import json
 import os
-import sys
 
 import pytest
 
@@ -192,31 +191,18 @@ def test_the_asyncio_client_submits_only_a_task_as_durable(project):
 
     project.start(3000)
     asyncio.run(main())
-    assert [request.durable for request in project.requests(Run)] == [True, False, False, False]
+    assert [request.durable for request in project.requests(Run)] == [True, False, None, None]
 
 
-def test_a_test_without_the_fixture_is_told_that_it_uses_a_real_system(project, caplog):
+def test_a_test_without_the_fixture_sends_nothing_to_a_real_system(project, monkeypatch):
+    monkeypatch.setattr("dida.client.connections.under_test.session.connect", "test")
     project.start(3000)
-    double.find(double.enqueue(2).id)
-    sent, found = caplog.messages
-    assert "a real system to enqueue double: add the dida_client fixture" in sent
-    assert "a real system to find a run of double" in found
+    with pytest.raises(dida.DidaError, match=r"cannot enqueue double.*dida_client.*dida_connect = real"):
+        double.enqueue(2)
+    assert project.asked == []
 
 
 def test_a_test_with_the_fixture_reaches_no_system(project, dida_client, caplog):
     project.start(3000)
     assert double.enqueue(3).value() == 6
     assert (project.asked, caplog.messages) == ([], [])
-
-
-@pytest.mark.parametrize("program", ["imports pytest", "was started by a test"])
-def test_other_programs_log_nothing(project, monkeypatch, caplog, program):
-    project.start(3000)
-    with monkeypatch.context() as patched:
-        if program == "imports pytest":
-            patched.delenv("PYTEST_CURRENT_TEST")
-            patched.delenv("PYTEST_VERSION")
-        else:
-            patched.delitem(sys.modules, "pytest")
-        double.enqueue(2)
-    assert not caplog.messages

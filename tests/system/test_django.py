@@ -50,6 +50,7 @@ def system(variables):
 def test_the_tests_of_the_project(system, variables, file):
     main = "import django, pytest, sys; django.setup(); sys.exit(pytest.main())"
     options = ["-q", "--disable-plugin-autoload", "-pdida.pytest_plugin", "-pno:cacheprovider"]
+    options += ["-odida_connect=real"] * (file == "with_a_system.py")
     status, output = python(system.folder, {**variables[1], "DIDA_URL": system.url}, "-c", main, *options, file)
     assert status == 0, output
 

@@ -4,6 +4,8 @@ import asyncio
 import sys
 
 import pytest
+from starlette._utils import is_async_callable
+from starlette.background import BackgroundTasks
 from twisted.internet.defer import Deferred
 from twisted.internet.task import Clock
 
@@ -11,6 +13,7 @@ import dida
 from dida.client.connections.driver import Driver
 from dida.client.system_client import connect_system
 from dida.errors import UserError
+from dida.sql.sender import envelope_for
 from dida.testing import local_client
 from tests.support.apps import write
 
@@ -34,7 +37,7 @@ def real_system(monkeypatch):
 
 @pytest.fixture
 def setting(monkeypatch):
-    monkeypatch.setattr("dida.client.connections.under_test.session.connects_to_test", True)
+    monkeypatch.setattr("dida.client.connections.under_test.session.connect", "test")
 
 
 @dida.task
@@ -79,7 +82,7 @@ def test_the_setting_leads_to_the_test_system_which_outlasts_the_client(setting,
 
 @every_client
 def test_the_setting_refuses_to_connect_without_a_test_system(setting, use):
-    with pytest.raises(UserError, match=r"dida_connect.*dida_client"):
+    with pytest.raises(UserError, match=r"dida_client.*dida_connect = real"):
         use()
 
 
@@ -91,11 +94,11 @@ def test_a_url_still_leads_to_a_real_system(setting, dida_client, use, caplog):
 
 
 @every_client
-def test_without_the_setting_the_real_system_is_announced(dida_client, use, caplog):
+def test_the_real_system_is_announced_if_the_configuration_asks_for_it(dida_client, use, caplog):
     with pytest.raises(RealSystemReached):
         use()
     [text] = caplog.messages
-    assert "dida_connect = test" in text
+    assert "dida_connect = real" in text
     assert "test_connect.py line" in text
 
 
@@ -169,14 +172,14 @@ def test_deliberate(): route()
 
 
 def test_the_summary_lists_the_tests_which_pass_even_if_warnings_are_errors(run_pytest, capsys):
-    assert run_pytest({"pytest.ini": "", "test_routes.py": ROUTES}) == 0
+    assert run_pytest({"pytest.ini": "[pytest]\ndida_connect = real", "test_routes.py": ROUTES}) == 0
     listed = [line for line in capsys.readouterr().out.splitlines() if "::" in line]
     assert listed == ["test_routes.py::test_in_the_body", "test_routes.py::test_in_an_earlier_fixture"]
 
 
-def test_the_setting_holds_from_the_first_conftest_to_the_end_of_the_session(run_pytest):
+def test_the_default_holds_from_the_first_conftest_to_the_end_of_the_session(run_pytest):
     files = {
-        "pytest.ini": "[pytest]\ndida_connect = test",
+        "pytest.ini": "",
         "conftest.py": "import dida, pytest\nwith pytest.raises(dida.DidaError, match='dida_connect'): dida.connect()",
         "test_routes.py": "import dida\ndef test_it(dida_client): dida.connect()",
     }
@@ -203,3 +206,37 @@ def test_the_real_system_is_announced_beside_a_local_client(caplog):
     with local_client(), pytest.raises(RealSystemReached):
         blocking()
     assert "real system" in caplog.text
+
+
+def test_a_test_client_is_reached_without_pytest(monkeypatch):
+    monkeypatch.setattr("dida.client.connections.under_test.session.connect", "")
+    with local_client() as d:
+        blocking()
+        assert d.state.get("book", int) == 3
+
+
+@pytest.mark.parametrize(
+    "send",
+    [
+        lambda: stock.enqueue(),
+        lambda: asyncio.run(stock.aenqueue()),
+        lambda: envelope_for("", "stock", {}),
+    ],
+    ids=["enqueue", "aenqueue", "outbox"],
+)
+def test_no_send_reaches_the_system_of_dida_url(setting, send):
+    with pytest.raises(UserError, match="this test would use your real system"):
+        send()
+
+
+def test_the_asyncio_client_works_with_background_tasks(dida_client, setting):
+    async def respond():
+        async with await dida.aio.connect() as d:
+            background = BackgroundTasks()
+            background.add_task(d.storage.write, "book", "3")
+            background.add_task(d.submit, stock)
+            await background()
+            assert is_async_callable(d.runs) and not is_async_callable(d.find) and not is_async_callable(d.options)
+
+    asyncio.run(respond())
+    assert [run["state"] for run in dida_client.runs().runs] == ["done"]

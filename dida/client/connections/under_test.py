@@ -1,4 +1,4 @@
-"""Redirects `connect()` to a test's own system, or warns when a test connects to a real system.
+"""Keeps tests away from a real system, unless they name it.
 
 The pytest plugin fills in `session`. Nothing here imports pytest or `dida.testing`, since every client uses this
 module.
@@ -18,8 +18,8 @@ class Session:
     """What the clients of this process know about pytest's session."""
 
     def __init__(self) -> None:
-        self.connects_to_test = False
-        """True if pytest's configuration has `dida_connect = test`."""
+        self.connect = ""
+        """The value of `dida_connect`, which is `test` or `real`, while pytest runs in this process."""
         self.uses_fixture = False
         """True throughout a test that uses the `dida_client` fixture, even while earlier fixtures are set up."""
         self.notices: set[str] = set()
@@ -30,6 +30,35 @@ class Session:
 
 
 session = Session()
+
+
+def _is_under_django_runner() -> bool:
+    """Return True between Django's `setup_test_environment` and its teardown."""
+    return hasattr(getattr(sys.modules.get("django.test.utils"), "_TestState", None), "saved_data")
+
+
+def _wants_real_system() -> bool:
+    """Return True if the settings of the test run ask for the real system. Raises UserError."""
+    value = (
+        getattr(sys.modules["django.conf"].settings, "DIDA_CONNECT", "test") if _is_under_django_runner() else "test"
+    )
+    if value not in ("test", "real"):
+        raise UserError(f'invalid DIDA_CONNECT {value!r} in the Django settings: write "test" or "real"')
+    return "real" in (session.connect, value)
+
+
+def check_real_system(action: str) -> None:
+    """Raise UserError if a test is about to use a real system whose address the code has not given.
+
+    `action` describes the call, as in "enqueue x".
+    """
+    if not (session.connect or _is_under_django_runner()) or _wants_real_system():
+        return
+    if session.connect:
+        advice = "add the dida_client fixture, or set dida_connect = real in pytest's configuration"
+    else:
+        advice = 'open dida.testing.local_client() in the test, or set DIDA_CONNECT = "real" in the settings'
+    raise UserError(f"cannot {action}, because this test would use your real system: {advice}")
 
 
 def redirected_client(urls: Sequence[str]) -> Any:
@@ -43,12 +72,9 @@ def redirected_client(urls: Sequence[str]) -> Any:
         return None
 
     client = open_test_client()
-    if session.connects_to_test and not urls:
+    if not urls and not _wants_real_system():
         if client is None:
-            raise UserError(
-                "connect() finds no open test system, which dida_connect = test requires:"
-                " add the dida_client fixture to the test or fixture that connects, or pass the URL of a real system"
-            )
+            check_real_system("connect")
         return client
 
     if client is not None or session.uses_fixture:
@@ -59,10 +85,8 @@ def redirected_client(urls: Sequence[str]) -> Any:
 
 
 def _announce(place: str, has_urls: bool) -> None:
-    advice = "set dida_connect = test in pytest's configuration"
-    if has_urls:
-        advice = f"unless you mean that, pass no URL, and {advice}"
-    text = f"dida.connect() in {place} uses a real system, and not that of dida_client: {advice}"
+    advice = "pass no URL" if has_urls else "remove dida_connect = real from the configuration"
+    text = f"dida.connect() in {place} uses a real system, and not that of dida_client: unless you mean that, {advice}"
 
     # A warning would fail the test under `-W error`.
     logging.getLogger("dida.testing").warning("%s", text)
