@@ -1,6 +1,6 @@
 """DIDA for Django projects: a backend for Django's Tasks API, and the worker integration that `[app] django` enables.
 
-    TASKS = {"default": {"BACKEND": "dida.django.Backend", "OPTIONS": {"enqueue_on_commit": True}}}
+    TASKS = {"default": {"BACKEND": "dida.django.Backend"}}
 
 docs/guide/django.md is the guide.
 

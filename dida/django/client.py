@@ -33,8 +33,8 @@ class Options(msgspec.Struct, frozen=True):
     enqueue_on_commit: bool | None = None
     """Whether a task that is enqueued in a transaction is sent only when that commits.
 
-    None, the default, is like False, but `enqueue` warns about such tasks. The option has no effect on a transaction in
-    the outbox's database, since the task's row commits with it.
+    None, the default, is like True, except that it ignores a `TestCase`'s own transaction and manual transactions.
+    The option has no effect on a transaction in the outbox's database, since the task's row commits with it.
     """
     outbox: str = ""
     """The alias of the database that holds the outbox table, if tasks are to be sent through that table."""

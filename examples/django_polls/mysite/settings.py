@@ -30,4 +30,4 @@ else:  # in the working directory, because BASE_DIR is another directory in each
         }
     }
 
-TASKS = {"default": {"BACKEND": "dida.django.Backend", "OPTIONS": {"enqueue_on_commit": True}}}
+TASKS = {"default": {"BACKEND": "dida.django.Backend"}}

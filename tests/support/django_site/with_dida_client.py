@@ -11,7 +11,9 @@ from tests.support.specs import list_code
 
 @pytest.fixture(autouse=True)
 def _rolled_back():
-    with transaction.atomic():
+    block = transaction.atomic()
+    block._from_testcase = True
+    with block:
         before, opened = Order.objects.count(), connection.connection
         yield
         assert connection.connection is opened
@@ -46,6 +48,20 @@ def test_a_large_argument_is_enqueued_on_commit_under_the_id_of_its_result(dida_
         result = tasks.same.enqueue(text)
         assert dida_client.runs().runs == []
     assert tasks.same.get_result(result.id).return_value == text
+
+
+def test_by_default_a_block_inside_the_transaction_of_a_test_commits(dida_client):
+    with transaction.atomic():
+        tasks.same.enqueue(1)
+        transaction.set_rollback(True)
+    with TestCase.captureOnCommitCallbacks(execute=True), transaction.atomic():
+        with transaction.atomic():
+            tasks.same.enqueue(2)
+        assert dida_client.runs().runs == []
+    with transaction.atomic():
+        result = tasks.same.enqueue(3)
+    assert tasks.same.get_result(result.id).return_value == 3
+    assert len(dida_client.runs().runs) == 2
 
 
 def test_django_logs_a_sensitive_tasks_error_without_its_message(dida_client, caplog):
