@@ -13,7 +13,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Generator
 from functools import partial, wraps
 from types import GenericAlias
-from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Protocol, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Protocol, TypeVar, cast, get_overloads, overload
 
 from dida.base.addresses import Address, ProxiedAddress
 from dida.blobs.access import BLOB_GATEWAY, StoreAccess, accesses
@@ -45,12 +45,26 @@ class Blocking:
 class Awaited:
     """A base class for async clients.
 
-    It makes `help` and type checkers show that the methods decorated with `@driven` return awaitables.
+    It makes `help` and type checkers show that the methods decorated with `@driven` return awaitables. Frameworks take
+    such methods for coroutine functions, and so await them instead of calling them in a thread.
     """
 
     def __init_subclass__(cls) -> None:
         super().__init_subclass__()
         _declare(cls, lambda result: GenericAlias(Awaitable, result))
+        for _, method in inspect.getmembers(cls, inspect.isfunction):
+            results = [str(each.__annotations__.get("return")) for each in get_overloads(method) or [method]]
+            if all(result.removeprefix("collections.abc.").startswith("Awaitable[") for result in results):
+                _mark_as_coroutine_function(method)
+
+
+def _mark_as_coroutine_function(method: Any) -> None:
+    if sys.version_info >= (3, 12):
+        inspect.markcoroutinefunction(method)
+    else:
+        import asyncio  # a blocking client does without
+
+        method._is_coroutine = vars(asyncio.coroutines)["_is_coroutine"]
 
 
 class _Method(Protocol[P, T_co]):
