@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Any
 
 from celery import _state, signals
 from celery.exceptions import ImproperlyConfigured
-from celery.utils.log import get_logger
 from kombu.common import Broadcast
 from kombu.exceptions import ChannelError, OperationalError
 from kombu.serialization import loads
@@ -47,7 +46,6 @@ PIDBOX = ".pidbox"
 """The name suffix of the exchanges and queues of Celery's remote control."""
 NO_CONSUMERS = "DIDA has no consumers or events: run tasks with dida up, and watch them with dida top or the dashboard"
 
-_logger = get_logger("kombu.transport.dida")
 _replies: ContextVar[Replies] = ContextVar("replies")
 """The replies to the caller's last remote command.
 
@@ -136,23 +134,16 @@ class Channel(virtual.Channel):
     def queue_declare(self, queue: str | None = None, passive: bool = False, **options: Any) -> Any:
         """Declare a queue, and report its length. This does not create the queue in DIDA.
 
-        With `passive`, a missing queue or an outage raises an error. Otherwise the length is 0 in those cases, and also
-        inside kombu's `Queue.declare()`.
+        An outage raises an error, and so does a missing queue with `passive`. Inside kombu's `Queue.declare()`, the
+        system is not asked, and the length is 0.
         """
         if options.get("auto_delete") and any(queue == app.thread_oid for app in _applications()):
             raise Unsupported('DIDA does not carry the replies of the rpc:// backend: set result_backend = "dida://"')
         declared = super().queue_declare(queue, **options)
         if not passive and _is_inside_declare():
             return declared
-        try:
-            with connected(self.destination, f"look at the queue {queue}") as client:
-                queues = client.queues()
-        except OperationalError as problem:
-            if passive:
-                raise
-            # Only the length needs the system, so a caller that merely declares goes on during an outage.
-            _logger.warning("the length of the queue %s is unknown, and is reported as 0: %s", queue, problem)
-            return declared
+        with connected(self.destination, f"look at the queue {queue}") as client:
+            queues = client.queues()
         for each in queues:
             if each.name == queue:
                 return declared._replace(message_count=each.queued)

@@ -117,14 +117,15 @@ def test_declaring_a_queue_counts_its_tasks_but_sending_does_not(app, monkeypatc
         assert (channel.client.llen("celery"), channel.client.llen("unused")) == (1, 0)
 
 
-def test_only_a_passive_declaration_fails_during_an_outage(app, monkeypatch, caplog):
+def test_a_direct_declaration_fails_during_an_outage(app, monkeypatch):
     def fail(self):
         raise Unavailable("no scheduler answers")
 
     monkeypatch.setattr(LocalClient, "queues", fail)
     with local_client(), app.connection() as connection:
-        assert connection.default_channel.queue_declare("mail") == ("mail", 0, 0)
-        assert "the length of the queue mail is unknown" in caplog.text
+        Queue("mail")(connection.default_channel).declare()
+        with pytest.raises(OperationalError, match="no scheduler answers"):
+            connection.default_channel.queue_declare("mail")
         with pytest.raises(OperationalError, match="no scheduler answers"):
             connection.default_channel.queue_declare("mail", passive=True)
 
