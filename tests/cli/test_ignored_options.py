@@ -1,4 +1,4 @@
-"""A command warns of an option that has less effect than it seems to, and otherwise works as it did."""
+"""A command refuses an option that it would ignore, or warns of one that has less effect than it seems to."""
 
 from contextlib import nullcontext
 
@@ -29,9 +29,9 @@ def d(dida_client, monkeypatch):
     return dida_client
 
 
-def invoke(line):
+def invoke(line, status=0):
     result = CliRunner().invoke(main, line, input="a\nb\n", catch_exceptions=False)
-    assert result.exit_code == 0, result.output
+    assert result.exit_code == status, result.output
     return result
 
 
@@ -62,8 +62,8 @@ def test_a_run_that_is_durable_or_has_no_such_option_gets_no_warning(line):
 
 
 @pytest.mark.parametrize("command", ["runs", "runs delete", "cancel", "retry --failed", "failures"])
-def test_every_command_warns_of_a_repeated_filter(command):
-    assert invoke(f"{command} --task shout --task relay").stderr.count("--task was given 2 times") == 1
+def test_every_command_refuses_a_repeated_filter(command):
+    assert invoke(f"{command} --task shout --task relay", 2).stderr.count("--task was given 2 times") == 1
 
 
 @pytest.mark.parametrize(
@@ -75,17 +75,16 @@ def test_every_command_warns_of_a_repeated_filter(command):
         ("--cause 1234", "--cause abcd"),
         ("--since 1h", "--since 2h"),
         ("--until 1h", "--until 2h"),
-        ("--state misspelt", "--state done"),
+        ("--state failed", "--state done"),
         ("--phase failed", "--phase done"),
         ("--key a", "--key b"),
         ("--expected", "--no-expected"),
     ],
 )
-def test_only_the_last_of_a_repeated_filter_counts(first, last):
-    once, twice = invoke(f"runs {last} -o value"), invoke(f"runs {first} {last} -o value")
-    assert twice.stdout == once.stdout
+def test_a_repeated_filter_is_a_usage_error(first, last):
+    once, twice = invoke(f"runs {last} -o value"), invoke(f"runs {first} {last} -o value", 2)
+    assert not once.stderr and not twice.stdout
     assert f"{first.split()[0]} was given 2 times" in twice.stderr
-    assert not once.stderr
 
 
 def test_tags_may_be_repeated():
