@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import re
-from codecs import BOM_UTF8, BOM_UTF16_BE, BOM_UTF16_LE
-from contextlib import suppress
 from pathlib import Path
+
+import webencodings
 
 from dida.errors import UserError
 
@@ -27,22 +27,19 @@ def read_own(file: Path) -> bytes:
         ) from None
 
 
-def without_bom(data: bytes) -> bytes:
-    """Remove a byte-order mark, converting to UTF-8 if the mark indicates UTF-16."""
-    if data.startswith((BOM_UTF16_LE, BOM_UTF16_BE)):
-        with suppress(UnicodeDecodeError):
-            data = data.decode("utf-16").encode()
-    return data.removeprefix(BOM_UTF8)
-
-
-def decode_text(data: bytes, name: str) -> str:
-    """Decode the file `name`. Raises UserError, naming the line, if it is neither UTF-8 nor UTF-16."""
-    data = without_bom(data)
+def decode_text(data: bytes, name: str, errors: str = "strict") -> str:
+    """Decode the file `name` as UTF-8, or as its byte-order mark says. Raises UserError, which names the line."""
     try:
-        return data.decode()
+        text: str = webencodings.decode(data, webencodings.UTF8, errors)[0]
     except UnicodeDecodeError as problem:
-        line = len(data[: problem.start + 1].splitlines())
+        line = len(lines_of(problem.object[: problem.start].decode(problem.encoding, "replace")))
         raise UserError(f"{name} is not text in UTF-8 (line {line}): save it as UTF-8") from None
+    return text
+
+
+def lines_of(text: str) -> list[str]:
+    """Split a text at its line endings, of any system. A final one is followed by an empty line."""
+    return re.split(r"\r\n?|\n", text)
 
 
 def escape_controls(text: str) -> str:

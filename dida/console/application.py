@@ -19,9 +19,7 @@ class Application:
     def parse(cls, content: bytes, file: str) -> Application:
         """Parse an application file. Raises UserError, whose message gives the file and any faulty line."""
         found: list[tuple[int, int, str]] = []
-        for number, line_text, problem in decoded_lines(content):
-            if problem:
-                raise UserError(f"{file} line {number}: {problem}")
+        for number, line_text in decoded_lines(content, file):
             words = line_text.partition("#")[0].split()
             if words:
                 found.append(_operator(words, f"{file} line {number}", number))

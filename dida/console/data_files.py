@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import csv
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from io import StringIO
 from itertools import islice, pairwise
 from typing import NamedTuple
 
-from dida.base.text import decode_text, without_bom
+from dida.base.text import decode_text, lines_of
 from dida.errors import UserError, shown
 
 MAX_SIZE = 2**24
@@ -25,16 +25,9 @@ _SEPARATOR_HINT = re.compile(r'("?)sep=([^\w" ])\1(?:\2| )*', re.IGNORECASE)
 """The first line with which a file tells Excel its separator. A spreadsheet may have quoted or padded it."""
 
 
-def decoded_lines(data: bytes) -> Iterator[tuple[int, str, str]]:
-    """Yield each line's number, text and decoding error, which is empty if there is none.
-
-    Any line ending is accepted. The data is read as UTF-8, unless a byte-order mark says that it is UTF-16.
-    """
-    for number, raw in enumerate(without_bom(data).splitlines(), start=1):
-        try:
-            yield number, raw.decode(), ""
-        except UnicodeDecodeError as problem:
-            yield number, raw.decode(errors="replace"), f"not UTF-8 at byte {problem.start + 1}: save it as UTF-8"
+def decoded_lines(data: bytes, name: str) -> Iterator[tuple[int, str]]:
+    """Return the number and text of each line of the file `name`. Raises UserError if it is not text."""
+    return enumerate(lines_of(decode_text(data, name)), start=1)
 
 
 class Row(NamedTuple):
@@ -45,24 +38,31 @@ class Row(NamedTuple):
     value: str
 
 
-def parse_data(
-    data: bytes, name: str, form: str = "", warn: Callable[[str], None] = lambda text: None
-) -> tuple[Row, ...]:
-    """Return the non-empty rows of a data file. Raises UserError, which names the file and line.
+def parse_data(data: bytes, name: str, form: str = "") -> tuple[Row, ...]:
+    """Return the records of a data file. Raises UserError, which names the file and line.
 
     `form` selects the format:
 
     - A key of `CSV_SEPARATORS` reads the file as CSV.
     - `RAW` splits each line at its first comma.
-    - "" does the same, but refuses a quoted key, or a quoted value that contains doubled quotes. Other quotes stay in
-      the value. It calls `warn` if the file seems to need a CSV format.
+    - "" does the same, but refuses a file that seems to need a CSV format. Other quotes stay in the value.
 
-    Except with `RAW`, a first line `sep=X` also selects CSV.
+    Except with `RAW`, a first line `sep=X` also selects CSV, a header `key,value` is skipped, and a title is refused.
     """
+    rows = _rows(data, name, form)
+    if form == RAW:
+        return rows
+    if rows and (rows[0].key.strip().lower(), rows[0].value.strip(", ").lower()) == ("key", "value"):
+        rows = rows[1:]
+    if title := _title_rows(rows):
+        advice = f"remove it, or add {RAW} to store it as a record"
+        raise UserError(f"{name} line {title[0].line}: {shown(title[0].key)} looks like a title: {advice}")
+    return rows
+
+
+def _rows(data: bytes, name: str, form: str) -> tuple[Row, ...]:
     lines, hint = [], None
-    for number, text, problem in decoded_lines(data):
-        if problem:
-            raise UserError(f"{name} line {number}: {problem}")
+    for number, text in decoded_lines(data, name):
         if number == 1 and form != RAW:
             hint = _SEPARATOR_HINT.fullmatch(text)
         if text.replace(",", "").strip():
@@ -73,9 +73,7 @@ def parse_data(
             raise UserError(f"{name} line 1: the file says that its separator is {hint[2]!r}: leave out {form}")
         return tuple(_csv_rows(decode_text(data, name), name, hint[2], first_line=2))
     if lines and form in ("", "--csv") and (doubt := _other_separator(lines, name)):
-        if form or not all("," in text for _, text in lines):
-            raise UserError(doubt)
-        warn(doubt)
+        raise UserError(doubt)
     if form in CSV_SEPARATORS:
         return tuple(_csv_rows(decode_text(data, name), name, CSV_SEPARATORS[form]))
 
@@ -89,12 +87,12 @@ def parse_data(
             raise UserError(f"{name} line {number}: missing comma in {shown(text)}: write key,value")
         rows.append(Row(number, key.strip(), value.strip()))
     if rows and not form and all(row.value.endswith(",") for row in rows):
-        key, value = shown(rows[0].key), shown(rows[0].value.rstrip(", "))
-        warn(f"{name}: every line ends with a comma, which stays in the value: --csv reads {key} as {value}")
+        advice = f"add --csv to drop those commas, or {RAW} to keep them in the values"
+        raise UserError(f"{name} line {rows[0].line}: every line ends with a comma: {advice}")
     return tuple(rows)
 
 
-def title_rows(rows: Sequence[Row]) -> Sequence[Row]:
+def _title_rows(rows: Sequence[Row]) -> Sequence[Row]:
     """Return the first rows if they look like a spreadsheet's title: they have no values, and an empty row follows."""
     count = 0
     for number, (row, following) in enumerate(pairwise(rows), start=1):
@@ -140,9 +138,7 @@ def parse_inputs(data: bytes, name: str) -> tuple[tuple[int, str], ...]:
     Lines are stripped, and blank lines are skipped. Raises UserError, whose message gives the file and any faulty line.
     """
     inputs: list[tuple[int, str]] = []
-    for number, text, problem in decoded_lines(data):
-        if problem:
-            raise UserError(f"{name} line {number}: {problem}")
+    for number, text in decoded_lines(data, name):
         if text.strip():
             inputs.append((number, text.strip()))
     if not inputs:

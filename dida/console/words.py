@@ -1,18 +1,20 @@
 """Splits a console line into words, which are separated by blanks or are JSON strings, as in the line protocol.
 
 A word that begins with a double quote is a JSON string, so that it may have blanks in it, or be empty. All other words
-are taken literally. A word that begins with `#` begins a comment.
+are taken literally. A `#` begins a comment at the start of a line, or as a word by itself. Other words that begin
+with it are refused, since they may be meant as values.
 """
 
 from __future__ import annotations
 
 import re
 from contextlib import suppress
-from itertools import takewhile
 from json import JSONDecoder
 
 import msgspec
 from attrs import frozen
+
+from dida.errors import shown
 
 _STRING = r'"(?:[^"\\]|\\.)*"(?!\S)'
 _WORD = re.compile(rf'{_STRING}|".*|\S+', re.DOTALL)
@@ -38,9 +40,9 @@ def words_of(line: str) -> list[Word]:
     words: list[Word] = []
     for found in _WORD.finditer(line):
         written = found[0]
-        if written[0] == "#":
+        if written == "#" or (written[0] == "#" and not words):
             break
-        word = _string(found.start(), written) if written[0] == '"' else Word(found.start(), written, written)
+        word = _string(found.start(), written) if written[0] == '"' else _bare(found.start(), written)
         words.append(word)
         if word.problem:
             break
@@ -49,8 +51,21 @@ def words_of(line: str) -> list[Word]:
 
 def literal_words(line: str, start: int, comments: bool = True) -> list[Word]:
     """Return the words from `start` on, with quotes as ordinary characters."""
-    words = (Word(found.start(), found[0], found[0]) for found in re.compile(r"\S+").finditer(line, start))
-    return list(takewhile(lambda word: not (comments and word.text.startswith("#")), words))
+    words: list[Word] = []
+    for found in re.compile(r"\S+").finditer(line, start):
+        if comments and found[0] == "#":
+            break
+        words.append(_bare(found.start(), found[0]) if comments else Word(found.start(), found[0], found[0]))
+        if words[-1].problem:
+            break
+    return words
+
+
+def _bare(start: int, written: str) -> Word:
+    if not written.startswith("#"):
+        return Word(start, written, written)
+    advice = "put the value in double quotes, or put a blank after the # of a comment"
+    return Word(start, written, written, f"{shown(written)} is neither a value nor a comment: {advice}")
 
 
 def end_of_json(text: str, start: int) -> int | None:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from dida.console.data_files import parse_data, title_rows
+from dida.console.data_files import parse_data
 from dida.errors import UserError
 
 QUOTED = b'"name","Ada"\r\n"Smith, John",42\r\ncity,"Lisbon, PT"\r\n'
@@ -58,43 +58,43 @@ def test_ambiguous_files_are_refused(data, form, message):
         parse_data(data, "f", *form)
 
 
-@pytest.mark.parametrize(("key", "separators"), [("user;1", "semicolons"), ("user\t1", "tabs")])
-def test_another_separator_in_every_key_is_a_warning(key, separators):
-    warnings = []
-    assert parse_data(f"{key},alice".encode(), "f", warn=warnings.append) == ((1, key, "alice"),)
-    assert separators in warnings[0]
-
-
 @pytest.mark.parametrize(
-    ("data", "form", "value", "warns"),
+    ("data", "form", "message"),
     [
-        (b"apples,3,\r\npears,2,\r\n", "", "3,", True),
-        (b"apples,3,,\r\npears,,,\r\n", "", "3,,", True),
-        (b"apples,3,\r\npears,2,\r\n", "--csv", "3", False),
-        (b"apples,3,\r\npears,2,\r\n", "--raw", "3,", False),
-        (b"apples,3,\r\npears,2\r\n", "", "3,", False),
-        (b"apples,\r\npears,\r\n", "", "", False),
+        (b"user;1,alice", "", "f line 1: .*semicolons"),
+        (b"user\t1,alice", "", "f line 1: .*tabs"),
+        (b"apples,3,\r\npears,2,\r\n", "", "f line 1: every line ends with a comma: add --csv"),
+        (b"apples,3,,\r\npears,,,\r\n", "", "every line ends with a comma"),
+        (b"Stock report,\r\n,\r\napples,3\r\n", "", "f line 1: 'Stock report' looks like a title: remove it"),
+        (b"\nStock report,,\nMarch,,\n\napples,3,\n", "--csv", "f line 2: .*title"),
     ],
 )
-def test_a_comma_at_the_end_of_every_line_is_a_warning(data, form, value, warns):
-    warnings = []
-    assert parse_data(data, "f", form, warnings.append)[0] == (1, "apples", value)
-    assert len(warnings) == warns
-    assert all("every line ends with a comma" in each and "--csv reads 'apples' as '3'" in each for each in warnings)
+def test_what_a_spreadsheet_adds_is_refused_unless_the_file_is_raw(data, form, message):
+    with pytest.raises(UserError, match=message):
+        parse_data(data, "f", form)
+    assert parse_data(data, "f", "--raw")
 
 
 @pytest.mark.parametrize(
-    ("data", "form", "lines"),
+    ("data", "form", "keys"),
     [
-        (b"Stock report,\r\n,\r\napples,3\r\n", "", [1]),
-        (b"\nStock report,,\nMarch,,\n\napples,3,\n", "", [2, 3]),
-        (b'sep=;\n"Stock\nreport";\n;\napples;3\n', "", [2]),
-        (b'"two\nlines",\napples,3\n', "--csv", []),
-        (b"pears,\napples,3\n", "", []),
-        (b"pears,2\n\nplums,\n\napples,3\n", "", []),
-        (b"pears,\n\napples,\n", "", []),
+        (b"\xef\xbb\xbfKey, VALUE\napples,3\nkey,value\n", "", ["apples", "key"]),
+        (b'sep=;\n"key";"value"\napples;3\n', "", ["apples"]),
+        (b"key,value\napples,3\n", "--raw", ["key", "apples"]),
+        (b"key,1\n", "", ["key"]),
+        (b"apples,3,\r\npears,2,\r\n", "--csv", ["apples", "pears"]),
+        (b"apples,3,\r\npears,2\r\n", "", ["apples", "pears"]),
+        (b'"two\nlines",\napples,3\n', "--csv", ["two\nlines", "apples"]),
+        (b"pears,2\n\nplums,\n\napples,3\n", "", ["pears", "plums", "apples"]),
+        (b"pears,\n\napples,\n", "", ["pears", "apples"]),
         (b"", "", []),
     ],
 )
-def test_a_title_has_no_value_and_stands_above_an_empty_row(data, form, lines):
-    assert [row.line for row in title_rows(parse_data(data, "f", form))] == lines
+def test_only_a_header_is_skipped(data, form, keys):
+    assert [row.key for row in parse_data(data, "f", form)] == keys
+
+
+@pytest.mark.parametrize("data", [b"\xef\xbb\xbfa,1\r\nb,2\r\n\xe9", "a,1\r\nb,2\r\nc".encode("utf-16")[:-1]])
+def test_a_bad_byte_is_refused_with_its_line(data):
+    with pytest.raises(UserError, match=r"f is not text in UTF-8 \(line 3\)"):
+        parse_data(data, "f")

@@ -132,8 +132,6 @@ def test_utf_16(encoding: str) -> None:
     mark = "" if encoding == "utf-16" else "\ufeff"
     (line,) = parse_script(f"{mark}client añ app\r\n".encode(encoding))
     assert (line.number, line.command) == (1, ClientCommand("añ", "app"))
-    (bad,) = parse_script(b"\xff\xfe\x00\xd8")
-    assert "not UTF-8 at byte 1" in bad.problem
 
 
 def test_ends_of_lines() -> None:
@@ -142,17 +140,15 @@ def test_ends_of_lines() -> None:
 
 
 def test_bytes_that_are_no_text() -> None:
-    """A line that is not UTF-8 is told with its number, and the others are still understood."""
-    bad, good = parse_script(b"client \xff app\nstatus\n")
-    assert (bad.number, bad.command) == (1, None)
-    assert "not UTF-8 at byte 8" in bad.problem
-    assert good.command == StatusCommand()
+    """A script that is not text is refused, with the number of the line."""
+    with pytest.raises(UserError, match=r"not text in UTF-8 \(line 2\)"):
+        parse_script(b"status\nclient \xff app\nstatus\n")
 
 
 @given(st.binary(max_size=200))
 def test_any_bytes(data: bytes) -> None:
-    """No script makes the parser fail."""
-    for line in parse_script(data):
+    """No text makes the parser fail."""
+    for line in parse_script(data.decode("latin-1").encode()):
         assert (line.command is None) == bool(line.problem)
 
 
@@ -190,7 +186,10 @@ def test_data_file() -> None:
 
 @pytest.mark.parametrize(
     ("data", "message"),
-    [(b"13,1\n14\n", "d.txt line 2: missing comma in '14': write key,value"), (b"\xff,1", "d.txt line 1: not UTF-8")],
+    [
+        (b"13,1\n14\n", "d.txt line 2: missing comma in '14': write key,value"),
+        (b"\xff,1", "d.txt is not text in UTF-8 (line 1)"),
+    ],
 )
 def test_bad_data_file(data: bytes, message: str) -> None:
     """A faulty data line is told with file and line."""
@@ -210,7 +209,7 @@ def test_file_of_inputs() -> None:
 
 @pytest.mark.parametrize(
     ("data", "message"),
-    [(b"13\n\xff\n", "i.txt line 2: not UTF-8"), (b"\n \n", "i.txt: missing input: write one per line")],
+    [(b"13\n\xff\n", "i.txt is not text in UTF-8 (line 2)"), (b"\n \n", "i.txt: missing input: write one per line")],
 )
 def test_bad_file_of_inputs(data: bytes, message: str) -> None:
     """A faulty line is told with file and line; a file without an input is a mistake, too."""
@@ -299,3 +298,18 @@ def test_a_command_of_dida_is_pointed_to(word: str) -> None:
     if word not in {"get", "put", "history", *(kind.usage.split()[0] for kind in COMMANDS)}:
         with pytest.raises(UserError, match=f"^unknown command '{word}': .*use dida {word} in a shell"):
             parse_command(f"{word} r2")
+
+
+@pytest.mark.parametrize(
+    "line",
+    ["write note see #12", "expect-run LAST done #999", 'expect k {"a": 1} #2', "on s1 write k v ##", "status #now"],
+)
+def test_a_comment_after_a_command_needs_a_blank(line):
+    with pytest.raises(UserError, match="neither a value nor a comment"):
+        parse_command(line)
+
+
+def test_an_empty_expectation_differs_from_none():
+    assert parse_command('expect-run LAST done "" #').text == ""
+    assert parse_command("expect-run LAST done # any").text is None
+    assert parse_command("#expect-run") is None

@@ -1,6 +1,7 @@
 """What an application consists of, how its settings are read, and how its changes are noticed."""
 
 import os
+import subprocess
 import sys
 from unittest.mock import Mock
 
@@ -100,6 +101,19 @@ def test_invalid_settings_get_one_line(tmp_path, text, why):
     config = write(tmp_path, {"dida.toml": text}) / "dida.toml"
     with pytest.raises(UserError, match=why):
         resolved(load(config, Project).app, tmp_path, str(config))
+
+
+@pytest.mark.system
+def test_the_env_file_is_passed_as_utf8_under_an_ascii_locale(tmp_path):
+    write(tmp_path, {".env": "CITY=Évora"})
+    code = """
+import subprocess
+from dida.protocols.wire.app import App
+from dida.worker.runner.code.source import file_variables
+subprocess.run(["/usr/bin/env"], env=file_variables(App(env_file=".env"), "."))
+"""
+    locale = {"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"}
+    assert subprocess.check_output([sys.executable, "-c", code], cwd=tmp_path, env=locale) == "CITY=Évora\n".encode()
 
 
 def test_the_env_file_yields_to_the_environment_and_must_parse(tmp_path, monkeypatch):

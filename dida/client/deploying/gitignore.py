@@ -8,7 +8,7 @@ from pathlib import Path
 
 from attrs import frozen
 
-from dida.base.text import without_bom
+from dida.base.text import decode_text
 from dida.client.deploying.git_patterns import Pattern, parse
 
 
@@ -50,7 +50,8 @@ class GitIgnore:
 
 
 def _rules_in(file: Path) -> Iterator[Rule]:
-    lines = os.fsdecode(without_bom(file.read_bytes())).split("\n") if file.is_file() else []
+    text = decode_text(file.read_bytes(), str(file), "surrogateescape") if file.is_file() else ""
+    lines = os.fsdecode(text.encode(errors="surrogateescape")).split("\n")
     for number, line in enumerate(lines, 1):
         pattern = parse(line.removesuffix("\r"))
         if pattern is not None:

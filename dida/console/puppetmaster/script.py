@@ -1,7 +1,7 @@
 """Parses console scripts and typed input, which have one command on each line.
 
 `dida.console.words` splits a line into words. A byte-order mark, CRLF, blank lines, a missing final newline and
-comments (`#` at the start of a line or after a blank) are all accepted. The files that commands name are parsed by
+comments (`#` at the start of a line, or between blanks) are all accepted. The files that commands name are parsed by
 `dida.console.data_files` and `dida.console.application`.
 """
 
@@ -53,15 +53,8 @@ def parse_script(data: bytes, file: str = SCRIPT) -> tuple[Line, ...]:
     """Return the lines of a script that are neither blank nor comments, valid or not."""
     if len(data) > MAX_SIZE:
         raise UserError(f"{file} is longer than {MAX_SIZE} bytes: split it")
-    lines: list[Line] = []
-    for number, text, problem in decoded_lines(data):
-        if problem:
-            line: Line | None = Line(number, " ".join(text.split()), None, problem, file)
-        else:
-            line = parse_line(text, number, file)
-        if line is not None:
-            lines.append(line)
-    return tuple(lines)
+    lines = (parse_line(text, number, file) for number, text in decoded_lines(data, file))
+    return tuple(line for line in lines if line is not None)
 
 
 def first_members(lines: Iterable[Line]) -> tuple[NodeCommand, ...]:

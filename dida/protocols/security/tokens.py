@@ -17,7 +17,7 @@ from attrs import frozen
 
 from dida.base.addresses import is_transient
 from dida.base.permissions import USER_ROLES, Permission, granted
-from dida.base.text import without_bom
+from dida.base.text import decode_text
 from dida.errors import UserError
 from dida.protocols.security.files import Watched, alone_in, write
 from dida.protocols.security.pinning import pinned_token, to_text
@@ -121,7 +121,7 @@ class Tokens:
     def __init__(self, path: Path, node: str = "") -> None:
         """Load the file for the node whose id is `node`. Raises UserError if it cannot be read."""
         self._worker = node if is_transient(node) else ""
-        self._file = Watched(path, lambda text: parse(without_bom(text).decode(errors="replace"), path))
+        self._file = Watched(path, lambda text: parse(decode_text(text, str(path), "replace"), path))
 
     @property
     def problem(self) -> str:
@@ -196,7 +196,7 @@ def revoke(path: Path, name: str) -> None:
 def entries(path: Path) -> tuple[Token, ...]:
     """Return the tokens of a file; none if there is no file."""
     try:
-        return parse(without_bom(path.read_bytes()).decode(errors="replace"), path)
+        return parse(decode_text(path.read_bytes(), str(path), "replace"), path)
     except FileNotFoundError:
         return ()
     except OSError as problem:

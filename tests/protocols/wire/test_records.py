@@ -43,7 +43,7 @@ def test_application_files(content: bytes, operators: tuple[str, ...]) -> None:
         (b"operater A 0\n", "app line 1: unknown word 'operater': write operator CLASSNAME SEQ"),
         (b"operator ../A 0\n", "app line 1: invalid class name '../A'"),
         (b"operator class 0\n", "app line 1: invalid class name 'class'"),
-        (b"operator A 0\noperator \xff 1\n", "app line 2: not UTF-8"),
+        (b"operator A 0\noperator \xff 1\n", "app is not text in UTF-8 (line 2)"),
         (b"".join(b"operator A %d\n" % n for n in range(1001)), "a chain may have 1000"),
     ],
 )

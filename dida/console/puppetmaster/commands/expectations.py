@@ -21,7 +21,7 @@ from dida.console.puppetmaster.refusals import no_client
 from dida.console.puppetmaster.script_state import ScriptState
 from dida.console.syntax import Line
 from dida.console.tables import printable
-from dida.console.words import Word, end_of_json, literal_words, words_of
+from dida.console.words import Word, as_string, end_of_json, literal_words, words_of
 from dida.errors import LOST_UPDATE, NO_SUCH_RECORD, DidaError, UserError, plain
 
 EXPECT_TIME = 10.0
@@ -93,8 +93,8 @@ class ExpectRunCommand(_Expectation):
     which: Annotated[int, fields.client_number]
     """The number of the `client` or `run` command whose run is meant, from 1. 0 means the latest one before this."""
     state: Annotated[str, fields.outcome]
-    text: str = ""
-    """The expected output, or a substring of the expected failure reason. If empty, anything matches."""
+    text: str | None = None
+    """The expected output, or a substring of the expected failure reason. If None, anything matches."""
 
     def check(self, state: ScriptState) -> None:
         if self.which > state.clients or not state.clients:
@@ -109,9 +109,9 @@ class ExpectRunCommand(_Expectation):
         await run.ended.wait().addTimeout(deadline, context.cluster.reactor, lambda result, seconds: None)
         if not run.ended.happened:
             raise UserError(f"the run of {run.line} has not ended within {deadline:g} s")
-        right = run.text == text or not text if state == "done" else text in run.text
+        right = text is None or (run.text == text if state == "done" else text in run.text)
         if run.state != state or not right:
-            expected, found = f"{state} {text}".strip(), f"{run.state} {run.text}"
+            expected, found = state if text is None else f"{state} {text or as_string(text)}", f"{run.state} {run.text}"
             raise UserError(difference(f"the run of {run.line} had a different outcome", expected, found))
         context.work.forgive(run.line)
         context.say(printable(f"expected {run.run or 'no run'} {run.state} {run.text}"))

@@ -49,8 +49,13 @@ class EnvFile:
                 raise UserError(f"{self._place(line)}: cannot be parsed: write NAME=value, and close any quotes")
 
     def variables(self) -> dict[str, str]:
-        """Return its variables, with their references expanded."""
-        values = resolve_variables(((line.key, line.value) for line in self._lines if line.key), override=False)
+        """Return its variables, with their references expanded. They reach a process as UTF-8 under any locale."""
+        pairs = (
+            (os.fsdecode(line.key.encode()), line.value and os.fsdecode(line.value.encode()))
+            for line in self._lines
+            if line.key
+        )
+        values = resolve_variables(pairs, override=False)
         return {name: value for name, value in values.items() if value is not None}
 
     def differences(self) -> Iterator[str]:
