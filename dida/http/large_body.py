@@ -7,7 +7,7 @@ from typing import IO, Any
 
 import msgspec
 
-from dida.base.text import without_bom
+from dida.base.text import decode_text
 from dida.errors import BadRequest, LineTooLong
 from dida.functions.json_text import read_exactly
 
@@ -35,7 +35,10 @@ def split_input(file: IO[bytes]) -> tuple[Any, str]:
 def _members(file: IO[bytes]) -> tuple[Any, str]:
     """Return a JSON body's fields, with `input` emptied, and the input as raw JSON."""
     file.seek(0)
-    members = msgspec.json.decode(without_bom(file.read()), type=dict[str, msgspec.Raw])
+    data = file.read()
+    if not data.startswith(b"{"):  # decoding would multiply the memory that a usual body needs
+        data = decode_text(data, "the body").encode()
+    members = msgspec.json.decode(data, type=dict[str, msgspec.Raw])
     input = members.pop("input", b"")
     if sum(len(name) + len(raw) for name, raw in members.items()) > MAX_OTHER_FIELDS_BYTES:
         raise LineTooLong(f"apart from its input, the body is longer than {MAX_OTHER_FIELDS_BYTES} bytes")

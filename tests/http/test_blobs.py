@@ -181,3 +181,12 @@ def test_a_record_refuses_a_deleted_blob_through_the_gateway_and_in_a_step(url, 
             give(kept)
             assert d.state.get("avatar", dida.Blob) == kept
             d.state.delete("avatar")
+
+
+@pytest.mark.parametrize("line", ["DELETE runs?task=none", "POST queues/default/purge", "GET runs"])
+def test_a_route_without_a_body_refuses_one(http, line):
+    refused = http.request(*line.split(), json={"dry_run": True})
+    assert refused.status_code == 400 and "takes no body" in refused.text
+    for empty in ("", "{ }", "null"):
+        response = http.request(*line.split(), content=empty, headers={"Content-Type": "application/json"})
+        assert "takes no body" not in response.text
