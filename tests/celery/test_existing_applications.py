@@ -73,7 +73,7 @@ print(interfaces.IReactorTime.providedBy(reactor), IStorage.providedBy(object.__
 @pytest.mark.system
 def test_check_imports_an_application_under_the_conditions_of_a_runner(project):
     (project / "jobs.py").write_text(f"{JOBS}{INTROSPECTION}import sys\nsys.modules['dida.worker.runner.shared']")
-    note, _, _, verdict = CliRunner().invoke(main, ["check"]).output.splitlines()
+    note, verdict = CliRunner().invoke(main, ["check"]).output.splitlines()
     assert "set fork = true in [app]" in note
     assert verdict == "dida.toml: ok"
 
