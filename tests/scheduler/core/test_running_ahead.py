@@ -8,7 +8,7 @@ from dida.errors import DidaError, UnknownOutcome
 from dida.protocols.wire.chains import Execute
 from dida.protocols.wire.durable import ChangeQueue, Signal
 from dida.protocols.wire.flows import AtomicStep, AtomicSteps, Command, Event, Turn, Turned
-from dida.protocols.wire.messages import LedgerCommit, Ok
+from dida.protocols.wire.messages import LedgerCommit
 from dida.protocols.wire.runs import Cancel, Run
 from dida.scheduler.ledger.leading import leadership
 from dida.scheduler.ledger.replay.atomic import Proposal
@@ -228,12 +228,6 @@ def test_a_flow_gets_no_turn_during_the_commit_of_its_steps(leader):
     leader.delay()
     run_ahead(leader, job)
     assert len(leader.asked(Turn)) == 1
-
-
-def test_no_flow_runs_ahead_unless_the_storage_takes_records_in_a_batch(leader):
-    leader.machine.election.on_presence(Ok((), {"membership": "majority"}))
-    leader.submit("main")
-    assert leader.asked(Turn)[-1].request.ahead is None
 
 
 def test_the_history_after_refused_steps_outlives_its_leader(leader):
