@@ -7,7 +7,6 @@ from dida.cli.down import _report
 from dida.client.connections.sockets import Connections
 from dida.errors import TimedOut, Unavailable
 from dida.machine.project.locate import read_state
-from dida.protocols.wire.messages import Ok
 
 
 @pytest.fixture(autouse=True)
@@ -26,10 +25,18 @@ def test_a_silent_node_is_refused(monkeypatch):
         connection.urls_of(None)
 
 
-def test_a_fallback_is_named(monkeypatch, capsys):
+def test_the_profile_does_not_stand_in_for_a_stopped_project():
     connection.PROFILE.write_text('url = "localhost:7"')
-    monkeypatch.setattr(Connections, "ask", lambda *arguments: Ok())
-    assert connection.urls_of(None)[0] in capsys.readouterr().err
+    with pytest.raises(Unavailable, match=r"the system of .* is not running"):
+        connection.urls_of(None)
+
+
+def test_the_profile_serves_a_clusters_checkout_and_any_other_directory(tmp_path):
+    connection.PROFILE.write_text('url = "localhost:7"')
+    (tmp_path / "dida.toml").write_text("[cluster]")
+    assert connection.urls_of(None) == ["localhost:7"]
+    (tmp_path / "dida.toml").unlink()
+    assert connection.urls_of(None) == ["localhost:7"]
 
 
 def test_down_promises_nothing_about_an_older_system(tmp_path, capsys):

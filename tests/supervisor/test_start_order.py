@@ -27,7 +27,8 @@ def start(tmp_path, monkeypatch):
         monkeypatch.setattr(running, "PcsProcess", lambda *arguments: pcs)
         monkeypatch.setattr(running, "RenewCertificates", lambda *arguments: Mock(prepare_start=lambda now: ""))
         monkeypatch.setattr(running, "is_forming", lambda folder: False)
-        supervisor = running.Supervisor(tmp_path, Project(), {}, [], RecordingReporter())
+        (tmp_path / ".dida").mkdir()
+        supervisor = running.Supervisor(tmp_path / ".dida", Project(), {}, [], RecordingReporter())
         supervisor._state = supervisor._start_pcs = supervisor._start_upkeep = supervisor._duties = Mock()
         supervisor._certificates = lambda layout: ""
         supervisor._until_interrupted = lambda state, stop: nullcontext(lambda: None)

@@ -17,11 +17,10 @@ def project(tmp_path, monkeypatch):
         monkeypatch.delenv(name, raising=False)
 
 
-def test_only_a_command_falls_back_to_the_profile_in_a_project(tmp_path):
+def test_nothing_falls_back_to_the_profile_in_a_project(tmp_path):
     profile = tmp_path / "profile.toml"
     profile.write_text('url = "other:1"')
     assert locate([], None, profile=profile).urls == []
-    assert locate([], None, profile=profile, profile_in_any_project=True).urls == ["other:1"]
 
 
 def test_the_environment_comes_before_the_own_system_unless_the_caller_says_otherwise(tmp_path, monkeypatch):
