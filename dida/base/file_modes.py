@@ -15,6 +15,8 @@ from dida.base.ownership import MAX_LINKS, open_file
 
 PRIVATE_FILE = 0o600
 PRIVATE_DIRECTORY = 0o700
+GROUP_DIRECTORY = 0o770
+"""The mode of a directory that several accounts may share through its group, as far as the umask allows."""
 
 
 def private(path: str, flags: int) -> int:

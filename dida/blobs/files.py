@@ -11,7 +11,7 @@ from math import inf
 from typing import Any, BinaryIO, Protocol
 
 from dida.base.disk_space import is_nearly_full
-from dida.base.file_modes import private
+from dida.base.file_modes import GROUP_DIRECTORY, private
 from dida.base.fsync import sync_file, sync_folder, sync_parents
 from dida.base.ownership import is_root, make_directory, make_empty_file, open_file
 from dida.blobs.references import BLOB_SETTING_ADVICE
@@ -104,7 +104,7 @@ def prepare_directory(path: str) -> str:
     """Initialize a directory as a blob store if it is not one yet, and return its id. Raises DidaError."""
     directory = Directory(path, "")
     with directory.errors():
-        make_directory(path, parents=True)
+        make_directory(path, GROUP_DIRECTORY, parents=True)
         if not os.path.exists(marker := os.path.join(path, MARKER)):
             sync_parents(path)
             directory.write(name := PARTIAL_PREFIX + os.urandom(8).hex(), os.urandom(8).hex().encode())

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 from twisted.python import usage
 
 from dida.base.addresses import NodeAddress, StorageAddress
+from dida.base.file_modes import GROUP_DIRECTORY
 from dida.blobs.files import LAST_STORE, check_same_store
 from dida.errors import DidaError, plain
 from dida.protocols import tls
@@ -182,7 +183,7 @@ def _blob_store(options: Options) -> str:
             check_same_store(options["data"], place)
         if "://" in place:
             return prepare(place)
-        options.provide("blobs", 0o777, is_required=False)
+        options.provide("blobs", GROUP_DIRECTORY, is_required=False)
         return prepare(os.path.abspath(place))
     except DidaError as problem:
         fail(options.command, f"--blobs: {plain(problem)}")

@@ -7,7 +7,7 @@ import stat
 from contextlib import suppress
 from pathlib import Path
 
-from dida.base.file_modes import PRIVATE_DIRECTORY
+from dida.base.file_modes import GROUP_DIRECTORY, PRIVATE_DIRECTORY
 from dida.base.ownership import make_directory
 from dida.base.permissions import CANNOT_IDENTIFY
 from dida.errors import UserError
@@ -38,7 +38,7 @@ def enforceable_rules(project: Project, reporter: Reporter) -> str | None:
 def close_blobs(project: Project, root: Path, reporter: Reporter) -> None:
     """Try to keep other accounts out of the default blob directory.
 
-    A directory that the `blobs` setting names may be shared on purpose, so it only gets a warning.
+    An existing directory that the `blobs` setting names may be shared on purpose, so it only gets a warning.
     """
     if "://" in (project.blobs or ""):
         return
@@ -52,7 +52,7 @@ def close_directory(path: Path, reporter: Reporter, *, is_own: bool) -> None:
     The directory's group keeps its access.
     """
     try:
-        make_directory(path, PRIVATE_DIRECTORY if is_own else 0o777, parents=True)
+        make_directory(path, PRIVATE_DIRECTORY if is_own else GROUP_DIRECTORY, parents=True)
         mode = stat.S_IMODE(path.stat().st_mode)
     except OSError:  # the scheduler reports why it cannot use the directory
         return

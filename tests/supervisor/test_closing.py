@@ -7,6 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from dida.blobs.store import prepare
 from dida.errors import UserError
 from dida.machine.project.access import access_rules, access_warnings
 from dida.supervisor import closing
@@ -68,6 +69,7 @@ def test_a_system_that_cannot_tell_stays_open_and_says_so(project, reporter, mon
         (APP, 0o750, 0o750, []),
         ("", 0o755, 0o750, ["note"]),
         ("blobs = 'data/blobs'\n" + APP, 0o755, 0o755, ["warning"]),
+        ("blobs = 'data/blobs'\n" + APP, None, 0o750, []),
     ],
 )
 def test_others_lose_the_projects_own_blob_directory(project, reporter, tmp_path, text, before, after, said):
@@ -78,6 +80,13 @@ def test_others_lose_the_projects_own_blob_directory(project, reporter, tmp_path
     closing.close_blobs(project("data = 'data'\n" + text), tmp_path, reporter)
     assert stat.S_IMODE(blobs.stat().st_mode) == after
     assert [line.partition(":")[0] for line in reporter.said] == said
+
+
+def test_a_scheduler_or_a_recovery_creates_a_blob_directory_closed_to_others(tmp_path):
+    """That is how a cluster gets its directory. Its parents, and a directory that exists, are left open."""
+    for place in (tmp_path / "new/blobs", tmp_path / "new"):
+        prepare(str(place))
+    assert [stat.S_IMODE((tmp_path / name).stat().st_mode) for name in ("new/blobs", "new")] == [0o750, 0o755]
 
 
 def test_insecure_network_counts_in_the_table_of_a_reserved_worker(project):
