@@ -50,6 +50,11 @@ class Generation(Struct, frozen=True):
 
     Any machine can forward a signed generation, but creating one takes the CA's key.
     """
+    backup: str = ""
+    """The name of the backup that was recovered, which pruning spares. It is empty if a surviving server was.
+
+    The signature leaves it out, so that machines of release 0.13.0 can still check the rest.
+    """
 
     @property
     def rank(self) -> tuple[int, str]:

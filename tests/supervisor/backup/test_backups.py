@@ -186,6 +186,19 @@ def test_backups_of_an_emptied_storage_do_not_displace_the_last_good_one(system,
     assert directory.names() == [good.name, newest.name]
 
 
+def test_the_backup_that_was_recovered_is_not_pruned(system, directory, monkeypatch):
+    """It need not be the last one before the recovery."""
+    recovered, _, last = (system.back_up(directory, float(time)) for time in range(3))
+    monkeypatch.setattr("dida.supervisor.backup.former.check_stopped", lambda *arguments: [])
+    assert dida("recover", directory.where, "--at", recovered.name).exit_code == 0
+    Generations(system.folder).adopt(Generations(Path(".dida")).own())
+
+    monkeypatch.setattr(schedule, "Connections", lambda access: system)
+    duty = schedule.Schedule(system.folder, SystemState(["127.0.0.1:4"], pcs="127.0.0.1:4"), "", RecordingReporter())
+    duty.tick(schedule.Plan(directory.where, 100.0, 1), time_of_day() + 1000)
+    assert directory.names()[:-1] == [recovered.name, last.name]
+
+
 def test_a_drill_does_not_follow_a_link_to_the_live_blob_store(system, directory):
     digest = system.put(b"content")
     system.back_up(directory)
