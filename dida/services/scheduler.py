@@ -6,6 +6,7 @@ import os
 import secrets
 import string
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -15,6 +16,7 @@ from dida.base.addresses import NodeAddress, StorageAddress
 from dida.base.file_modes import GROUP_DIRECTORY
 from dida.blobs.files import LAST_STORE, check_same_store
 from dida.errors import DidaError, plain
+from dida.machine.project.files import StateFolder
 from dida.protocols import tls
 from dida.protocols.wire.settings import parse_duration
 from dida.scheduler.runs.runs import Runs
@@ -154,6 +156,9 @@ def makeService(options: Options, reactor: Any = None) -> NodeService:
         project=options["project"],
     )
     node.election.environment.is_local = bool(options["local"])
+    if options["project"]:
+        marker = StateFolder.of_project(Path(options["project"])).unapplied
+        node.election.environment.awaits_tables = partial(os.path.exists, marker)
     if (tokens := tls.tokens()) is not None:
         node.election.environment.has_worker_token = tokens.has_worker_token
     if options["blobs"] and options["data"]:

@@ -47,6 +47,11 @@ class StateFolder:
     """The path of the most recently used data directory."""
     workers = _Entry("workers.json")
     """The settings that `dida restart` has given to the running system's workers."""
+    unapplied = _Entry("unapplied")
+    """A marker file that exists from before the nodes start until the system has answered the tables of `dida.toml`.
+
+    Meanwhile this machine's schedulers hold back the declared schedules, which may have been changed or removed.
+    """
     logs = _Entry("logs")
     pcs_lock = _Entry("logs/.pcs.lock")
     """The file that the running PCS (process creation service) locks."""

@@ -143,3 +143,14 @@ def test_the_failed_sender_of_a_beat_entry_counts_as_any_other():
     assert beat.outcome == ("failed", sender)
     beat.finish(later := beat.next_sender())
     assert beat.outcome == ("done", later)
+
+
+@pytest.mark.parametrize(("declared", "runs"), [(True, 0), (False, 1)])
+def test_a_declared_schedule_catches_up_only_once_the_tables_are_applied(declared, runs):
+    it = Scheduled(declared=declared, declared_by="host:/shop/dida.toml")
+    it.ledger.environment.awaits_tables = lambda: True
+    it.advance(700)
+    assert it.jobs.open == runs
+    it.ledger.environment.awaits_tables = lambda: False
+    it.advance(1)
+    assert it.jobs.open == 1
