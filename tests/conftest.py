@@ -26,7 +26,7 @@ from zope.interface import provider
 from dida.pytest_plugin import UNSEEN_FAILURES
 from tests.support.schedulers import System
 from tools.harness import forked, secured
-from tools.harness.nodes import ROOT, NodeProcess, environment, free_port
+from tools.harness.nodes import NO_PROJECT_LIST, ROOT, NodeProcess, environment, free_port
 
 pytest_plugins = [
     f"tests.support.{name}"
@@ -65,6 +65,7 @@ def _reset_inherited_state() -> None:
     os.umask(0o022)
     for name in ("DIDA_URL", "DIDA_TOKEN"):
         os.environ.pop(name, None)
+    os.environ.update(NO_PROJECT_LIST)
 
 
 def pytest_xdist_auto_num_workers() -> int:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import socket
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -14,6 +14,7 @@ from dida.errors import UserError
 from dida.machine.pcs.launch import node_option
 from dida.machine.pcs.messages import Start
 from dida.machine.project.config import Project
+from dida.machine.project.last_start import kept_ports, ports_of_others
 from dida.protocols.wire.cluster import ClusterSettings, Role
 
 PORTS = {"storage": 5001, "worker": 4001, "scheduler": 2000, "http": 8080, "pcs": 10_000}
@@ -29,14 +30,52 @@ class Node(NamedTuple):
 
 
 class FreePorts:
-    """Hands out the free ports of this machine."""
+    """Hands out the free ports of this machine.
 
-    def __init__(self, first: int | None, reserved: Sequence[int] = ()) -> None:
+    `kept` has the ports of the project's last start, by node. `of_others` are those that other projects keep.
+    """
+
+    def __init__(
+        self,
+        first: int | None,
+        reserved: Sequence[int] = (),
+        kept: Mapping[str, int] = {},
+        of_others: Collection[int] = (),
+    ) -> None:
         self._next = dict(PORTS) if first is None else dict.fromkeys(PORTS, first)
         self._shared = first is not None
-        self._reserved = reserved
+        self._kept = {id: port for id, port in kept.items() if port not in reserved}
+        self._reserved = {*reserved, *kept.values()}
+        self._of_others = of_others
         self.taken: list[int] = []
         """The ports that were skipped because they are in use."""
+        self.avoided: list[int] = []
+        """The free ports that were skipped because other projects keep them."""
+
+    @classmethod
+    def of_project(cls, folder: Path, project: Project, in_use: Sequence[int] = ()) -> FreePorts:
+        """Return the ports for the project whose `.dida` is `folder`. Its running nodes have those `in_use`."""
+        kept = kept_ports(folder, project.ports)
+        return cls(project.ports, [project.http or 0, *in_use], kept, ports_of_others(folder))
+
+    def port_of(self, role: str, id: str) -> int:
+        """Return a node's last port if that is free, or else the next free one.
+
+        Raises UserError instead of moving a scheduler, since its clients would then send their tasks to whatever has
+        taken its port.
+        """
+        port = self._kept.get(id)
+        if port is None:
+            return self.take(role)
+        if is_free(port):
+            return port
+        if role == "scheduler":
+            raise UserError(
+                f"port {port}, where clients expect this project's scheduler {id}, is in use: stop the program that"
+                " has it, or move the project with a new --ports and update DIDA_URL"
+            )
+        self.taken.append(port)
+        return self.take(role)
 
     def take(self, role: str) -> int:
         """Return the next free port of a role."""
@@ -46,10 +85,14 @@ class FreePorts:
                 self._next[each] = port + 1
             if port > 65_535:
                 raise UserError("no free port is left: choose a lower --ports")
-            if port not in self._reserved:
-                if is_free(port):
-                    return port
+            if port in self._reserved:
+                continue
+            if not is_free(port):
                 self.taken.append(port)
+            elif port in self._of_others:
+                self.avoided.append(port)
+            else:
+                return port
 
 
 def is_free(port: int, host: str = "127.0.0.1") -> bool:
@@ -100,6 +143,11 @@ class Layout:
     These workers have the highest numbers.
     """
 
+    @property
+    def ports(self) -> dict[str, int]:
+        """The port of each of this machine's nodes, by id."""
+        return {node.id: node.address.port for node in (self.pcs, *self.nodes)}
+
     def of_role(self, role: str) -> list[Node]:
         """Return this machine's nodes of one role."""
         return [node for node in self.nodes if node.role == role]
@@ -128,7 +176,7 @@ def on_one_machine(project: Project, free: FreePorts, running: Mapping[str, Addr
     """Lay out a whole system on localhost. The nodes in `running` keep their addresses."""
 
     def node(role: str, id: str, port: int | None = None) -> Node:
-        return Node(role, id, running.get(id) or Address("localhost", port or free.take(role)))
+        return Node(role, id, running.get(id) or Address("localhost", port or free.port_of(role, id)))
 
     storage = [node("storage", f"s{number + 1}") for number in range(project.storage_nodes)]
     workers = [node("worker", f"w{number + 1}") for number in range(project.all_workers)]

@@ -26,6 +26,9 @@ TWISTD = (sys.executable, "-c", "from twisted.scripts.twistd import run; run()")
 START_TIME = 60.0
 """Seconds after which a process that should start or end counts as stuck, even on a slow and busy machine."""
 
+NO_PROJECT_LIST = {"XDG_STATE_HOME": os.devnull}
+"""Keeps a test's projects out of the account's list, where they would move the ports of other tests."""
+
 _T = TypeVar("_T")
 PORT_BLOCKS = range(12_000, 32_500, 500)
 """The first port of each block. All are below the range that the kernel uses for outgoing connections."""
@@ -76,7 +79,7 @@ def until(what: str, condition: Callable[[], _T], seconds: float = START_TIME) -
 
 def environment(more: Mapping[str, str] | None = None) -> dict[str, str]:
     """For a process that runs this source tree, from whatever folder; `more` counts before the rest."""
-    return {**os.environ, "PYTHONPATH": str(ROOT), "PYTHONDONTWRITEBYTECODE": "1", **(more or {})}
+    return {**os.environ, "PYTHONPATH": str(ROOT), "PYTHONDONTWRITEBYTECODE": "1", **NO_PROJECT_LIST, **(more or {})}
 
 
 def commit() -> str:

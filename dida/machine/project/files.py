@@ -45,6 +45,10 @@ class StateFolder:
     """A line for each node that failed during the last shutdown."""
     last_data = _Entry("last-data")
     """The path of the most recently used data directory."""
+    data = _Entry("data")
+    """The data directory of a one-machine project that has never named another."""
+    ports = _Entry("ports.json")
+    """The ports of a one-machine system's last start, which the next one uses again."""
     workers = _Entry("workers.json")
     """The settings that `dida restart` has given to the running system's workers."""
     unapplied = _Entry("unapplied")

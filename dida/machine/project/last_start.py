@@ -1,0 +1,149 @@
+"""What a project keeps from its last start: its data directory and its ports.
+
+Both are recorded in `.dida`. Each account also has a list of its projects, so that a new one can avoid the ports of
+those that are stopped. An entry there only points to a `.dida`, and so it means nothing once that is gone.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from contextlib import suppress
+from hashlib import sha256
+from pathlib import Path
+
+from msgspec import Struct, json
+
+from dida.base import decoding
+from dida.base.file_modes import PRIVATE_DIRECTORY
+from dida.base.ownership import make_directory
+from dida.machine.project.config import CLUSTER_DATA
+from dida.machine.project.files import FOLDER, StateFolder
+from dida.protocols.security.files import replace_file, write
+
+DEFAULT_DATA = str(StateFolder(Path(FOLDER)).data)
+"""The data directory of a one-machine project that has never named one."""
+
+
+class KeptPorts(Struct, frozen=True):
+    """The content of `ports.json`."""
+
+    folder: bytes = b""
+    """The real path of the `.dida` in which it was written."""
+    first: int | None = None
+    """The `ports` setting from which the ports were chosen."""
+    by_node: dict[str, int] = {}
+
+
+def last_data(folder: Path) -> str:
+    """Return the data directory that the project whose `.dida` is `folder` has last used, or an empty string.
+
+    A copy of a project does not inherit a directory outside itself, which still belongs to the original.
+    """
+    try:
+        data = os.fsdecode(StateFolder(folder).last_data.read_bytes())
+    except (FileNotFoundError, NotADirectoryError):
+        return ""
+    root = folder.parent.resolve()
+    if _is_copy(folder) and not (root / data).resolve().is_relative_to(root):
+        return ""
+    return data
+
+
+def default_data(folder: Path, in_cluster: bool) -> str:
+    """Return the data directory of a project whose settings name none, relative to the project unless absolute."""
+    return last_data(folder) or (CLUSTER_DATA if in_cluster else DEFAULT_DATA)
+
+
+def keep_data(folder: Path, data: str | None) -> None:
+    """Record the data directory of a start. Without one, the project's last stays. Call this before `keep_ports`."""
+    record = StateFolder(folder).last_data
+    if data:
+        write(record, os.fsencode(data))
+    elif not last_data(folder):
+        record.unlink(missing_ok=True)  # it is the original's, and this will no longer count as a copy
+
+
+def kept_ports(folder: Path, first: int | None) -> dict[str, int]:
+    """Return the port of each node at the project's last start. `first` is its `ports` setting.
+
+    The result is empty for a first start. That includes a copy of a project, and one that asks for other ports.
+    """
+    kept = _read(folder)
+    if first not in (None, kept.first) or _is_copy(folder):
+        return {}
+    has_moved = kept.folder != _real(folder)
+    if has_moved and not ports_of_others(folder).isdisjoint(kept.by_node.values()):  # it is from another machine
+        return {}
+    return kept.by_node
+
+
+def keep_ports(folder: Path, first: int | None, by_node: Mapping[str, int]) -> None:
+    """Record the ports of a start, and add the project to this account's list if that can be written."""
+    earlier = kept_ports(folder, first)
+    if earlier:
+        first = _read(folder).first
+    absent = {id: port for id, port in earlier.items() if port not in by_node.values()}
+    write(StateFolder(folder).ports, json.encode(KeptPorts(_real(folder), first, absent | dict(by_node))))
+
+    projects = _project_list()
+    if projects is None:
+        return
+    with suppress(OSError):  # a service's account may have no home directory
+        make_directory(projects, PRIVATE_DIRECTORY, parents=True)
+        replace_file(projects / sha256(_real(folder)).hexdigest()[:32], _real(folder))
+        for entry, other in _listed_projects().items():
+            if not other.exists():
+                entry.unlink()
+
+
+def ports_of_others(folder: Path) -> set[int]:
+    """Return the ports that this account's other projects keep, and those of the original if this one is a copy."""
+    others = list(_listed_projects().values())
+    if _is_copy(folder):
+        others.append(Path(os.fsdecode(_read(folder).folder)))
+    ports: set[int] = set()
+    for other in others:
+        kept = _read(other)
+        if kept.folder == os.fsencode(other) and kept.folder != _real(folder):
+            ports.update(kept.by_node.values())
+    return ports
+
+
+def _is_copy(folder: Path) -> bool:
+    """Return True if a `.dida` was last started at another path, and is still there too."""
+    original = _read(folder).folder
+    if original in (b"", _real(folder)):
+        return False
+    path = Path(os.fsdecode(original))
+    return _real(path) == original and _read(path).folder == original  # a link may lead to where it has moved
+
+
+def _read(folder: Path) -> KeptPorts:
+    with suppress(OSError, ValueError):  # without a readable record, the ports are chosen anew
+        return decoding.decode(StateFolder(folder).ports.read_bytes(), type=KeptPorts)
+    return KeptPorts()
+
+
+def _real(folder: Path) -> bytes:
+    return os.fsencode(os.path.realpath(folder))
+
+
+def _project_list() -> Path | None:
+    """Return the directory that has a file for each project of this account, or None if it has no home directory."""
+    for state in (os.environ.get("XDG_STATE_HOME", ""), os.path.expanduser("~/.local/state")):
+        if os.path.isabs(state):
+            return Path(state, "dida", "projects")
+    return None
+
+
+def _listed_projects() -> dict[Path, Path]:
+    """Return the `.dida` that each readable entry of this account's list names."""
+    projects = _project_list()
+    found = {}
+    with suppress(OSError):
+        for entry in projects.iterdir() if projects else ():
+            with suppress(OSError):
+                if not entry.suffix:  # otherwise another start is still writing it
+                    found[entry] = Path(os.fsdecode(entry.read_bytes()))
+    return found
