@@ -147,7 +147,7 @@ def _up(*options: str) -> Iterator[tuple[float, Client]]:
 
         begun = time.perf_counter()
         nodes = ("--storage-nodes", "4", "--worker-nodes", "2", "--operators", str(OPERATORS))
-        run("up", "--detach", "--ports", str(free_port()), *nodes, *options)
+        run("up", "--detach", "--memory", "--ports", str(free_port()), *nodes, *options)
         taken = time.perf_counter() - begun
         try:
             system = json.loads(Path(name, ".dida/system.json").read_text())

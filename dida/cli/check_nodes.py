@@ -15,8 +15,9 @@ from dida.cli.output import warn
 from dida.errors import UserError
 from dida.machine.pcs.launch import node_arguments, node_option
 from dida.machine.pcs.messages import Start
-from dida.machine.project.config import CLUSTER_DATA, Project
+from dida.machine.project.config import Project
 from dida.machine.project.files import FOLDER, StateFolder
+from dida.machine.project.last_start import default_data
 from dida.protocols import tls
 from dida.protocols.wire.servers import MAX_SERVERS
 from dida.services.node import Contradiction, ContradictoryOptions
@@ -60,7 +61,7 @@ def _managed_options(role: str, project: Project, file: Path, in_cluster: bool) 
     storage = [
         str(StorageAddress(number, f"s{number}", Address("localhost", number))) for number in range(1, count + 1)
     ]
-    data = project.data or (CLUSTER_DATA if in_cluster else None)
+    data = project.data or default_data(file.parent / FOLDER, in_cluster)
     request = Start(role, "s1", "http://localhost:1", storage=storage)
     _, *words = node_arguments(request, operators=None, data=data, pcs=Address("localhost", 1))
     if role == "worker" and project.app:

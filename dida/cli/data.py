@@ -129,24 +129,26 @@ def _other_groups(shard: str, folder: Path) -> str:
 def _project_data(folder: Path) -> str | None:
     """Return the data directory of the project around `folder`, or else around the working directory.
 
-    Return None if there is no readable project, or it has no data directory.
+    Return None if there is no readable project.
     """
-    from dida.machine.project.config import CLUSTER_DATA, Project, config_around, load
+    from dida.machine.project.config import Project, config_around, load
+    from dida.machine.project.files import FOLDER
+    from dida.machine.project.last_start import default_data
 
     if (config := config_around(folder)) is None:
         return None
     try:
         project = load(config, Project)
+        data = project.data or default_data(config.parent / FOLDER, project.cluster is not None)
     except (UserError, OSError):
         return None  # must not stop a recovery; dida up reports it
-    data = project.data or (CLUSTER_DATA if project.cluster else None)
-    return data and os.path.relpath(config.parent / os.path.expanduser(data))
+    return os.path.relpath(config.parent / os.path.expanduser(data))
 
 
 def _next_step(folder: Path, expected: Path | None) -> str:
     """Return advice on how to start a restored node.
 
-    `expected` is where `dida up` looks for the node's folder, or None if no project with a data directory was found.
+    `expected` is where `dida up` looks for the node's folder, or None if no project was found.
     """
     from dida.storage.disk.folder import storage_folders
 

@@ -118,7 +118,7 @@ def test_restart_applies_changed_settings(here):
 
 def test_a_group_that_comes_back_empty_is_data_loss(here):
     (here.folder / "dida.toml").write_text("[queues.mail]\nrate = 2\n")
-    here.up(SMALL)
+    here.up(f"{SMALL} --memory")
     assert "only copy" in here.refused("restart all")
     here.kill("s1")
     here.becomes("degraded: data loss")

@@ -17,7 +17,9 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
+from dida import connect
 from dida.cli.main import main
+from dida.protocols.clock import time_of_day
 from dida.storage.disk import archive
 from tests.support.whole import OPERATORS
 from tools.harness.nodes import environment, free_port, until
@@ -244,3 +246,20 @@ def test_the_records_of_a_named_storage_cluster_are_opened(tmp_path):
         assert dida(tmp_path, "put", "k", "v")[0] == 0
     with running(tmp_path):
         assert dida(tmp_path, "get", "k") == (0, "v\n")
+
+
+def test_a_schedule_that_was_removed_during_a_stop_does_not_fire(tmp_path):
+    """Without any setting, the records and the ports outlast the stop too."""
+    config = tmp_path / "dida.toml"
+    config.write_text('[schedules.old]\nevery = "1s"\noverlap = "allow"\ninput = "k"\noperators = "IncrementOperator"')
+    with running(tmp_path, port=(port := free_port())):
+        dida(tmp_path, "put", "k", "1")
+        url = nodes_of(tmp_path)["sc1"]["url"]
+    stopped = time_of_day()
+    config.write_text("")
+    until("the schedule is overdue", lambda: time_of_day() > stopped + 1)
+    with running(tmp_path, port=port) as text, connect(url) as client:
+        assert "deleted  schedule old" in text
+        assert client.storage.read("k").value
+        assert [run for run in client.runs().runs if run.start > stopped] == []
+    assert not (tmp_path / ".dida/unapplied").exists()

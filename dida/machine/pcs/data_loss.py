@@ -46,6 +46,6 @@ class DataLoss:
         self.count += 1
         self._reports[status.group] = report = (
             f"data loss: all storage nodes of {status.id}'s group were down, and they keep records in memory only"
-            " (set data in dida.toml, then run dida down and dida up)"
+            " (run dida down, and then dida up without --memory)"
         )
         return report
