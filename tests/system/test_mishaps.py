@@ -93,10 +93,12 @@ def test_damaged_certificates_are_renewed(other):
     assert "copy it from a server" in other.refused("up --detach")
 
 
-def test_up_warns_if_the_data_has_vanished(here):
+def test_up_refuses_if_the_data_has_vanished(here):
     here("down")
     assert "no records" not in here("up --detach")
     here("down")
     shutil.rmtree(here.folder / "data")
     (here.folder / "data").mkdir()
-    assert "data has no records" in here("up --detach")
+    assert "data has no records" in here.refused("up --detach")
+    here("up --detach --fresh")
+    here.becomes("healthy")

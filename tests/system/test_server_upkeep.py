@@ -115,8 +115,9 @@ def test_a_copy_of_the_directory_leaves_the_original_alone(server, tmp_path):
 
 
 @pytest.mark.release
-def test_vanished_data_is_not_called_healthy(server):
+def test_the_only_server_starts_without_its_data_only_on_request(server):
     server("down")
     shutil.rmtree(server.folder / "data")
-    server("up --detach")
-    server.becomes("d", f"on {HOST} have vanished")
+    assert "data has no records" in server.refused("up --detach")
+    server("up --detach --fresh")
+    server("put key value")

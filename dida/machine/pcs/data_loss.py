@@ -25,13 +25,6 @@ class DataLoss:
         """A sentence for each group that has lost its records."""
         return list(self._reports.values())
 
-    def on_vanished(self, directory: str, machine: str) -> None:
-        """Note that the only copy of the records was missing when the system started."""
-        self._reports[0] = (
-            f"the records in {directory} on {machine} have vanished: run dida down, and then mount its disk,"
-            " run dida recover with a backup, or run dida up to go on without them"
-        )
-
     def on_ready(self, reply: Mapping[str, Any]) -> str:
         """Check the status of a node that has become ready. Return a report if it shows a new data loss.
 

@@ -1,0 +1,82 @@
+"""Keeps a system from starting empty by accident, as when its disk is not mounted, and starts it empty on request."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+from dida.base.placement import Shards
+from dida.errors import UserError
+from dida.machine.cluster.folder import Machine
+from dida.machine.project.config import Project
+from dida.machine.project.last_start import last_data
+from dida.machine.project.membership import replication_factor
+from dida.storage.disk import archive, shrinking
+from dida.storage.disk.folder import IDENTITY, put_aside, storage_folders
+from dida.supervisor.reporter import Reporter
+
+
+def has_peers(machine: Machine | None) -> bool:
+    """Return True if other machines have the system's records."""
+    return machine is not None and list(machine.settings.servers) != [machine.name]
+
+
+def vanished_records(project: Project, folder: Path) -> str:
+    """Return which records the data directory has lost since the last start, or an empty string.
+
+    A storage group has lost them if none of its nodes has a directory. `folder` is the project's `.dida`.
+    """
+    previous = last_data(folder)
+    if not (project.data and previous and os.path.realpath(project.data) == os.path.realpath(previous)):
+        return ""
+    data = Path(project.data)
+    if (data / shrinking.JOURNAL).exists():  # the start completes that change, and so brings them back
+        return ""
+
+    found = {path.name for path in storage_folders(data)}
+    found.update(file.parent.name for file in data.glob(f"s[0-9]*/{IDENTITY}") if not file.parent.suffix)  # damaged
+    groups = _groups_of(project)
+    lost = [id for ids in groups if len(groups) > 1 and found.isdisjoint(ids) for id in ids]
+    if found and not lost:
+        return ""
+    whose = f" of {', '.join(lost)}" if found else ""
+    return f"{project.data} has no records{whose}, although the previous system here used it"
+
+
+def _groups_of(project: Project) -> list[list[str]]:
+    """Return the ids of the storage nodes in each shard."""
+    shards = Shards(range(1, project.storage_nodes + 1), replication_factor(project))
+    return [[f"s{replica}" for replica in shards.replicas(group)] for group in range(len(shards))]
+
+
+def require_records(project: Project, folder: Path, machine: Machine | None, to_start_empty: str) -> None:
+    """Raise UserError if the only copy of some records has vanished. `to_start_empty` is the way to accept that."""
+    if has_peers(machine):
+        return
+    if problem := vanished_records(project, folder):
+        advice = f"mount its disk, or run dida recover with a backup; to start empty, {to_start_empty}"
+        raise UserError(f"{problem}: {advice}")
+
+
+def start_empty(project: Project, machine: Machine | None, reporter: Reporter) -> None:
+    """Rename the directories of the stopped nodes, so that the system starts empty. Raises UserError.
+
+    The project's own blobs are renamed too, since the new system would delete them as unused.
+    """
+    from dida.supervisor.generations import node_folders
+
+    if not project.data:
+        return
+    data = Path(project.data)
+    old = node_folders(data)
+    if not project.blobs:
+        old.append(data / "blobs")
+    old.append(data / shrinking.JOURNAL)
+    with archive.explained(data):
+        aside = [os.path.relpath(put_aside(path, "old")) for path in old if path.exists()]
+    if aside:
+        reporter.say(f"data     starting empty; what was here is kept as {', '.join(aside)}")
+
+    if machine is not None:  # a server with an empty directory would wait for its peers
+        number = machine.settings.server_list.number_of(machine.name)
+        archive.create(data / f"s{number}", f"s{number}", number, str(project.storage.get("cluster", "dida")))

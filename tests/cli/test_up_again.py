@@ -1,0 +1,154 @@
+"""What `dida up` takes over from the project's last start: the data directory and the ports."""
+
+import shutil
+import socket
+from contextlib import chdir, nullcontext
+from pathlib import Path
+from types import SimpleNamespace
+from unittest.mock import MagicMock
+
+import pytest
+from click.testing import CliRunner
+
+from dida.cli import local
+from dida.cli.main import main
+from dida.storage.disk import archive
+from dida.supervisor import layout, running
+from tools.harness.nodes import free_port
+
+
+@pytest.fixture
+def up(tmp_path, monkeypatch):
+    """Run `dida up` in a project without processes. Its storage nodes only create their directories."""
+    started = SimpleNamespace()
+
+    def start_pcs(supervisor, pcs, nodes):
+        started.data, started.storage = supervisor._project.data, supervisor._project.storage
+        started.ports = {node.id: node.address.port for node in (nodes.pcs, *nodes.nodes)}
+        for number, node in enumerate(nodes.storage, 1):
+            if started.data and not Path(started.data, node.id).exists():
+                archive.create(Path(started.data, node.id), node.id, number, "dida")
+
+    def run(project="shop", line="", config=None):
+        (tmp_path / project).mkdir(exist_ok=True)
+        if config is not None:
+            (tmp_path / project / "dida.toml").write_text(config)
+        vars(started).clear()
+        with chdir(tmp_path / project):
+            result = CliRunner().invoke(main, ["up", "--quiet", *line.split()], catch_exceptions=False)
+        return SimpleNamespace(**vars(started), status=result.exit_code, text=result.output)
+
+    pcs = MagicMock()
+    pcs.control.check_imports.return_value = []
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    monkeypatch.setattr(layout, "PORTS", dict.fromkeys(layout.PORTS, free_port()))
+    monkeypatch.setattr(layout.FreePorts, "__init__", _from_one_range(layout.FreePorts.__init__))
+    monkeypatch.setattr(local, "claim", lambda folder: folder.mkdir(exist_ok=True))
+    monkeypatch.setattr("dida.supervisor.foreground.terminal.Terminal.stop_blocking", lambda self: None)
+    monkeypatch.setattr(running, "PcsProcess", lambda *arguments: pcs)
+    monkeypatch.setattr(running, "Duties", MagicMock())
+    monkeypatch.setattr(running, "declare", lambda *arguments: None)
+    monkeypatch.setattr(running.Supervisor, "_start_pcs", start_pcs)
+    monkeypatch.setattr(running.Supervisor, "_record", lambda self, state: None)
+    monkeypatch.setattr(running.Supervisor, "_until_interrupted", lambda *arguments: nullcontext(lambda: None))
+    return run
+
+
+def _from_one_range(init):
+    """Let all roles share this test's range of ports, in place of the machine's default ports."""
+    return lambda self, first, *more: init(self, first or layout.PORTS["storage"], *more)
+
+
+def test_data_is_kept_without_a_setting(up):
+    started = up()
+    assert (started.data, started.storage) == (".dida/data", {"membership": "majority"})
+    assert "memory-only" not in started.text
+
+
+def test_the_last_data_directory_is_used_again_even_after_a_start_in_memory(up):
+    assert up(line="--data mine").data == "mine"
+    assert up(line="--memory").data is None
+    assert up().data == "mine"
+    assert up(config='data = "other"').data == "other"
+
+
+def test_a_script_stays_in_memory(up, tmp_path, monkeypatch):
+    up(line="--data mine")
+    (tmp_path / "script").write_text("status\n")
+    seen = []
+    monkeypatch.setattr(running.Supervisor, "with_script", lambda self, *_, **__: seen.append(self._project.data))
+    up(line="../script")
+    assert seen == [None]
+
+
+def test_a_copy_does_not_inherit_a_data_directory_outside_itself(up, tmp_path):
+    up(line=f"--data {tmp_path}/disk")
+    shutil.copytree(tmp_path / "shop", tmp_path / "copy")
+    up("copy", "--memory")
+    assert up("copy").data == ".dida/data"
+
+
+@pytest.mark.parametrize("is_empty", [False, True])
+@pytest.mark.parametrize("line", ["", "--data ./disk/"])
+def test_vanished_data_is_refused_until_the_user_asks_for_a_fresh_start(up, tmp_path, line, is_empty):
+    up(line="--data disk")
+    (disk := tmp_path / "shop/disk").rename(tmp_path / "unmounted")
+    if is_empty:
+        disk.mkdir()
+    refused = up(line=line)
+    (text,) = refused.text.splitlines()
+    assert refused.status == 2 and all(each in text for each in ("disk", "mount", "dida recover", "dida up --fresh"))
+    assert disk.exists() == is_empty and not list(disk.glob("*"))
+    assert up(line=f"{line} --fresh").status == up().status == 0
+
+
+def test_a_group_without_directories_is_refused(up, tmp_path):
+    up(config='data = "data"\nstorage-nodes = 4\n[storage]\nreplication-factor = 2')
+    shutil.rmtree(tmp_path / "shop/data/s3")
+    assert up().status == 0
+    for name in ("s3", "s4"):
+        shutil.rmtree(tmp_path / "shop/data" / name)
+    assert "data has no records of s3, s4," in up().text
+
+
+def test_a_fresh_start_sets_the_records_and_the_blobs_aside(up, tmp_path):
+    up(config='data = "data"\nstorage-nodes = 1')
+    for name in ("s1", "blobs"):
+        (tmp_path / "shop/data" / name / "mine").touch()
+    assert "data/s1.old-1" in up(line="--fresh").text
+    assert {each.parent.name for each in tmp_path.glob("shop/data/*/mine")} == {"s1.old-1", "blobs.old-1"}
+
+
+@pytest.mark.parametrize("config", ["", "ports = PORT"])
+def test_projects_keep_their_ports_in_whatever_order_they_start(up, config):
+    config = config.replace("PORT", str(layout.PORTS["storage"]))
+    production, staging = up("production", config=config).ports, up("staging", config=config).ports
+    assert set(production.values()).isdisjoint(staging.values())
+    assert (up("staging").ports, up("production").ports) == (staging, production)
+
+
+def test_a_copy_is_a_first_start_but_a_moved_project_is_not(up, tmp_path):
+    first = up().ports
+    shutil.copytree(tmp_path / "shop", tmp_path / "copy")
+    copied = up("copy").ports
+    assert set(first.values()).isdisjoint(copied.values())
+    shutil.rmtree(tmp_path / "shop")
+    (tmp_path / "copy").rename(tmp_path / "moved")
+    assert up("moved").ports == copied
+    assert up("new").ports == first
+
+
+def test_only_the_schedulers_port_does_not_move(up):
+    first = up().ports
+    with socket.create_server(("127.0.0.1", first["w1"])):
+        second = up().ports
+    assert second == first | {"w1": second["w1"]} and second["w1"] not in first.values()
+    with socket.create_server(("127.0.0.1", first["sc1"])):
+        refused = up()
+        assert refused.status == 2 and f"port {first['sc1']}" in refused.text and "--ports" in refused.text
+        assert up(line=f"--ports {first['sc1']}").ports["sc1"] > first["sc1"]
+
+
+def test_a_start_needs_no_home_directory(up, monkeypatch):
+    monkeypatch.setenv("XDG_STATE_HOME", "/dev/null")
+    assert up().ports == up().ports
