@@ -242,9 +242,21 @@ def test_a_database_that_is_left_behind_is_named_even_if_git_ignores_it(tmp_path
 
 
 @pytest.mark.parametrize("config", ["not toml", "[schedules.a.input]\napp = 1"])
-def test_a_plain_folder_ships_all_that_it_did(tmp_path, config):
-    files = {"a.py": "", "key.pem": KEY, "a.sqlite3": "", "node_modules/a": "", "dida.toml": config}
-    assert set(unpack(bundle_of(write(tmp_path, files | {".gitignore": "*"})))) == {*files, RULES_FILE}
+def test_a_plain_folder_has_the_exclusions_of_an_application(tmp_path, config):
+    files = {"a.py": "", "key.pem": KEY, "a.sqlite3": "", "node_modules/a": "", "dida.toml": config, "keys.json": ""}
+    write(tmp_path, files | {".gitignore": "keys.json"})
+    assert set(unpack(bundle_of(tmp_path, (warnings := []).append))) == {"a.py", "dida.toml", RULES_FILE}
+    assert "key.pem (a private key)" in warnings[0]
+    assert "git ignores them: keys.json (.gitignore line 1)" in warnings[1] and "[app]" not in warnings[1]
+
+
+def test_a_plain_folder_follows_the_project_around_it(tmp_path):
+    """It is shipped although git ignores the folder itself, since the user has named it."""
+    config = 'data = "jobs/data"\n[app]\nenv-file = "jobs/values"\ninclude = ["jobs/dist", "!jobs/local.py"]'
+    files = dict.fromkeys(("a.py", "keys.json", "values", "local.py", "data/blobs/a", "dist/b"), "")
+    write(tmp_path, {"dida.toml": config, ".gitignore": "/jobs\n*.json\ndist"})
+    write(tmp_path / "jobs", files)
+    assert set(unpack(bundle_of(tmp_path / "jobs"))) == {"a.py", "dist/b", RULES_FILE}
 
 
 def test_only_the_roots_are_shipped_and_the_version_is_the_same_anywhere(tmp_path):

@@ -24,12 +24,13 @@ class Rule:
 class GitIgnore:
     """The `.gitignore` rules that apply in a project's directory.
 
-    `project` must be an absolute path. The methods may raise OSError.
+    `project` must be an absolute path. Outside a git repository, the files up to its parent `top` count. The methods
+    may raise OSError.
     """
 
-    def __init__(self, project: Path) -> None:
+    def __init__(self, project: Path, top: Path | None = None) -> None:
         above = (project, *project.parents)
-        self._top = next((each for each in above if os.path.lexists(each / ".git")), project)
+        self._top = next((each for each in above if os.path.lexists(each / ".git")), top or project)
         self._rules: dict[Path, list[Rule]] = {}
         for directory in above[: above.index(self._top)]:
             while rule := self.rule_for(directory, is_directory=True):  # the project is no part of that repository

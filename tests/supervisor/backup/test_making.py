@@ -11,7 +11,7 @@ from msgspec import structs
 from dida.blobs import objects
 from dida.blobs.references import pack
 from dida.blobs.sweep import sweep
-from dida.client.deploying.shipping import AppFiles, folder_files
+from dida.client.deploying.shipping import AppFiles, FolderFiles
 from dida.errors import Unavailable, UserError
 from dida.machine.pcs import backups as pcs
 from dida.machine.project.locate import SystemState
@@ -301,11 +301,11 @@ def test_only_a_copy_of_a_project_gets_another_id(tmp_path, monkeypatch, change)
 @pytest.mark.parametrize("place", ["backups", "."])
 def test_backups_in_the_project_are_not_deployed(site, place):
     Path("shop.py").touch()
-    before = AppFiles(Path(), App(path=(".",))).files, folder_files(Path())
+    before = AppFiles(Path(), App(path=(".",))).files, FolderFiles(Path()).files
     site.put(b"a customer's file")
     site.back_up(Repository(place))
     bundle = AppFiles(Path(), App(path=(".",)))
-    assert (bundle.files, folder_files(Path())) == before
+    assert (bundle.files, FolderFiles(Path()).files) == before
     assert "backup" in next(bundle.warnings())
 
 
