@@ -23,6 +23,7 @@ from twisted.logger import ILogObserver, LogEvent, LogLevel, formatEvent, global
 from twisted.python.failure import Failure
 from zope.interface import provider
 
+from dida.base.permissions import ACCESS, ACCESS_BY_OPTION, OPEN_ACCESS
 from dida.pytest_plugin import UNSEEN_FAILURES
 from tests.support.schedulers import System
 from tools.harness import forked, secured
@@ -169,6 +170,15 @@ def _clean(logged_errors: list[LogEvent]) -> Iterator[None]:
         event["log_failure"].getTraceback() if "log_failure" in event else formatEvent(event) for event in logged_errors
     ]
     assert not texts, "logged errors:\n" + "\n".join(texts)
+
+
+@pytest.fixture(autouse=True)
+def _no_inherited_accounts() -> Iterator[None]:
+    """A service that is made in this process restricts its ports through the environment, which must not outlast it."""
+    variables = os.environ
+    yield
+    for name in (ACCESS, ACCESS_BY_OPTION, OPEN_ACCESS):
+        variables.pop(name, None)
 
 
 def _where(cancelled: Failure, seconds: float) -> Failure:

@@ -39,28 +39,39 @@ def granted(permission: Permission) -> frozenset[Permission]:
 
 
 ACCESS = "DIDA_ACCESS"
-"""The environment variable by which `dida up` restricts its nodes' ports to certain local accounts.
+"""The environment variable that restricts the ports of a process and its children to certain local accounts.
 
-Its value is JSON that maps each uid to a role.
+Its value is JSON that maps each uid to a role. `dida up` sets it, and a daemon that finds it unset does so itself.
 """
+ACCESS_BY_OPTION = "_DIDA_ACCESS_BY_OPTION"
+"""The environment variable that says that the roles come from a daemon's `--access`, and not from `dida.toml`."""
 OPEN_ACCESS = "DIDA_OPEN_ACCESS"
 """The environment variable that says that any account can connect to the nodes.
 
-`dida up` sets it for its process-creation service if it could not restrict the ports.
+`dida up` or a daemon sets it if it could not restrict the ports.
 """
 CANNOT_IDENTIFY = (
     "this system cannot tell which account opens a connection, so DIDA is open to every local account: if you share"
-    " the machine, set tls = true, or on Linux allow AF_NETLINK"
+    " the machine, set tls = true (--tls for a daemon), or on Linux allow AF_NETLINK"
 )
 EVERYBODY = "*"
 """The wildcard account, which matches every local connection, even one whose account is unknown."""
 
 
-def account_refusal(account: str, needed: Permission) -> str:
-    """Return why a local account is refused, and the setting that would admit it."""
+def account_refusal(account: str, needed: Permission, is_by_option: bool = False) -> str:
+    """Return why a local account is refused, and the setting, or else the daemon's option, that would admit it."""
     who = f"the account {account}"
     if account == EVERYBODY:
-        who = "a connection whose account cannot be identified, such as one from Windows in WSL's mirrored mode,"
+        who = (
+            "a connection whose account cannot be identified, such as one that does not wait for the reply, or one from"
+            " Windows in WSL's mirrored mode,"
+        )
+    if is_by_option:
+        name = "'*'" if account == EVERYBODY else account
+        option = f"--access {needed}={name}"
+        if needed is Permission.VIEWER:
+            option = f"--access runner={name} (or viewer={name}, only to read)"
+        return f"{who} lacks the role {needed}: start the daemons, or their puppetmaster, with {option}"
     line = f'{needed} = ["{account}"]'
     if needed is Permission.VIEWER:  # a sender's first request needs no more than this
         line = f'runner = ["{account}"] (or {line}, only to read)'

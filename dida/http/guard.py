@@ -14,10 +14,10 @@ from urllib.parse import urlsplit
 
 from twisted.web.server import Request
 
-from dida.base.permissions import EVERYTHING, NOTHING, Permission, account_refusal
+from dida.base.permissions import EVERYTHING, NOTHING, Permission
 from dida.errors import FORBIDDEN
 from dida.http.exchange import BINARY, JSON, Response, problem_response
-from dida.protocols.gate import Caller, Gate
+from dida.protocols.gate import Caller, Gate, refusal_of
 
 READING = ("GET", "HEAD", "OPTIONS")
 
@@ -80,7 +80,7 @@ def lacking(needed: Permission, granted: frozenset[Permission], account: str = "
     if needed in granted:
         return None
     if account:
-        return problem_response(403, FORBIDDEN, account_refusal(account, needed))
+        return problem_response(403, FORBIDDEN, refusal_of(account, needed))
     if granted == NOTHING:
         text = "authenticate with a token (Authorization: Bearer TOKEN) or a certificate"
         return problem_response(401, FORBIDDEN, text, {"WWW-Authenticate": "Bearer"})

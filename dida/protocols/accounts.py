@@ -12,9 +12,9 @@ from weakref import WeakKeyDictionary
 
 from twisted.internet.interfaces import IReactorTime
 
-from dida.base.permissions import EVERYBODY, EVERYTHING, NOTHING, Permission, account_refusal, granted
+from dida.base.permissions import EVERYBODY, EVERYTHING, NOTHING, Permission, granted
 from dida.errors import FORBIDDEN
-from dida.protocols.gate import Caller, Gate, Visit
+from dida.protocols.gate import Caller, Gate, Visit, has_roles_from_option, refusal_of
 from dida.protocols.socket_owners import SocketOwners
 from dida.protocols.wire.messages import Error, Ok, Reply, Request, verb_of
 
@@ -25,7 +25,8 @@ socket_owners = cache(SocketOwners)
 class AccountGate(Gate):
     """Grants permissions by local account. The process's own account and root may do everything.
 
-    `roles` maps the uids of other accounts, or EVERYBODY, to their roles.
+    `roles` maps the uids of other accounts, or EVERYBODY, to their roles. The role NODE is for an account that runs
+    other processes of the system. It may do everything, as a PCS or a puppetmaster must.
     """
 
     def __init__(
@@ -59,10 +60,14 @@ class AccountGate(Gate):
         uid = self._peer_uid(transport.getHandle())
         if uid in (0, os.geteuid()):
             return Caller(EVERYTHING)
-        common = granted(self._roles.get(EVERYBODY, Permission.NONE))
+        common = self._permissions_of(EVERYBODY)
         if uid is None:
             return Caller(common, account=EVERYBODY)
-        return Caller(common | granted(self._roles.get(str(uid), Permission.NONE)), account=_name_of(uid))
+        return Caller(common | self._permissions_of(str(uid)), account=_name_of(uid))
+
+    def _permissions_of(self, account: str) -> frozenset[Permission]:
+        role = self._roles.get(account, Permission.NONE)
+        return EVERYTHING if role is Permission.NODE else granted(role)
 
 
 @lru_cache(256)
@@ -79,7 +84,7 @@ class AccountVisit(Visit):
     def __init__(self, gate: Gate, connection: Any, caller: Caller) -> None:
         super().__init__(gate, connection, caller.account)
         self.granted = caller.granted
-        self.farewell = account_refusal(caller.account, Permission.VIEWER)
+        self.farewell = refusal_of(caller.account, Permission.VIEWER)
         self._account = caller.account
 
     def show(self, token: str) -> Reply:
@@ -88,13 +93,15 @@ class AccountVisit(Visit):
 
     @property
     def description(self) -> str:
-        return "an unidentified connection" if self._account == EVERYBODY else f"the account {self._account}"
+        if self._account == EVERYBODY:
+            return "an unidentified connection, such as one that closed before its reply"
+        return f"the account {self._account}"
 
     def refusal(self, request: Request) -> Error | None:
         needed = request.permission
         if needed in self.granted:
             return None
-        if needed is Permission.NODE:
+        if needed is Permission.NODE and not has_roles_from_option():
             text = f"{verb_of(type(request))} is for DIDA's own account and root, not for {self.description}"
             return Error(FORBIDDEN, (text,))
-        return Error(FORBIDDEN, (account_refusal(self._account, needed),))
+        return Error(FORBIDDEN, (refusal_of(self._account, needed),))

@@ -8,11 +8,20 @@ without TLS.
 
 from __future__ import annotations
 
+import os
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 
-from dida.base.permissions import EVERYTHING, NOTHING, UNKNOWN_TOKEN, Permission, granted
+from dida.base.permissions import (
+    ACCESS_BY_OPTION,
+    EVERYTHING,
+    NOTHING,
+    UNKNOWN_TOKEN,
+    Permission,
+    account_refusal,
+    granted,
+)
 from dida.errors import FORBIDDEN
 from dida.protocols import tls
 from dida.protocols.clock import utc
@@ -51,6 +60,16 @@ class Caller(NamedTuple):
 def is_revoked(key: str) -> bool:
     """Return True for the hash of a key whose machine has been removed from the cluster."""
     return (mine := tls.mine()) is not None and key in (mine.revoked or ())
+
+
+def has_roles_from_option() -> bool:
+    """Return True if this process was started by hand, so that `--access` gives the roles of local accounts."""
+    return bool(os.environ.get(ACCESS_BY_OPTION))
+
+
+def refusal_of(account: str, needed: Permission) -> str:
+    """Return why this process refuses a local account, and what would admit it."""
+    return account_refusal(account, needed, has_roles_from_option())
 
 
 class Gate:

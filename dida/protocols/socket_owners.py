@@ -9,6 +9,7 @@ import sys
 from contextlib import closing
 from itertools import count
 from typing import Any
+from weakref import finalize
 
 PROBE_TIMEOUT = 2.0
 """The seconds that `can_identify_accounts` waits for its own test connection to arrive.
@@ -47,6 +48,7 @@ class SocketOwners:
         self._netlink = socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, _NETLINK_SOCK_DIAG)
         self._netlink.setblocking(False)  # the kernel answers before `send` returns
         self._numbers = count(1)
+        finalize(self, self._netlink.close)  # the instance that the ports share lasts until the process exits
 
     def close(self) -> None:
         """Close the netlink socket."""

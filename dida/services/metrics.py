@@ -12,10 +12,10 @@ from twisted.application.service import Service
 from twisted.internet.defer import Deferred
 
 from dida.base.addresses import Address
-from dida.base.permissions import EVERYTHING, Permission, account_refusal
+from dida.base.permissions import EVERYTHING, Permission
 from dida.errors import UserError
 from dida.protocols.exposition import TEXT, Exposition
-from dida.protocols.gate import Caller
+from dida.protocols.gate import Caller, refusal_of
 from dida.protocols.lines import LineServerFactory
 from dida.protocols.protection import gate_of
 from dida.protocols.tls import secured
@@ -55,7 +55,7 @@ class _Scrapes(ShortRequests):
         if Permission.VIEWER in caller.granted:
             return b"200 OK", self._metrics.text()
         if caller.account:
-            return b"403 Forbidden", f"{account_refusal(caller.account, Permission.VIEWER)}\n".encode()
+            return b"403 Forbidden", f"{refusal_of(caller.account, Permission.VIEWER)}\n".encode()
         return b"401 Unauthorized\r\nWWW-Authenticate: Bearer", b"a token or certificate is required\n"
 
     def _caller(self, request: bytes, transport: Any) -> Caller:

@@ -67,6 +67,7 @@ class Options(CommonOptions):
     def __init__(self) -> None:
         super().__init__()
         self.pid_file: PidFile | None = None
+        self["access"] = []
         self["pcs"] = []
         self["attach"] = []
         self["files"] = []
@@ -77,6 +78,10 @@ class Options(CommonOptions):
         """Keep `--a` short for `--attach`, although `--allow-cuts` begins with it too."""
         words = sys.argv[1:] if options is None else options
         super().parseOptions([re.sub("^--a(?==|$)", "--attach", word) for word in words])
+
+    def opt_access(self, text: str) -> None:
+        """ROLE=ACCOUNT: without TLS, make another local account a viewer, runner, admin or node; repeatable"""
+        self["access"] += security.parse_access(text)
 
     def opt_pcs(self, url: str) -> None:
         """URL of a PCS, http://HOST:PORT; repeatable, one per machine. [default: http://localhost:10000]"""

@@ -26,6 +26,7 @@ MANAGED_OPTIONS = {
     "wait",
     "data",
     "tls",
+    "access",
     "app",
     "blobs",
     "local",
