@@ -64,6 +64,15 @@ def test_by_default_a_block_inside_the_transaction_of_a_test_commits(dida_client
     assert len(dida_client.runs().runs) == 2
 
 
+def test_a_captured_block_does_not_stand_in_for_the_commit_of_another_database(dida_client):
+    with transaction.atomic("other"):
+        with TestCase.captureOnCommitCallbacks(execute=True) as callbacks, transaction.atomic():
+            tasks.same.enqueue(1)
+        transaction.set_rollback(True, "other")
+    assert dida_client.runs().runs == []
+    assert callbacks == []
+
+
 def test_django_logs_a_sensitive_tasks_error_without_its_message(dida_client, caplog):
     catalog = dida_client.system.durable.machine.runs.catalog
     list_code(catalog, "another", ["fail"], sensitive=["fail"])
