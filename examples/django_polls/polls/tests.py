@@ -10,6 +10,5 @@ class VoteTests(TestCase):
         self.enterContext(local_client())  # tasks run in this process, and in the test's transaction
 
     def test_a_vote_is_counted(self):
-        with self.captureOnCommitCallbacks(execute=True):
-            self.client.post("/polls/1/vote/", {"choice": "tea"})
+        self.client.post("/polls/1/vote/", {"choice": "tea"})
         self.assertContains(self.client.get("/polls/1/"), "tea: 1")
