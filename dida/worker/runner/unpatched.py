@@ -8,10 +8,13 @@ from __future__ import annotations
 
 import sys
 from _thread import RLock, get_ident, start_new_thread
+from contextlib import suppress
 from os import read, write
 from queue import SimpleQueue
-from select import POLLIN, poll
 from selectors import DefaultSelector
+
+with suppress(ImportError):  # Windows has only the test client, which does without
+    from select import POLLIN, poll
 
 __all__ = [
     "POLLIN",
