@@ -4,6 +4,8 @@ import asyncio
 import sys
 
 import pytest
+from celery import Celery
+from kombu.exceptions import OperationalError
 from starlette._utils import is_async_callable
 from starlette.background import BackgroundTasks
 from twisted.internet.defer import Deferred
@@ -240,3 +242,17 @@ def test_the_asyncio_client_works_with_background_tasks(dida_client, setting):
 
     asyncio.run(respond())
     assert [run["state"] for run in dida_client.runs().runs] == ["done"]
+
+
+@pytest.mark.parametrize("is_in_code", [False, True])
+def test_celery_reaches_only_an_address_in_the_code(setting, monkeypatch, is_in_code):
+    def refuse(destination):
+        raise RealSystemReached
+
+    monkeypatch.setattr("dida.client.sending.shared._connection_to", refuse)
+    if not is_in_code:
+        monkeypatch.setenv("CELERY_BROKER_URL", f"dida://{URL}")
+    with Celery(broker=f"dida://{URL}", set_as_current=False, fixups=[]) as app:
+        app.conf.update(broker_transport="dida.celery:Transport", task_publish_retry=False)
+        with pytest.raises(RealSystemReached if is_in_code else OperationalError):
+            app.send_task("anything")
