@@ -73,11 +73,6 @@ def utc() -> datetime:
     return datetime.fromtimestamp(time_of_day(), UTC)
 
 
-def utc_ctime(seconds: float) -> str:
-    """Return a Unix time as C's `ctime` writes it in UTC, such as `Thu Jan  1 00:00:00 1970`."""
-    return datetime.fromtimestamp(seconds, UTC).ctime()
-
-
 def unix_time(moment: str | date) -> float:
     """Convert a date, a datetime or an ISO string to Unix time. The default time zone is this machine's.
 

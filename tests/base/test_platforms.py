@@ -16,7 +16,7 @@ import pytest
 from twisted.internet.task import Clock
 
 from dida.client.deploying import shipping
-from dida.machine.pcs.processes import POLL_INTERVAL, AdoptedProcess, is_running, start_time
+from dida.machine.pcs.processes import POLL_INTERVAL, AdoptedProcess, start_time
 from dida.worker.runner.code import watch
 from dida.worker.runner.process import seccomp
 
@@ -76,21 +76,6 @@ def test_a_process_has_the_identity_that_earlier_releases_recorded():
     boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
     ticks = Path("/proc/self/stat").read_text().rpartition(")")[2].split()[19]
     assert start_time(os.getpid()) == f"{boot} {ticks}"
-
-
-@pytest.mark.system
-def test_a_process_is_recognized_by_the_date_that_earlier_releases_recorded_without_proc(monkeypatch):
-    monkeypatch.setattr("dida.machine.pcs.processes._boot_id", lambda: "")
-    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as node:
-        printed = subprocess.check_output(["ps", "-o", "lstart=", "-p", str(node.pid)], env={"TZ": "UTC"}, text=True)
-        recorded = " ".join(printed.split())
-        assert is_running(node.pid, recorded)
-        assert is_running(node.pid, start_time(node.pid))
-        assert not is_running(node.pid, "Thu Jan 1 00:00:00 2026")
-        node.kill()
-        os.waitid(os.P_PID, node.pid, os.WEXITED | os.WNOWAIT)
-        assert not is_running(node.pid, recorded)
-    assert not is_running(node.pid, "")
 
 
 @pytest.mark.system

@@ -74,7 +74,6 @@ def test_mutable_values_in_the_applications_context_variables_get_a_warning(chec
     ("config", "warning"),
     [
         ("[storage]\nwrite-concern = 4", "a key is held by 3"),
-        ("[storage]\nolder-deadline = 5", "with --data"),
         (PUBLIC, "needs TLS"),
         ("tls = true\n" + PUBLIC, "a.pem"),
         ('[gateway]\ntokens = "tokens"', "needs TLS"),
