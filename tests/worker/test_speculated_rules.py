@@ -1,0 +1,23 @@
+"""A step that a worker runs ahead follows the rules of its flow, as if the leader had sent it."""
+
+from types import SimpleNamespace
+
+import pytest
+from msgspec.structs import replace
+
+from dida.protocols.wire.flows import Command, Turn, Turned
+from dida.protocols.wire.live import NEW_RULES
+from dida.worker.core.run_ahead import run_ahead
+from tests.support.leaders import LeadingScheduler
+
+
+@pytest.mark.parametrize("rules", [0, NEW_RULES])
+def test_a_speculated_step_has_the_rules_of_its_flow(rules):
+    leader = LeadingScheduler()
+    leader.submit("main")
+    (query,) = leader.asked(Turn)
+    assert query.request.rules == NEW_RULES
+
+    worker = SimpleNamespace(id="w1", now=float, slow={})
+    work = run_ahead(worker, replace(query.request, rules=rules), Turned([Command("call", "a", atomic=True)]))
+    assert next(work).request.parent.rules == rules
