@@ -81,7 +81,7 @@ def system(tmp_path_factory):
     (folder / "operators/mine.py").write_text(OPERATORS)
     with pytest.MonkeyPatch.context() as patch:
         patch.chdir(folder)
-        found = System(folder)
+        found = System(folder, "--memory")
         patch.setenv("DIDA_TLS", str(folder / ".dida/tls/me.pem"))
         yield found
     code, text = run_dida(folder, "down", "--wait", "5")
