@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dida.base.private_names import PrivateName
 
+_UPLOADS = "keeping uploads out of a deployment"
 _THREADS = "closing the connections of a task that calls asyncio.run"
 
 NAMES = (
@@ -17,6 +18,8 @@ NAMES = (
         "django.tasks.base", "TaskResult._return_value", "the results of tasks", is_assigned=True, since=(6, 0)
     ),
     PrivateName("django_tasks.base", "TaskResult._return_value", "the results of tasks", is_assigned=True),
+    PrivateName("django.core.files.storage", "FileSystemStorage._save", _UPLOADS),
+    PrivateName("django.core.files.storage", "FileSystemStorage._open", _UPLOADS),
     PrivateName("asgiref.sync", "_restore_context", "the queries of an async task in a test"),
     PrivateName("asgiref.sync", "SyncToAsync.thread_sensitive_context", _THREADS),
     PrivateName("asgiref.sync", "SyncToAsync.context_to_thread_executor", _THREADS),
