@@ -144,7 +144,8 @@ def test_a_node_that_forgets_its_cut_fails_the_line_and_heals_the_rest(scene):
     assert scene.cuts() == {}
 
 
-def test_on_asks_one_node_as_a_new_client(scene):
+def test_on_asks_one_node_as_a_new_client(monkeypatch, tmp_path):
+    scene = Scene(LinkedNodes(monkeypatch, tmp_path, write_concern=1))
     said = scene.play(
         "slow s3 4000",
         'on s3 write a "{\\"b\\": 1}"',

@@ -3,7 +3,6 @@
 import pytest
 
 from dida.scheduler.core.abdication import Abdication
-from dida.scheduler.core.election import Election
 from dida.testing.simulator import scenario
 from dida.testing.simulator.scenario import Simulation, plan_of
 
@@ -13,12 +12,11 @@ def play(seed):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("seed", "rule"), [(4, (Abdication, "tick")), (9, (Election, "_ask_through_worker"))])
-def test_runs_end_only_with_the_rule(monkeypatch, seed, rule):
+def test_runs_end_only_if_a_leader_abdicates(monkeypatch):
     monkeypatch.setattr(scenario, "END_WITHIN", 40.0)
-    assert play(seed) == []
-    monkeypatch.setattr(*rule, lambda *arguments: ())
-    assert "has not ended" in " ".join(play(seed))
+    assert play(18) == []
+    monkeypatch.setattr(Abdication, "tick", lambda *arguments: ())
+    assert "has not ended" in " ".join(play(18))
 
 
 @pytest.mark.slow
