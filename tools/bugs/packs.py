@@ -47,6 +47,12 @@ def _at_once(raise_format: Any, table: Table, known_to_all: int) -> None:
     raise_format(table, LEDGER_FORMAT)
 
 
+def _only_in_memory(raise_format: Any, table: Table, known_to_all: int) -> None:
+    dirty = dict(table._dirty)
+    raise_format(table, known_to_all)
+    table._dirty = dirty
+
+
 def _without_history(run: PackedRun) -> Table:
     return Table({})
 
@@ -68,6 +74,6 @@ PACK_BUGS = tuple(
         ("packed runs are not listed", ((PackedRuns, "newest_first", lambda *rest: iter(())),), PACKS),
         ("an expired result is shown", ((Results, "_has_expired", lambda *rest: False),), PACKS),
         ("the format rises before the upgrade", around(ledger, "raise_format", _at_once), UPGRADES),
-        ("the format rises without its row", ((ledger, "raise_format", _nothing),), UPGRADES),
+        ("the format rises without its row", around(ledger, "raise_format", _only_in_memory), UPGRADES),
     )
 )

@@ -103,7 +103,7 @@ def test_a_full_archive_drops_failures_last(archive):
 def test_a_lower_limit_is_reached_without_much_free_space(archive, monkeypatch):
     """The limit is often lowered because the disk is nearly full, so the log must not hold all that is dropped."""
     monkeypatch.setattr("dida.scheduler.archive.history.MAX_EXPIRED_PER_TRIM", 20)
-    (it := archive(2**18)).put([order(n, NOW + n) for n in range(3500)])
+    (it := archive(2**18)).put([order(n, NOW + n) for n in range(7000)])
     it.close()
     (pages,) = it.open().execute("PRAGMA wal_autocheckpoint").fetchone()
     it.open().execute(f"PRAGMA wal_autocheckpoint = {pages // 5}")  # in proportion to this small archive

@@ -9,7 +9,6 @@ from msgspec import Struct
 
 from dida.scheduler.ledger.store import packs
 from dida.scheduler.ledger.store.effects import LedgerEnvironment
-from dida.scheduler.ledger.store.formats import raise_format
 from dida.scheduler.ledger.store.slices import finish
 from dida.scheduler.ledger.store.table import Table
 from tests.support.ledgers import store
@@ -211,7 +210,5 @@ def test_packs_are_due_by_the_times_of_their_items(it):
     assert [it.packs.partly_due(time) for time in (0.9, 1.0)] == [None, first]
 
 
-def test_a_pack_is_due_only_beyond_the_loose_rows_and_after_the_format_has_risen(it):
-    assert not it.packs.is_due(5)
-    raise_format(it.table, 7)
+def test_a_pack_is_due_only_beyond_the_loose_rows(it):
     assert [it.packs.is_due(loose) for loose in (4, 5)] == [False, True]

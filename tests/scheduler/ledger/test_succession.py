@@ -1,12 +1,12 @@
-"""Evidence against a leader counts only for its own term, and only if its release allows for an early takeover."""
+"""Evidence against a leader counts only for its own term."""
 
 import pytest
 
 from dida.scheduler.ledger.leading.succession import TAKEOVER, Leader, Succession
 
 
-def leader(term, confirms_reads=True, **members):
-    return Leader("a:1", "life", term, (), confirms_reads=confirms_reads, **members)
+def leader(term, **members):
+    return Leader("a:1", "life", term, (), **members)
 
 
 def watching(row):
@@ -37,8 +37,8 @@ def test_the_longer_lease_of_a_busy_leader_is_awaited():
     assert watching(leader(1, busy=6.0)).leases_end("b:1") == TAKEOVER + 6.0
 
 
-@pytest.mark.parametrize("confirms_reads", [True, False])
-def test_a_removed_server_shortens_the_wait_only_if_its_leader_confirms_reads(confirms_reads):
-    it = watching(row := leader(1, confirms_reads))
+@pytest.mark.parametrize("is_removed", [True, False])
+def test_a_removed_server_shortens_the_wait(is_removed):
+    it = watching(row := leader(1))
     it.on_read(row, 0.5, TAKEOVER)
-    assert it.is_due(TAKEOVER, False, is_server_removed=True) == confirms_reads
+    assert it.is_due(TAKEOVER, False, is_server_removed=is_removed) == is_removed

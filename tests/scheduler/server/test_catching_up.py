@@ -509,13 +509,10 @@ def test_a_list_does_not_call_packed_runs_archived(it, monkeypatch, at_once):
     assert len(paused) == (3 if at_once == 1 else 0)
 
 
-@pytest.mark.parametrize(("format", "kind"), [(6, "text"), (7, "blob")])
-def test_details_are_compressed_only_once_all_schedulers_can_read_them(it, monkeypatch, format, kind):
+def test_details_are_compressed(it):
     it.run(1)
-    state = it.scheduler.machine.election.state
-    monkeypatch.setattr(state, "leader", replace(state.leader, format=format))
     db = it.tick(it.archiver()).archive.open()
-    assert db.execute("SELECT typeof(detail) FROM runs").fetchall() == [(kind,)]
+    assert db.execute("SELECT typeof(detail) FROM runs").fetchall() == [("blob",)]
 
 
 def test_a_damaged_detail_is_asked_for_again_instead_of_stored(it, monkeypatch):
@@ -531,5 +528,6 @@ def test_a_damaged_detail_is_asked_for_again_instead_of_stored(it, monkeypatch):
     it.tick(it.leader)
     monkeypatch.setattr(it, "_ask", ask)
     standby = it.archiver()
+    standby.archive.open()  # an archiver pulls only once its file exists
     Deferred.fromCoroutine(standby._pull(Address("leader", 1)))
     assert standby.archive.get(run).detail == it.leader.archive.get(run).detail

@@ -7,7 +7,7 @@ from twisted.internet.defer import Deferred, succeed
 from twisted.internet.task import Clock
 
 from dida.errors import UNAVAILABLE, Unavailable
-from dida.protocols.wire.bundles import pack, version_of
+from dida.protocols.wire.bundles import pack, stamped, version_of
 from dida.protocols.wire.deployments import Deploy, Manifest
 from dida.protocols.wire.messages import Error, Ok
 from dida.scheduler.ledger.ledger import Ledger
@@ -44,5 +44,5 @@ def test_a_deployment_that_was_overtaken_changes_nothing(monkeypatch, later, is_
         Deferred.fromCoroutine(deploying.answer(Deploy("set", files={"a.py": text}))).addBoth(outcomes.append)
     for check in reversed(checks):
         check.callback(Checked(Manifest()))
-    assert ledger.deployments.current == version_of(pack({"a.py": later.encode()}))
+    assert ledger.deployments.current == version_of(pack(stamped({"a.py": later.encode()})))
     assert ("a later deployment" in str(outcomes[1])) == is_refused
