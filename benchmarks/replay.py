@@ -169,7 +169,7 @@ class Replay:
         return LineServerFactory(node, self.leader.reactor)
 
     def _connect(self, link: ReconnectingClient) -> None:
-        """Give one of the leader's links its other end."""
+        """Give a node's link its other end."""
 
         def to_storage(line: bytes) -> None:
             self._commits += b" ledger-commit " in line[:30]
@@ -184,6 +184,9 @@ class Replay:
         if link.port == STORAGE.port:
             far_end = _Wire(self.storage, self._storage_port.buildProtocol(None), lambda line: near_end.send(line))
             near_end = _Wire(self.leader, LineClient(self.leader.reactor, link), to_storage)
+        elif link.port == LEADER.port:  # the storage node asks for the leader's release
+            far_end = _Wire(self.leader, self._leader_port.buildProtocol(None), lambda line: near_end.send(line))
+            near_end = _Wire(self.storage, LineClient(self.storage.reactor, link), far_end.send)
         else:
             near_end = _Wire(self.leader, LineClient(self.leader.reactor, link, max_sent=2**20), self._later(to_worker))
 

@@ -20,9 +20,10 @@ from dida.worker.server.versions import Versions
 def failure_of(error, *, is_durable=True, deployment="", attempt=1):
     code, task = Mock(), Mock()
     code.find.side_effect = error("why")
+    task._driver.tasks = set()
     task._driver.versions.run = AsyncMock(side_effect=lambda *_: find_target(code, "greet", deployment))
-    parent = SimpleNamespace(live=False) if is_durable else None
-    request = SimpleNamespace(parent=parent, call=None, code=deployment, assignment=SimpleNamespace(attempt=attempt))
+    request = Mock(call=None, code=deployment, assignment=SimpleNamespace(attempt=attempt))
+    request.parent = SimpleNamespace() if is_durable else None
     with pytest.raises(StepFailed) as failure:
         StepTask._attempt(task, Mock(request=request)).send(None)
     return failure.value

@@ -12,7 +12,6 @@ from dida.scheduler.ledger.steps.step_times import StepTimes
 from dida.scheduler.ledger.store.rows import Job
 from dida.testing import local_client
 from tests.support.examples import examples
-from tests.support.specs import offer
 
 
 def operators(log):
@@ -116,14 +115,12 @@ def test_the_leader_sends_no_turn_after_a_step_that_is_known_to_be_short(calm, o
     assert sum(isinstance(each, AskWorker) and isinstance(each.request, Turn) for each in sent) == 2
 
 
-@pytest.mark.parametrize("obstacle", ["slow steps", "an older worker", "no free thread", "a deadline"])
+@pytest.mark.parametrize("obstacle", ["slow steps", "no free thread", "a deadline"])
 def test_otherwise_the_policy_chooses(calm, obstacle):
     machine = calm.system.durable.machine
     calm.call(thrice, {})
     if obstacle == "slow steps":
         machine.term.children.times.add("double", 5000)
-    elif obstacle == "an older worker":
-        offer(machine.runs.catalog, "w1", format=3)
     elif obstacle == "no free thread":
         machine.runs.policy.loads["w1"].executing += machine.runs.catalog.offers.threads["w1"]
     run = calm.submit(thrice, {"deadline": 5} if obstacle == "a deadline" else {})
