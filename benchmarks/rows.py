@@ -46,7 +46,7 @@ from benchmarks.sender import sender
 from benchmarks.sql import sql
 from benchmarks.steps import steps
 from benchmarks.tasks import task
-from benchmarks.transactions import transactions
+from benchmarks.transactions import transactions, write_concern
 from benchmarks.values import values
 from benchmarks.watchers import watchers
 from tools.harness.netcat import Netcat
@@ -370,6 +370,7 @@ GROUPS: dict[str, Callable[[Bench], Iterator[Row]]] = {
     "chains-state": stateful,
     "steps": steps,
     "transactions": transactions,
+    "write-concern": write_concern,
     "groups": groups,
     "queues": ledger.queues,
     "task": task,

@@ -43,6 +43,17 @@ def commits(keys: Sequence[str], size: int = 1) -> Client:
         yield DONE
 
 
+def writes(keys: Sequence[str]) -> Client:
+    """DIDA's plain `write`."""
+    for key in cycle(keys):
+        reply = yield b"write %s v\n" % key.encode()
+        while not reply.endswith(b"\n"):
+            reply += yield b""
+        if not reply.startswith(b"ok "):
+            raise LoadFailed(reply.decode())
+        yield DONE
+
+
 def etcd_json(keys: Sequence[str]) -> Client:
     """etcd's `Txn` over its JSON gateway."""
     names = [base64.b64encode(key.encode()) for key in keys]

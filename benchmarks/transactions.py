@@ -10,7 +10,7 @@ from benchmarks import peers
 from benchmarks.bench import Bench
 from benchmarks.nodes import storage
 from benchmarks.report import Beside, Figure, Row, Target
-from benchmarks.swaps import clients, commits, etcd_grpc, etcd_json
+from benchmarks.swaps import clients, commits, etcd_grpc, etcd_json, writes
 
 GRPC, JSON = "etcd, gRPC", "etcd, JSON gateway"
 
@@ -36,3 +36,15 @@ def transactions(bench: Bench) -> Iterator[Row]:
         yield Row(group="transactions", what=f"compare-and-swap {mode}", dida=rates[mode], beside=etcd, raw=loads)
         one = Beside("one key", rates[mode])
         yield Row(group="transactions", what=pair, dida=rates[pair], beside=(one,))
+
+
+def write_concern(bench: Bench) -> Iterator[Row]:
+    """Plain writes with fsync under `majority`, at the default write concern and at 1."""
+    with ExitStack() as stack:
+        sides = []
+        for concern in ((), ("--write-concern", "1")):
+            port = stack.enter_context(storage(3, "--membership", "majority", *concern, disks=True)).ports[1]
+            sides.append(partial(stack.enter_context(clients(port, writes, "one")), bench.seconds))
+        turns = bench.in_turns(*sides)
+    majority, one = (Figure.median([load.rate for load in side], "/s") for side in turns)
+    yield Row(group="transactions", what="write to a majority", dida=majority, beside=(Beside("concern 1", one),))
