@@ -109,3 +109,8 @@ def test_a_daemon_that_cannot_tell_accounts_serves_and_logs_that(can_identify, m
     assert protected() is None
     security.warn_if_insecure()
     assert "open to every local account" in str(log.warn.call_args)
+
+
+def test_the_option_is_refused_where_accounts_are_not_checked(can_identify):
+    with pytest.raises(SystemExit, match="--access would have no effect"):
+        protected("--access=runner=54321", "--insecure-network")
