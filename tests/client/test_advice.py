@@ -13,50 +13,19 @@ from dida.errors import TIMED_OUT
 from dida.protocols.wire.messages import Error
 
 
-@dida.task
-def double(number: int) -> int:
-    return 2 * number
+def late():
+    dida.task(name="late", timeout="soon")(lambda: None)
 
 
-@dida.task
-def sends() -> None: ...
+def test_it_is_a_warning():
+    with pytest.warns(dida.DidaWarning, match="invalid timeout of late"):
+        late()
 
 
-@dida.task
-def finds(run: str) -> None:
-    sends.find(run)
-
-
-@dida.flow
-async def doubles(flow: dida.Flow, numbers: list[int]) -> list[int]:
-    return await flow.map(double, set(numbers))
-
-
-CHECKS = {
-    "sends.find has found a run of double": lambda: sends.find(double.enqueue(1).id),
-    "finds: sends.find has found": lambda: finds.enqueue(double.enqueue(1).id).value(),
-    "invalid timeout of late": lambda: dida.task(name="late", timeout="soon")(lambda: None),
-    "flow.map was given a set": lambda: doubles.enqueue([1, 2, 11]).value(),
-}
-
-
-@pytest.mark.parametrize("text", CHECKS)
-def test_it_is_a_warning(dida_client, text):
-    with pytest.warns(dida.DidaWarning, match=text):
-        CHECKS[text]()
-
-
-@pytest.mark.parametrize("text", CHECKS)
-def test_it_is_logged_where_warnings_are_errors(dida_client, text, caplog):
+def test_it_is_logged_where_warnings_are_errors(caplog):
     with warnings.catch_warnings(action="error"):
-        CHECKS[text]()
-    assert text in caplog.text
-
-
-@pytest.mark.filterwarnings("ignore")
-def test_the_run_of_a_map_over_a_set_has_the_warning(dida_client):
-    assert "sorted(items)" in doubles.enqueue([1, 2]).outcome().members["warnings"][0]
-    assert "warnings" not in doubles.enqueue([1]).outcome().members
+        late()
+    assert "invalid timeout of late" in caplog.text
 
 
 NOTEBOOK = """

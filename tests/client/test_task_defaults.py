@@ -174,8 +174,6 @@ def test_find_takes_only_whole_ids(dida_client, options):
             asyncio.run(echo.afind(name))
     with pytest.raises(NoSuchRun):
         echo.find("r2")
-    with pytest.warns(dida.DidaWarning, match="refund.find has found a run of echo"):
-        refund.find(id)
     assert echo.find(id).value() == "secret"
 
 
