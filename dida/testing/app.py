@@ -46,4 +46,6 @@ def _loaded(config: Path) -> AppCode | None:
         (code := AppCode(str(config.parent), app, testing=True)).load(imported)
     except LoadingError as problem:
         raise UserError(located(str(problem), str(config))) from None
+    if code.stray_wrappers:
+        raise UserError(code.stray_wrappers[0])
     return code

@@ -4,6 +4,10 @@ import pytest
 from click.testing import CliRunner
 
 from dida.cli.main import main
+from dida.errors import BadRequest
+from dida.protocols.wire.app import App
+from dida.worker.runner.code.source import CodeSource
+from dida.worker.runner.process.inspection import inspect_code
 from tests.worker.test_operators_package import write
 
 pytestmark = pytest.mark.system
@@ -117,16 +121,49 @@ async def right(flow, imported: str):
 """
 
 
+def flows_with(*numbers):
+    """Return FLOWS without its direct calls, apart from those in these lines."""
+    lines = FLOWS.splitlines()
+    for number, mark in MARKED:
+        if mark == "direct" and number not in numbers:
+            lines[number - 1] = "def helper(): pass" if lines[number - 1].startswith("def") else "    pass"
+    return "\n".join(lines)
+
+
+MARKED = list(enumerate((line.partition("# ")[2] for line in FLOWS.splitlines()), 1))
+
+
 @pytest.mark.parametrize("file", ["dida.toml", "operators/app.py"])
-def test_direct_and_discarded_calls_in_a_flow_are_warnings(check, file):
-    done = check(file, {"app.py": FLOWS, "billing.py": CHARGE})
+def test_discarded_calls_in_a_flow_are_warnings(check, file):
+    done = check(file, {"app.py": flows_with(), "billing.py": CHARGE})
     assert done.exit_code == 0, done.output
-    advice = {"direct": "await flow.call(", "discarded": "await each one"}
-    lines = enumerate((line.partition("# ")[2] for line in FLOWS.splitlines()), 1)
-    expected = {f"app.py line {number}": advice[mark] for number, mark in lines if mark}
     warned = dict(line.split(": ", 3)[2:] for line in done.stderr.splitlines())
-    assert warned.keys() == expected.keys()
-    assert all(expected[place] in text and "the flow wrong" in text for place, text in warned.items())
+    assert warned.keys() == {f"app.py line {number}" for number, mark in MARKED if mark == "discarded"}
+    assert all("await each one" in text and "the flow wrong" in text for text in warned.values())
+
+
+@pytest.mark.parametrize("line", [number for number, mark in MARKED if mark == "direct"])
+def test_a_direct_call_in_a_flow_is_refused(check, line):
+    done = check("dida.toml", {"app.py": flows_with(line), "billing.py": CHARGE})
+    assert done.exit_code == 2
+    assert f"app.py line {line}: the flow wrong calls" in done.output and "await flow.call(" in done.output
+
+
+WRAPPED = CHARGE + "import functools\nguarded = functools.wraps(charge)(lambda: charge('a'))\n"
+
+
+def test_a_wrapper_that_a_send_would_skip_is_refused(check):
+    done = check("dida.toml", {"app.py": WRAPPED}, '[app]\npath = ["operators"]\nmodules = ["app"]')
+    assert done.exit_code == 2
+    assert "guarded in operators/app.py wraps charge" in done.output
+
+
+def test_such_a_wrapper_cannot_be_deployed_but_still_loads(tmp_path):
+    write(tmp_path, {"app.py": WRAPPED})
+    source = CodeSource(str(tmp_path), App(modules=("app",), path=(".",)))
+    with pytest.raises(BadRequest, match=r"guarded in app\.py wraps charge"):
+        inspect_code(source, [], 60)
+    assert list(inspect_code(source, [], 60, is_late=True).operators) == ["charge"]
 
 
 def test_a_project_in_a_directory_whose_name_is_not_utf8(tmp_path, monkeypatch):

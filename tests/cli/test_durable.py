@@ -23,6 +23,7 @@ pytestmark = pytest.mark.system
 CODE = """
 import os
 import dida
+from dida.functions.warnings import warn
 
 @dida.operator(retries=1, backoff=0)
 def fails_once(path: str) -> None:
@@ -60,7 +61,7 @@ async def paid(flow: dida.Flow, path: str) -> None:
 
 @dida.flow
 async def tidy(flow: dida.Flow) -> None:
-    fine()
+    warn("it is untidy")
     try:
         await flow.call(broken)
     finally:
@@ -238,7 +239,7 @@ def test_a_dry_run_lists_only_what_would_be_retried(url, d):
     assert cli(url, "retry", run.id).exit_code == 2
     assert "raised ValueError" in cli(url, "retry", run.id, "--continue").stderr
     shown = " ".join(cli(url, "show", "--key", "tidy-1").stdout.split())
-    assert "(before the retry)" in shown and "calls the operator fine directly" in shown
+    assert "(before the retry)" in shown and "it is untidy" in shown
 
 
 def test_an_expired_key_starts_a_run_that_can_write(tmp_path):

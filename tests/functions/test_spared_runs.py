@@ -1,11 +1,9 @@
 """A refusal of ledger format 8 applies to no run that was accepted before it, nor to what that run causes."""
 
-from contextlib import contextmanager
-
 import pytest
 
 import dida
-from dida.scheduler.ledger.store.rows import Format
+from tests.functions.support import accepted
 
 SOLD = []
 
@@ -57,20 +55,9 @@ async def restarting(flow: dida.Flow, is_first: bool = True) -> None:
     await flow.call(sell)
 
 
-@contextmanager
-def accepted(d, is_old):
-    """Hold the runs of a block back, and accept them under the old or the new format."""
+@pytest.fixture(autouse=True)
+def nothing_sold():
     SOLD.clear()
-    d.pause_queue("default")
-    ledger = d.system.durable.ledger
-    if is_old:
-        ledger.environment.scheduler_format = 7
-        ledger.table.put(Format("ledger", 7))
-        ledger.jobs.format = 7
-    yield
-    ledger.environment.scheduler_format = 8
-    d.resume_queue("default")
-    assert ledger.table[Format]["ledger"].number == 8
 
 
 @pytest.mark.parametrize("is_old", [True, False], ids=["old", "new"])

@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Literal
 
 import dida
+from dida.functions.warnings import warn
 
 
 @dataclass
@@ -68,5 +69,6 @@ async def publish(flow: dida.Flow, path: str) -> str:
     try:
         return await flow.call(upload, path)
     except dida.StepFailed:
-        quote(await flow.call(reserve, "withdrawn"))
+        await flow.call(reserve, "withdrawn")
+        warn("the upload was withdrawn")
         raise

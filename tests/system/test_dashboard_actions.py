@@ -211,7 +211,7 @@ def test_a_flow_that_has_cleaned_up_is_retried_with_a_choice(system, visit, tmp_
     assert run.outcome(60).reason
     (tmp_path / "late").write_text("published")
     page = visit(f"/runs/{run.id}")
-    page.get_by_text("calls the operator quote directly").wait_for()
+    page.get_by_text("the upload was withdrawn").wait_for()
     button(page, "Retry").click()
     expect(page.get_by_role("dialog")).to_contain_text("publish called reserve after its failure")
     page.get_by_label("How to retry").select_option("continue")

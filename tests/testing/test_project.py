@@ -68,3 +68,11 @@ def test_a_wrapper_that_no_send_would_reach_gets_a_warning(tmp_path):
     """
     (warning,) = load(tmp_path, {"wrapped.py": text}, modules=("wrapped",)).warnings()
     assert warning.startswith("quiet in wrapped.py wraps send")
+
+
+def test_such_a_wrapper_fails_the_tests_of_its_project(tmp_path):
+    text = "import dida, functools\n@dida.task\ndef wipe(): ...\nguarded = functools.wraps(wipe)(lambda: wipe())"
+    write(tmp_path, {"dida.toml": '[app]\nmodules = ["guarding"]', "guarding.py": text})
+    refusal = pytest.raises(dida.Error, match=r"guarded in guarding\.py wraps wipe")
+    with patch.object(sys, "path", list(sys.path)), patch.dict(sys.modules), refusal, local_client():
+        pass

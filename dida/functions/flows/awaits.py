@@ -19,7 +19,7 @@ Python 3.11 shares one recursion counter among threads, and raises SystemError o
 (https://github.com/python/cpython/issues/106905).
 """
 REFUSED_METHODS = ("call", "run", "map", "gather", "first", "sleep", "signal")
-"""The methods of `Flow` for which a forgotten `await` is refused. Others only warn, or open flows would be parked."""
+"""The methods of `Flow` for which a forgotten `await` is refused on loading. For others, open flows would be parked."""
 
 
 def _tree_of(function: Callable[..., Any]) -> ast.AST:
@@ -33,7 +33,7 @@ def _tree_of(function: Callable[..., Any]) -> ast.AST:
 
 
 def discarded_helpers(function: Callable[..., Any]) -> list[str]:
-    """Return a warning for each statement of a flow that is just `name(...)`, where `name` is a coroutine function.
+    """Return a message for each statement of a flow that is just `name(...)`, where `name` is a coroutine function.
 
     Only global names and those of enclosing functions are checked.
     """

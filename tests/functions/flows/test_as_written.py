@@ -6,35 +6,11 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 import dida
-from dida.functions.warnings import DidaWarning
 from dida.protocols.wire.flows import Event
 from dida.scheduler.ledger.ended.retention import KEY_AGE, MAX_AGE
 from dida.scheduler.ledger.store.rows import HeldSignal
 from dida.scheduler.ledger.store.table import Table
 from tests.support.flows import do, echo, log, reason, undo
-
-
-def test_a_direct_call_of_an_operator_gets_a_warning(d):
-    @dida.flow
-    async def direct(flow) -> str:
-        return echo("a") + await flow.signal("go", str)
-
-    line = direct.__code__.co_firstlineno + 2
-    with pytest.warns(DidaWarning, match=rf"test_as_written.py line {line} calls the operator echo .*flow\.call\(echo"):
-        run = d.submit(direct)
-    run.signal("go", "b")
-    assert (run.value(), len(run.status().warnings)) == ("ab", 1)
-
-
-@pytest.mark.filterwarnings("ignore:coroutine 'Flow.call' was never awaited")
-@pytest.mark.parametrize("kept", [None, []])
-def test_a_call_that_is_never_awaited_gets_a_warning(d, kept):
-    @dida.flow
-    async def forgot(flow) -> None:
-        ([] if kept is None else kept).extend(flow.call(echo, name) for name in "ab")
-
-    with pytest.warns(DidaWarning, match=rf"line {forgot.__code__.co_firstlineno + 2} never awaits flow\.call"):
-        d.call(forgot)
 
 
 def test_calls_that_are_awaited_later_or_lose_a_race_get_none(d):
@@ -285,21 +261,3 @@ def test_held_signals_of_a_run_that_an_older_leader_has_dropped_are_removed(d):
     d.options(durable=True).call(do, "second")
     durable.crash()
     assert not durable.ledger.table[HeldSignal]
-
-
-@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
-def test_a_forgotten_await_on_a_helper_of_a_child_flow_gets_a_warning(d):
-    async def notify(flow) -> None:
-        await flow.call(do, "a")
-
-    @dida.flow
-    async def child(flow) -> None:
-        notify(flow)
-
-    @dida.flow
-    async def parent(flow) -> None:
-        await flow.call(child)
-
-    with pytest.warns(DidaWarning):
-        run = d.submit(parent)
-    assert "never awaits notify(" in run.status().warnings[0]

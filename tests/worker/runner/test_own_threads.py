@@ -120,15 +120,6 @@ def test_a_thread_that_outlives_its_attempt_belongs_to_none(client):
     assert (run.value(), seen.get(timeout=30)) == (run.id, "")
 
 
-def test_a_send_from_the_thread_of_an_atomic_task_only_warns(client):
-    @dida.task(atomic=True)
-    def order() -> int:
-        return in_executor(lambda: price.enqueue(1).value())
-
-    with pytest.warns(dida.DidaWarning, match="an atomic task sends price"):
-        assert order.enqueue().value() == 1
-
-
 def test_a_wait_outside_of_any_task_is_assumed_for_those_that_run(client, reported):
     def wait():
         with waiting_for(["r7"], None):

@@ -13,7 +13,6 @@ from dida.worker.runner.code.sources import Outline
 
 def mistakes_in(file: Outline, names: Names) -> Iterator[str]:
     """Yield a warning, with file and line, for each mistake in the file's flows."""
-    yield from direct_calls_in(file, names)
     for flow, node in _flows_in(file):
         yield from (never_awaited(file.name, line, flow, method) for line, method in unawaited_calls(node))
         for line in discarded_calls(node):

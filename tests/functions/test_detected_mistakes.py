@@ -1,0 +1,171 @@
+"""A mistake that DIDA detects fails the run, unless the run was accepted before ledger format 8."""
+
+import functools
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+
+import pytest
+
+import dida
+from dida.functions.origin import AtomicBody
+from tests.functions.support import accepted
+
+pytestmark = pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+
+
+@dida.task
+def square(number: int) -> int:
+    return number * number
+
+
+@dida.task(retries=0)
+def broken() -> None:
+    raise ValueError("broken")
+
+
+@dida.flow
+async def maps_a_set(flow: dida.Flow) -> None:
+    await flow.map(square, {2, 3, 100})
+
+
+@dida.flow
+async def maps_a_frozenset(flow: dida.Flow) -> None:
+    await flow.map(square, frozenset({2, 3}))
+
+
+@dida.flow
+async def keeps_calls(flow: dida.Flow) -> int:
+    calls = [flow.call(square, number) for number in (5, 6)]
+    return len(calls)
+
+
+@dida.flow
+async def drops_calls_early(flow: dida.Flow) -> None:
+    len([flow.call(square, number) for number in (5, 6)])
+    with suppress(dida.StepFailed):
+        await flow.call(broken)
+
+
+@dida.flow
+async def keeps_calls_through_a_race(flow: dida.Flow) -> int:
+    calls = [flow.call(square, 5)]
+    await flow.first(flow.sleep(1), flow.sleep(2))
+    return len(calls)
+
+
+@dida.flow
+async def stops(flow: dida.Flow) -> None:
+    calls = [flow.call(square, 5)]
+    raise dida.Stop(len(calls))
+
+
+@dida.flow
+async def restarts(flow: dida.Flow, is_first: bool = True) -> None:
+    if is_first and len([flow.call(square, 5)]):
+        flow.restart(False)
+
+
+async def notify(flow: dida.Flow) -> None:
+    await flow.call(square, 1)
+
+
+@dida.flow
+async def drops_a_helper(flow: dida.Flow) -> None:
+    notify(flow)
+
+
+@dida.flow
+async def calls_directly(flow: dida.Flow) -> int:
+    return square(2)
+
+
+@dida.task(atomic=True, retries=0)
+def sends_from_a_thread(ctx: dida.Context) -> None:
+    ctx.state.set("sold", True)
+    with ThreadPoolExecutor() as pool:
+        pool.submit(square.enqueue, 2)
+
+
+@dida.task(atomic=True, retries=0)
+def swallows_the_refusal(ctx: dida.Context) -> None:
+    ctx.state.set("sold", True)
+    with suppress(dida.InvalidValue):
+        square.enqueue(2)
+    raise dida.Stop()
+
+
+MISTAKES = {
+    maps_a_set: "pass sorted(items)",
+    maps_a_frozenset: "pass sorted(items)",
+    keeps_calls: f"line {keeps_calls.__code__.co_firstlineno + 2} never awaits flow.call(",
+    drops_calls_early: "never awaits flow.call(",
+    keeps_calls_through_a_race: "never awaits flow.call(",
+    stops: "never awaits flow.call(",
+    restarts: "never awaits flow.call(",
+    drops_a_helper: "never awaits notify(",
+    calls_directly: "use await flow.call(square",
+    sends_from_a_thread: "give the send a key",
+    swallows_the_refusal: "give the send a key",
+}
+each_mistake = pytest.mark.parametrize("function", MISTAKES, ids=lambda function: function.__name__)
+
+
+@each_mistake
+def test_the_run_fails_with_advice(dida_client, function):
+    reason = dida_client.options(durable=True).submit(function).outcome().reason
+    assert MISTAKES[function] in reason
+    assert not dida_client.state.get("sold", default=False)
+
+
+@each_mistake
+@pytest.mark.filterwarnings("ignore::dida.DidaWarning")
+def test_an_older_run_succeeds_with_a_warning(dida_client, function):
+    with accepted(dida_client, is_old=True):
+        run = dida_client.options(durable=True).submit(function)
+    assert MISTAKES[function] in run.result().members["warnings"][0]
+
+
+def test_a_thread_of_an_atomic_task_sends_nothing(dida_client):
+    sends_from_a_thread.enqueue().outcome()
+    assert dida_client.runs(operator="square").runs == []
+
+
+def test_a_thread_of_an_atomic_task_may_send_with_a_key(dida_client):
+    @dida.task(atomic=True)
+    def sell(ctx: dida.Context) -> None:
+        with ThreadPoolExecutor() as pool:
+            pool.submit(functools.partial(square.options(key="once").enqueue, 2)).result()
+
+    sell.enqueue().value()
+    assert square.find(key="once").value() == 4
+
+
+def test_a_send_that_the_commit_can_no_longer_wait_for_is_not_lost():
+    body = AtomicBody(is_spared=False)
+    body.finish()
+    with pytest.warns(dida.DidaWarning):
+        body.on_send("mail")
+    assert body.refusal is None
+
+
+async def one_by_one(flow: dida.Flow, first) -> None:
+    for call in [first, flow.call(square, 2)]:
+        await call
+
+
+@dida.flow
+async def catches_a_failure(flow: dida.Flow) -> str:
+    with suppress(dida.StepFailed):
+        await one_by_one(flow, flow.call(broken))
+    return "fine"
+
+
+@dida.flow
+async def cancels_a_branch(flow: dida.Flow) -> str:
+    await flow.first(one_by_one(flow, flow.sleep(60)), flow.sleep(1))
+    return "fine"
+
+
+@pytest.mark.parametrize("function", [catches_a_failure, cancels_a_branch])
+def test_calls_that_an_exception_leaves_behind_are_no_mistake(dida_client, function):
+    assert function.enqueue().value() == "fine"
