@@ -776,9 +776,10 @@ def test_a_stream_that_only_a_rival_view_has_ended_counts_with_its_later_updates
 def test_under_majority_a_write_waits_for_a_majority_by_default(count, others):
     hand = Hand(count, majority=True, gossip_delay=60.0)
     token = hand.ask(1, Write("k", "v"))
-    for message in hand.under_way("gossip", source=1)[:others]:
+    sent = hand.under_way("gossip", source=1)
+    for number in range(others):
         assert token not in hand.replies
-        hand.deliver(message)
+        hand.deliver(sent[number])
         hand.deliver(*hand.under_way("gossip", answers=True))
     assert hand.replies[token].words == ("1.1",)
 
