@@ -6,9 +6,8 @@ import logging
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-from dida.errors import SUPERSEDED, DidaError
+from dida.errors import SUPERSEDED, BadRequest, DidaError
 from dida.functions.live import RecordOnce
-from dida.functions.warnings import warn
 from dida.protocols.wire.chains import Execute
 from dida.protocols.wire.live import OTHER_ARGUMENTS, Emit, Once
 from dida.protocols.wire.messages import No, Reply
@@ -35,7 +34,7 @@ class MemoryLive:
         if record is None:
             return None
         if record.arguments != call.arguments:
-            warn(OTHER_ARGUMENTS.format(call.name))
+            raise BadRequest(OTHER_ARGUMENTS.format(call.name))
         return record.value
 
 

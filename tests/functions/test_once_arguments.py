@@ -11,6 +11,7 @@ import pytest
 import dida
 from dida.errors import BadRequest
 from dida.testing import run_chain
+from tests.functions.support import accepted
 
 
 def charge(customer, lock=None, note=None):
@@ -39,15 +40,29 @@ NUMBERED = [
 
 
 @pytest.mark.parametrize("call", NUMBERED)
-def test_a_record_that_answers_other_arguments_gives_the_run_a_warning(dida_client, call):
-    with pytest.warns(dida.DidaWarning, match=r"ctx.once\('charge-0', …\) .* other arguments"):
-        run = dida_client.options(durable=True).submit(billing(call))
+def test_a_record_does_not_answer_other_arguments(dida_client, call):
+    run = dida_client.options(durable=True).submit(billing(call))
+    with pytest.raises(dida.RunFailed, match=r"ctx.once\('charge-0', …\) .* other arguments: use a name .* closure"):
+        run.value()
+
+
+def test_a_closure_may_have_arguments_that_vary(dida_client):
+    def call(ctx, number, customer):
+        return ctx.once(f"charge-{number}", lambda: charge(customer))
+
+    assert dida_client.options(durable=True).call(billing(call)) == ["receipt for ada"]
+
+
+def test_a_run_from_before_format_8_gets_the_record_and_a_warning(dida_client):
+    with pytest.warns(dida.DidaWarning, match="other arguments"), accepted(dida_client, is_old=True):
+        run = dida_client.options(durable=True).submit(billing(NUMBERED[0]))
     assert run.value() == ["receipt for ada"]
     assert "other arguments" in run.status()["warnings"][0]
 
 
-def test_run_chain_warns_too():
-    assert "other arguments" in run_chain([billing(NUMBERED[0])], "").steps[0].warnings[0]
+def test_run_chain_refuses_too():
+    with pytest.raises(dida.InvalidValue, match="other arguments"):
+        run_chain([billing(NUMBERED[0])], "")
 
 
 def test_the_same_arguments_give_no_warning_whatever_their_order_and_their_unencodable_parts(dida_client):
