@@ -6,6 +6,7 @@ behave in any way.
 
 from __future__ import annotations
 
+import marshal
 from collections.abc import Callable, Collection
 from datetime import date, datetime, time, timedelta
 from enum import Enum
@@ -30,3 +31,23 @@ def _is_leaf(kind: type) -> bool:
 
 is_leaf: Callable[[type], bool] = lru_cache(maxsize=1024)(_is_leaf)
 """Return True if the values of a class are known to be neither containers nor records."""
+
+
+def zone_name(moment: datetime) -> str:
+    """Return the name of a time's zone if that is a `ZoneInfo`, and otherwise ""."""
+    name = getattr(moment.tzinfo, "key", None)
+    return name if isinstance(name, str) else ""
+
+
+def is_builtin_data(value: object) -> bool:
+    """Return True for a list or dict that holds only built-in types, and so neither records nor times.
+
+    `marshal` accepts nothing else, and is many times faster than a traversal in Python.
+    """
+    if type(value) is not list and type(value) is not dict:
+        return False
+    try:
+        marshal.dumps(value)
+    except ValueError:
+        return False
+    return True

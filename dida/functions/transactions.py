@@ -47,6 +47,8 @@ class StepCommit(Commit, frozen=True):
     usage: ClassVar[str] = ""
     output: str = ""
     stop: bool = False
+    shape: str = ""
+    """The shape of `output` (`dida.functions.value_shapes`)."""
 
 
 class _Discarded(BaseException):

@@ -5,12 +5,14 @@ VALUE_SEEDS in the environment sets the number of generated annotations.
 
 import os
 import re
+from contextvars import copy_context
 from importlib import import_module
 from typing import Any
 
 import pydantic
 import pytest
 
+from dida.functions.spared import is_spared
 from tests.support.random_values import Values
 from tests.support.released_packages import released_package
 
@@ -61,6 +63,16 @@ def test_values_keep_their_texts_warnings_and_errors(release, by_columns, tmp_pa
         compare(Side(package, monkeypatch), Side("dida", monkeypatch))
 
 
+def observe_spared(side, *case):
+    is_spared.set(True)
+    return side.observe(*case)
+
+
+def without_zones(seen):
+    """Leave out the warnings about time zones, since a result of a new run keeps its zone."""
+    return [each for each in seen if each[0] != "zone"]
+
+
 def compare(old, new):
     kinds = set()
     for seed in range(SEEDS):
@@ -73,6 +85,9 @@ def compare(old, new):
         case = Any if source.chance(0.15) else annotation, options, [make() for _ in range(4)]
 
         expected = old.observe(*case)
-        assert new.observe(*case) == expected, f"seed {seed}"
+        assert copy_context().run(observe_spared, new, *case) == expected, f"seed {seed}"
+        observed = without_zones(new.observe(*case))
+        if not any("two keys of a mapping would arrive" in str(each) for each in observed):
+            assert observed == without_zones(expected), f"seed {seed}"
         kinds.update(each[0] for each in expected)
     assert kinds >= {"received", "warning", "zone", "InvalidValue"}

@@ -428,15 +428,13 @@ def test_untyped_keys_that_collide_are_refused(dida_client):
         dida_client.state.set("k", [{1: "a", "1": "b"}])
 
 
-def test_the_warning_about_keys_that_collide_quotes_no_value(dida_client):
+def test_the_error_about_keys_that_collide_quotes_no_value(dida_client):
     @dida.operator
     def pins():
         return {1: "hunter2", "1": "hunter2"}
 
-    with pytest.warns(DidaWarning):
-        run = dida_client.submit(pins)
-    shown = str(run.status().warnings)
-    assert "would become the same string" in shown and "hunter2" not in shown
+    shown = dida_client.submit(pins).outcome().reason
+    assert "would arrive as the same string" in shown and "hunter2" not in shown
 
 
 def test_a_field_that_is_neither_given_nor_compared_may_differ():

@@ -2,9 +2,10 @@
 
 import time
 from contextlib import contextmanager, suppress
-from datetime import date
+from datetime import date, datetime
 from decimal import Decimal
 from functools import partial, wraps
+from zoneinfo import ZoneInfo
 
 import pytest
 import sqlalchemy
@@ -15,6 +16,8 @@ from sqlalchemy.orm import sessionmaker
 
 import dida
 from dida.errors import InvalidValue
+from dida.functions.encoding import codec
+from dida.functions.value_shapes import read_value
 from dida.sql import receipts
 from dida.testing import Crash, every_crash, local_client, run_chain
 from tests.support.sql_sites import BACKENDS, driver_options
@@ -133,6 +136,21 @@ def test_stop_commits_and_still_ends_the_chain(db, step, credit):
 
     assert run_chain([last, credit], crash=AFTER_COMMIT).output == "7"
     assert balance(db) == 1
+
+
+@pytest.mark.parametrize("stops", [False, True])
+def test_the_receipt_keeps_the_shape_of_the_result(db, step, stops):
+    @step
+    def book() -> datetime:
+        add(db, 1)
+        moment = datetime(2027, 3, 27, 9, tzinfo=ZoneInfo("Europe/Berlin"))
+        if stops:
+            raise dida.Stop(moment)
+        return moment
+
+    recovered = run_chain(book, crash=AFTER_COMMIT).steps[-1]
+    assert balance(db) == 1
+    assert read_value(codec(datetime), recovered.output, recovered.shape, "it").tzinfo == ZoneInfo("Europe/Berlin")
 
 
 def test_a_failure_commits_nothing(db, step):

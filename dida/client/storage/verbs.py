@@ -56,11 +56,13 @@ def arguments_of(
     if isinstance(request, Commit):
         values = [value for value in request.writes.values() if value is not None]
         if isinstance(request, StepCommit):
-            values.append(quote(request.output))  # in its journal entry it is quoted twice
+            values.append(quote(request.output + request.shape))  # in the journal they are quoted twice
         plain(*request.checks, *request.writes, *values, max_line=max_line)
         checks = {str.__str__(key): plain_version(version) for key, version in request.checks.items()}
         writes = {str.__str__(key): value and str.__str__(value) for key, value in request.writes.items()}
-        return (checks, writes, request.output, request.stop) if isinstance(request, StepCommit) else (checks, writes)
+        if isinstance(request, StepCommit):
+            return checks, writes, request.output, request.stop, request.shape
+        return checks, writes
     if type(request) is Backoff:
         return (request.seconds,)
     if type(request) is AnyDeleted:

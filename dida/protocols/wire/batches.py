@@ -20,7 +20,7 @@ MAX_RUNS = 1000
 MAX_OUTPUT = 4096
 """The most characters of one run's output in the reply to `await-runs`. A longer output is left out, not cut."""
 MAX_OUTPUTS = 128 * 1024
-"""The most characters of all outputs together in the reply to `await-runs`."""
+"""The most characters of all outputs and their shapes together in the reply to `await-runs`."""
 
 
 class StartRuns(Request, frozen=True):

@@ -18,7 +18,8 @@ An entry is a list; its second part is the number of the call, which contains th
     ["u", call, key, verb, version, digest]     an update; of a commit, the versions as a JSON object
     ["s", call, "", stale, unpinned]            a commit that was refused, or only checked; both are JSON objects
     ["o", call, output, stop]                   the output of an atomic step, which travels with its commit
-    ["e", call, output, digest]                 the end of a step
+    ["o", call, shape, null]                    after that entry, the output's shape if it has one
+    ["e", call, output, digest, shape]          the end of a step; an empty shape is left out
 
 A long value is left out (null), and its hash follows. Pure: no clock, no connection.
 
@@ -295,7 +296,7 @@ class History:
             call.number,
             call.digest,
             cast(JournalVerb, call.verb),
-            encoded([*call.carries, Kept(("o", call.number, *call.outcome))] if call.outcome else call.carries),
+            encoded([*call.carries, *_outcome_entries(call)]),
         )
 
     def note(
@@ -415,19 +416,19 @@ class History:
 
     # --- the end of the step --------------------------------------------------------------------
 
-    def skip_committed(self) -> tuple[str, bool, tuple[Access, ...]] | None:
+    def skip_committed(self) -> tuple[str, bool, str, tuple[Access, ...]] | None:
         """If an atomic step has already committed, skip its storage calls and return its recorded result.
 
-        The result is the step's output, whether it stops the chain, and its accesses to records. If the step has not
-        committed, return None.
+        The result is the step's output, whether it stops the chain, the output's shape, and its accesses to records. If
+        the step has not committed, return None.
         """
         mine = [kept for number, kept in self._known.items() if self._first < number < self._first + MAX_CALLS]
-        if not mine or len(last := mine[-1].entry) != PARTS["u"] + 2:
+        if not mine or len(last := mine[-1].entry) != PARTS["u"] + 3:
             return None
         self.kept.extend([*mine[:-1], Kept(last[:6], mine[-1].carried)])
         self._made, self._updates = last[1] - self._first, self._updates + 1
         self._digest = self._last = last[5]
-        return last[6], last[7], tuple(access for kept in mine for access in _access(kept.entry))
+        return last[6], last[7], last[8], tuple(access for kept in mine for access in _access(kept.entry))
 
     def end(self, output: str) -> Mark:
         """Finish the step, and return the fingerprint of what the run has done so far.
@@ -517,7 +518,7 @@ def _with_stored_version(entry: Entry, update: KnownUpdate | None) -> Entry:
     """Return a journal entry with the version that the storage really has for its update.
 
     The recorded version may be outdated, because a lost write may have been made again. For an atomic step's commit,
-    the step's output and stop flag are appended to the entry.
+    the step's output, stop flag and shape are appended to the entry.
     """
     if entry[0] == "u" and update is not None and update.versions is not None:
         return (*entry[:4], versions_text(update.versions), entry[5], *outcome_of(update))
@@ -527,8 +528,26 @@ def _with_stored_version(entry: Entry, update: KnownUpdate | None) -> Entry:
 
 
 def outcome_of(update: KnownUpdate) -> tuple[Any, ...]:
-    """Return the output and stop flag that an atomic step has committed with an update, or else an empty tuple."""
-    return next((entry[2:] for entry in decoded(update.journal.entries) if entry[0] == "o"), ())
+    """Return the output, stop flag and shape that an atomic step has committed with an update, or an empty tuple."""
+    entries = [entry for entry in decoded(update.journal.entries) if entry[0] == "o"]
+    if not entries:
+        return ()
+    shape = entries[1][2] if len(entries) > 1 else ""
+    return entries[0][2], entries[0][3], shape
+
+
+def _outcome_entries(call: Call) -> list[Kept]:
+    """Return the entries that `outcome_of` reads.
+
+    The shape has an entry of its own, because a worker of release 0.13.0 would not recognize a longer first entry.
+    """
+    if not call.outcome:
+        return []
+    output, stop, shape = call.outcome
+    entries = [Kept(("o", call.number, output, stop))]
+    if shape:
+        entries.append(Kept(("o", call.number, shape, None)))
+    return entries
 
 
 def _entries_by_call(updates: Sequence[KnownUpdate]) -> dict[int, Entry]:
@@ -566,10 +585,11 @@ def _rewound(
     mark = start_of(request.input)
     while position < until and (end := entries.get((position + 1) * MAX_CALLS)) is not None:
         output, digest = end[2], end[3]
+        shape = end[4] if len(end) > PARTS["e"] else ""
         if output is None:
             if chain[position].mark.digest != digest:
                 break
-            output = chain[position].output
+            output, shape = chain[position].output, chain[position].shape
         of_step = [
             entry for number, entry in entries.items() if number // MAX_CALLS == position and not _ends_a_step(entry)
         ]
@@ -577,7 +597,9 @@ def _rewound(
         last = updates[-1][5] if updates else mark.last
         mark = Mark(digest, mark.updates + len(updates), last)
         records = tuple(access for entry in of_step for access in _access(entry))
-        chain[position] = replace(chain[position], output=output, mark=mark, records=records, after=request.meta.after)
+        chain[position] = replace(
+            chain[position], output=output, shape=shape, mark=mark, records=records, after=request.meta.after
+        )
         position += 1
     first = position * MAX_CALLS
     if any(entry[0] == "!" for number, entry in entries.items() if number > first):
@@ -621,7 +643,8 @@ def _kept_by(request: Execute) -> list[Kept]:
 
 def _end_of(step: Assignment) -> Entry:
     output = step.output if len(step.output) < HASHED_VALUE_LENGTH else None
-    return ("e", (step.position + 1) * MAX_CALLS, output, step.mark.digest)
+    entry = ("e", (step.position + 1) * MAX_CALLS, output, step.mark.digest)
+    return (*entry, step.shape) if step.shape and output is not None else entry
 
 
 def _access(entry: Entry) -> list[Access]:

@@ -101,19 +101,25 @@ def finalize(runs: Runs, run: RunRecord) -> None:
 
 
 def amend(
-    runs: Runs, run: RunRecord, reason: str, outputs: Mapping[int, str] | None = None, seen: Iterable[Timestamp] = ()
+    runs: Runs,
+    run: RunRecord,
+    reason: str,
+    outputs: Mapping[int, tuple[str, str]] | None = None,
+    seen: Iterable[Timestamp] = (),
 ) -> None:
     """Correct a run's failure before any client has seen it. An empty `reason` turns the failure into a success.
 
-    `outputs` has the output of each step that turned out to have committed, by step position. The last of these steps
-    is the furthest that the run got.
+    `outputs` has the output and its shape for each step that turned out to have committed, by step position. The last
+    of these steps is the furthest that the run got.
     """
     if not reason.startswith(run.reason):  # the parts stay valid if something is only appended
         run.reason_parts = None
     if reason != run.reason:
         run.reason, run.failure_kind, run.expected = reason, "", False
     if outputs:
-        chain = [replace(each, output=outputs.get(each.position, each.output)) for each in run.chain]
+        chain = list(run.chain)
+        for position, (output, shape) in outputs.items():
+            chain[position] = replace(chain[position], output=output, shape=shape)
         run.steps = steps(chain[: max(outputs) + 1], run.why, run.printed)
         run.confirmed = dict.fromkeys(range(len(run.steps)), run.round) | run.confirmed
         run.failed_at = len(run.steps) if reason else None

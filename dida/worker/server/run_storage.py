@@ -317,7 +317,7 @@ class RunStorage(AsyncStorage):
     def _commit(self, commit: Commit, outcome: tuple[Any, ...]) -> Deferred[Committed]:
         """Commit a transaction, or answer it from the journal.
 
-        For an atomic step, `outcome` has its output and whether it stops its chain.
+        For an atomic step, `outcome` has its output, whether it stops its chain, and the output's shape.
         """
         text, key = commit_text(commit), route_of(commit)
         call = self._made("t", "", text)
@@ -342,7 +342,7 @@ class RunStorage(AsyncStorage):
             return self._deliver_new(call, succeed(Committed(stale=commit.checks)), note)
         call.outcome = outcome
         self._history.committing |= bool(outcome)
-        texts = (key, text, *outcome[:1])
+        texts = (key, text, *outcome[:1], *outcome[2:])
         fits = not commit.writes or self._fits(*texts)
         asked = maybeDeferred(work) if fits else Deferred.fromCoroutine(self._after_notes(work, *texts))
         return self._deliver_new(call, asked, note)

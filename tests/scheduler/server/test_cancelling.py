@@ -24,10 +24,13 @@ async def started(system, chain):
     return (await system.ask(f"run 13 {chain}")).words[0]
 
 
-def commit(system, run, position, stop=False):
+def commit(system, run, position, stop=False, shape=""):
     """Store what the commit of an atomic step leaves, whose worker has not reported yet."""
     call, id = position * MAX_CALLS + 1, f"{run}:{position + 1}"
-    journal = Journal(FIRST.number, FIRST.by, call, 0, "t", json.dumps([["o", call, f"out{position}", stop]]))
+    entries = [["o", call, f"out{position}", stop]]
+    if shape:
+        entries.append(["o", call, shape, None])
+    journal = Journal(FIRST.number, FIRST.by, call, 0, "t", json.dumps(entries))
     system.storage.group.results[id], system.storage.group.journals[id] = Ok(("1.1",)), ("key", journal)
 
 
@@ -53,6 +56,14 @@ async def test_a_step_that_has_committed_has_succeeded(system, positions, stop, 
     runs = system.scheduler.runs
     assert runs[run].updated, "its journal is released"
     assert (runs.done, runs.failed, runs._bytes) == (result[0] == "done", result[0] == "failed", runs[run].bytes)
+
+
+@pytest_twisted.ensureDeferred
+async def test_a_step_that_has_committed_keeps_its_shape(system):
+    run = await started(system, "A")
+    commit(system, run, 0, shape="[1]")
+    await system.ask(f"cancel {run}")
+    assert (await system.ask(f"result {run}")).object["output_shape"] == "[1]"
 
 
 @pytest_twisted.ensureDeferred

@@ -49,7 +49,7 @@ class Inbox:
         """Take note of a stored signal; call it in the order of arrival."""
         self._by_name.setdefault(row.event.name, deque()).append(row)
         self.signals[row.event.id] = row.event
-        self.bytes += ENTRY_BYTES + len(row.event.value)
+        self.bytes += ENTRY_BYTES + len(row.event.value) + len(row.event.shape)
         self._number = number_of(row)
 
     def add(self, signal: Event) -> None:
@@ -70,7 +70,7 @@ class Inbox:
         if not self._by_name[row.event.name]:
             del self._by_name[row.event.name]
         del self.signals[row.event.id]
-        self.bytes -= ENTRY_BYTES + len(row.event.value)
+        self.bytes -= ENTRY_BYTES + len(row.event.value) + len(row.event.shape)
         self._table.remove(row)
         return row.event
 
