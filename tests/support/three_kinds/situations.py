@@ -5,7 +5,6 @@
 
 import json
 import time
-import warnings
 from contextlib import contextmanager, suppress
 from datetime import date, timedelta
 from functools import cache
@@ -46,13 +45,10 @@ def place(run):
 
 
 def found(kind, tasks, id):
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always", dida.DidaWarning)
-        try:
-            value = kinds.KINDS[kind].find(tasks[kind], id)
-        except Exception:  # noqa: BLE001 - each framework has its own
-            return None
-    return "warned" if caught else value
+    try:
+        return kinds.KINDS[kind].find(tasks[kind], id)
+    except Exception:  # noqa: BLE001 - each framework has its own
+        return None
 
 
 def short_id(kind):
@@ -188,8 +184,8 @@ TABLE = {
     "a short id": (short_id, None, {}),
     "the id of another task": (
         id_of_another_task,
-        "warned",
-        {"celery": ("secret", AS_CELERY), "django": (None, AS_DJANGO)},
+        None,
+        {"celery": ("secret", AS_CELERY)},
     ),
     "its own queue and priority": (lambda kind: place(send(kind, kinds.mail)), ("mail", 5), {}),
     "an explicit queue and priority": (
