@@ -166,6 +166,45 @@ async def cancels_a_branch(flow: dida.Flow) -> str:
     return "fine"
 
 
-@pytest.mark.parametrize("function", [catches_a_failure, cancels_a_branch])
+async def in_order(*calls) -> None:
+    for call in calls:
+        await call
+
+
+@dida.flow
+async def hedges(flow: dida.Flow) -> str:
+    await flow.first(flow.call(square, 1), in_order(flow.sleep(60), flow.call(square, 2)))
+    return "fine"
+
+
+@dida.flow
+async def tolerates_a_failed_branch(flow: dida.Flow) -> str:
+    await flow.gather(in_order(flow.call(broken), flow.call(square, 2)), return_exceptions=True)
+    return "fine"
+
+
+@dida.flow
+async def wins_before_a_gather_starts(flow: dida.Flow) -> str:
+    await flow.first(flow.map(square, []), flow.gather(flow.call(square, 2)))
+    return "fine"
+
+
+@dida.flow
+async def wins_before_a_helper_starts(flow: dida.Flow) -> str:
+    await flow.first(in_order(), in_order(flow.call(square, 2)))
+    return "fine"
+
+
+SKIPPING = [
+    catches_a_failure,
+    cancels_a_branch,
+    hedges,
+    tolerates_a_failed_branch,
+    wins_before_a_gather_starts,
+    wins_before_a_helper_starts,
+]
+
+
+@pytest.mark.parametrize("function", SKIPPING, ids=lambda function: function.__name__)
 def test_calls_that_an_exception_leaves_behind_are_no_mistake(dida_client, function):
     assert function.enqueue().value() == "fine"
