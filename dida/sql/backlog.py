@@ -73,7 +73,9 @@ def record(connection: Connection, outcomes: Outcomes, now: float) -> None:
     """Mark the rows that were sent, postpone the refused ones, and delete those whose runs were erased."""
     update = f"UPDATE {_by_id(connection)} SET"
     if outcomes.sent:
-        connection.execute(f"{update} sent_at = :now, error = NULL WHERE {_SAME_ROWS}", now=now, **_same(outcomes.sent))
+        sent_at = max(now, outcomes.leader_time)  # a clock that is behind would make the rows expire early
+        sql = f"{update} sent_at = :sent_at, error = NULL WHERE {_SAME_ROWS}"
+        connection.execute(sql, sent_at=sent_at, **_same(outcomes.sent))
     alike = defaultdict(list)
     for row, error in outcomes.refused:
         alike[row.attempts, error].append(row)

@@ -7,7 +7,8 @@ from functools import partial
 
 from dida.client.lowlevel import ask_leader
 from dida.client.sync import Client
-from dida.protocols.wire.relay import KeptRuns
+from dida.protocols.wire.grammar import structure
+from dida.protocols.wire.relay import Kept, KeptRuns
 from dida.sql import backlog
 from dida.sql.database import Database
 from dida.sql.receipts import delete_old_receipts
@@ -36,7 +37,7 @@ class Cleanup:
 
         Raises DidaError and the ORM's errors. After an error, the cleanup starts over in `RETRY_INTERVAL` seconds.
         """
-        batches = self._pass or self._batches(now)
+        batches = self._pass or self._batches()
         self._pass = None
         self._due = now + RETRY_INTERVAL
         try:
@@ -46,7 +47,8 @@ class Cleanup:
         else:
             self._pass = batches
 
-    def _batches(self, now: float) -> Iterator[object]:
+    def _batches(self) -> Iterator[object]:
+        now = self._ask(()).time  # this machine's clock may be wrong
         limit = now - SENT_ROW_AGE
         while ids := self._database.run(partial(backlog.sent_before, time=limit)):
             self._database.run(partial(backlog.delete_sent, ids=ids, time=limit))
@@ -54,4 +56,7 @@ class Cleanup:
         yield from delete_old_receipts(self._database, self._kept_runs, now)
 
     def _kept_runs(self, runs: Sequence[str]) -> set[str]:
-        return set(ask_leader(self._client, KeptRuns(tuple(runs)))["runs"])
+        return set(self._ask(runs).runs)
+
+    def _ask(self, runs: Sequence[str]) -> Kept:
+        return structure(ask_leader(self._client, KeptRuns(tuple(runs))), Kept)

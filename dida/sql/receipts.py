@@ -66,7 +66,8 @@ class Taken(Exception):
 class Receipt:
     """Reads and writes one step's row in the receipts table."""
 
-    def __init__(self, db: Database, key: str, run: str) -> None:
+    def __init__(self, db: Database, key: str, run: str, leader_time: int) -> None:
+        self._leader_time = leader_time
         self._db = db
         self._key = key + receipt_suffix.get()
         self._run = run
@@ -79,7 +80,8 @@ class Receipt:
         `idle_seconds`. If PostgreSQL already has such a timeout, that one applies instead.
         """
         sql = _INSERT if previous is None else _REPLACE_FENCE
-        values = {"key": self._key, "run": self._run, "now": time_of_day(), **row._asdict()}
+        now = max(time_of_day(), self._leader_time)  # a clock that is behind would make the row expire early
+        values = {"key": self._key, "run": self._run, "now": now, **row._asdict()}
         if previous is not None:
             values["previous"] = previous.fence
         if idle_seconds is not None:

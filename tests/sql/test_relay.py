@@ -41,6 +41,8 @@ class Scheduler:
 
     def __init__(self, db):
         self.now = NOW
+        self.clock_error = 0
+        """By how much the relay's clock, `now`, is ahead of the leader's."""
         self.batches = []
         self.rechecked = []
         self.verdicts = {}
@@ -62,7 +64,7 @@ class Scheduler:
 
     def ask(self, client, request):
         if isinstance(request, KeptRuns):
-            return {"runs": [run for run in request.runs if run == "kept"]}
+            return {"runs": [run for run in request.runs if run == "kept"], "time": self.now - self.clock_error}
         assert len(grammar.encode(request)) < grammar.MAX_LINE
         self.batches.append([run.input[:10] for run in request.runs])
         self.rechecked += [run.input for run in request.runs if run.id in request.recheck]
@@ -76,7 +78,7 @@ class Scheduler:
             elif run.queue not in self.queues:
                 reply["refused"][run.id] = NO_QUEUE.format(run.queue)
                 reply["missing_queue"].append(run.id)
-        return {**reply, "deleted": list(reply["deleted"])}
+        return {**reply, "deleted": list(reply["deleted"]), "time": self.now - self.clock_error}
 
 
 @pytest.fixture
@@ -222,3 +224,16 @@ def test_each_row_is_measured_once_and_only_by_the_relay_that_sends_it(site, db,
         assert scheduler.round_after() == [[input]]
         scheduler.new_relay().run_round()
     assert len(measured) == 5
+
+
+@pytest.mark.parametrize(("orm", "backend"), [("sqlalchemy", "sqlite")])
+@pytest.mark.parametrize("error", [60 * DAY, -60 * DAY])
+def test_a_relay_with_a_wrong_clock_makes_no_row_expire(db, scheduler, error):
+    insert(db, row_of("", sent_at=NOW - DAY), row_of("new"))
+    db.execute("INSERT INTO dida_receipts (step_key, run_id, created_at) VALUES ('step', 'gone', :now)", now=NOW)
+    for scheduler.clock_error in (error, 0):
+        scheduler.now = NOW + scheduler.clock_error
+        for _ in range(3):
+            scheduler.round_after(1)
+    assert db.rows("SELECT COUNT(*) FROM dida_outbox WHERE sent_at IS NOT NULL") == [(2,)]
+    assert db.rows("SELECT run_id FROM dida_receipts WHERE step_key = 'step'") == [("gone",)]

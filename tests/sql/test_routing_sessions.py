@@ -75,7 +75,7 @@ def test_only_the_body_needs_flasks_context(site, flask_session):
     db = dida.sql.SQLAlchemy(flask_session, engine=site.engine)
     assert check_databases(timeout=60) == []
     assert (db.name, db.location) == (f"{site.db.name}-2", site.db.location)
-    assert Receipt(db, "key", "run").fence("1/1/1/sc1") is None
+    assert Receipt(db, "key", "run", 0).fence("1/1/1/sc1") is None
 
 
 def test_a_second_flask_application_on_the_same_database_shares_the_transaction(site, flask_session):

@@ -45,7 +45,7 @@ def result_blobs(machine: SchedulerMachine) -> set[str]:
     A run counts only while clients can still read it in full. Non-durable runs stay in memory until the space is
     needed, so this function skips those older than `MAX_AGE`, the age limit of durable runs.
     """
-    oldest, texts = machine.context.wall() - MAX_AGE, []
+    oldest, texts = machine.election.environment.clock.earliest() - MAX_AGE, []
     for run in machine.runs.newest_first():
         if run.state == DONE and run.start + run.ms / 1000 > oldest:
             texts += [run.input, *(step.output for step in run.steps[-1:])]

@@ -23,12 +23,12 @@ MAX_ERROR_LENGTH = 500
 """The maximum length of one run's error."""
 
 
-async def accept_batch(request: RelayRuns, admit: Callable[[Run], Any], archiver: Archiver | None) -> Ok:
+async def accept_batch(request: RelayRuns, admit: Callable[[Run], Any], archiver: Archiver | None, time: float) -> Ok:
     """Submit a batch of runs, and reply once each is stored, refused or postponed.
 
     Raises NotLeading if this scheduler is not the leader. The batch can then be sent again.
     """
-    reply = Relayed()
+    reply = Relayed(time=time)
     archived: dict[str, int] = {}
     if request.recheck and archiver is not None:
         try:

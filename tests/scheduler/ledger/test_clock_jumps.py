@@ -3,7 +3,7 @@
 import pytest
 
 from dida.scheduler.ledger.ended.retention import MAX_AGE
-from dida.scheduler.ledger.store.clock_jumps import DOUBT
+from dida.scheduler.ledger.store.trusted_time import HOLD_SECONDS
 from tests.support.ledgers import StoredLedger
 
 YEAR = 365 * 86_400
@@ -38,7 +38,7 @@ def test_a_jump_that_lasts_a_day_is_believed():
     ledger, run = with_an_ended_run()
     ledger.wall += YEAR
     ledger.advance()
-    ledger.advance(DOUBT - 1)
+    ledger.advance(HOLD_SECONDS - 1)
     assert run in ledger.jobs.all
     ledger.advance(2)
     assert run not in ledger.jobs.all
@@ -50,7 +50,7 @@ def test_a_scheduler_that_starts_with_a_wrong_clock_waits_a_day_too():
     ledger.records = before.records
     ledger.fail_over()
     ledger.advance()
-    ledger.advance(DOUBT - 1)
+    ledger.advance(HOLD_SECONDS - 1)
     assert run in ledger.jobs.all
     ledger.advance(2)
     assert run not in ledger.jobs.all

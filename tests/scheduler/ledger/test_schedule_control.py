@@ -114,7 +114,7 @@ def test_a_repeated_request_starts_nothing_even_after_its_run_and_schedule_are_g
     assert it.run("me:1") == run
     it.finish(run)
     it.advance(1)
-    it.jobs.retention.drop(it.jobs.get(run), it.wall)
+    it.jobs.retention.drop(it.jobs.get(run))
     it.do("delete")
     assert (it.run("me:1"), it.jobs.open) == (run, 0)
     with pytest.raises(BadRequest, match="there is no schedule s"):

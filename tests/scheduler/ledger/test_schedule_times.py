@@ -174,7 +174,7 @@ def shown(it):
 @MINUTELY
 def test_a_schedule_that_a_wrong_clock_has_moved_far_ahead_says_so(when):
     it = scheduled(**when)
-    for off, blocked in ((1800, False), (365 * 86_400, True)):
+    for off, blocked in ((60, False), (1800, True), (365 * 86_400, True)):
         it.wall += off
         assert times(it, 1)
         it.wall -= off

@@ -87,13 +87,13 @@ class Receipts:
         """Return the text of a receipt, or None if there is none."""
         if (row := self._series_of(id).find(id)) is None:
             return self._retention.run_of(id)  # a leader of an earlier release may have packed it with the runs' keys
-        return row.run if row.until > self._environment.wall() else None
+        return row.run if row.until > self._environment.clock.earliest() else None
 
     def add(self, id: str, text: str) -> None:
         """Create a receipt or replace its text in the next batch, unless the storage is full."""
         if not self.is_storage_full:
             series = self._series_of(id)
-            series.add(Key(id, text, self._environment.wall() // 1 + series.seconds))
+            series.add(Key(id, text, self._environment.clock.latest() // 1 + series.seconds))
 
     def add_missing(self, ids: Iterable[str], text: str) -> None:
         """Create a receipt for each of the ids that has none yet, unless the storage is full."""

@@ -42,7 +42,7 @@ class RecentIds:
     def run_of(self, client_id: str) -> str | None:
         """Return the id of the dropped run that a client has submitted under a generated id, or None."""
         key = self._series.find(PREFIX + client_id)
-        return key.run if key is not None and key.until > self._environment.wall() else None
+        return key.run if key is not None and key.until > self._environment.clock.earliest() else None
 
     def add(self, job: Job, now: float) -> None:
         """Remember the id of a run whose row is being dropped, if it is generated and recent."""

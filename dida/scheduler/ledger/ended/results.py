@@ -166,9 +166,6 @@ class Results:
     def _bytes(self) -> int:
         return self._loose_bytes + self._sealed.packs.bytes + self._finished.packs.bytes
 
-    def _now(self) -> float:
-        return self._environment.clock_jumps.trusted(self._environment.now(), self._environment.wall())
-
     def _stored(self, key: str) -> StoredResult | None:
         """Return the result under a key even if it has expired, or None. A packed result is returned as a copy."""
         if row := self._rows.get(key):
@@ -176,7 +173,7 @@ class Results:
         return next(self._sealed.packs.find(key), None) or next(self._finished.packs.find(key), None)
 
     def _has_expired(self, row: StoredResult) -> bool:
-        return not row.group and 0 < row.until <= self._now()
+        return not row.group and 0 < row.until <= self._environment.clock.earliest()
 
     def get(self, key: str) -> StoredResult | None:
         """Return the result under a key, or None if it is missing or has expired. The caller must not change it."""
@@ -319,7 +316,7 @@ class Results:
         if self._tidied is self._table.effects or not self._bytes:
             return
         self._tidied = self._table.effects
-        self._expire(now := self._now())
+        self._expire(now := self._environment.clock.earliest())
         for shelf in self._shelves:
             for _ in range(MAX_PACK_CHANGES_PER_BATCH):
                 if not self._maintain_one_pack(shelf, now):

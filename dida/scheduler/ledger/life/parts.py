@@ -301,7 +301,7 @@ class JobParts(ABC):
 
     def erase(self, job: Job) -> None:
         """Delete an ended run and its related rows now, without waiting for them to expire."""
-        self.retention.drop(job, self.environment.wall())
+        self.retention.drop(job)
         self.forget(job)
 
     def forget(self, job: Job) -> None:

@@ -56,7 +56,7 @@ class UniqueRuns:
         if job is None:
             return None
         if task := task_id_of(new):
-            self._jobs.retention.add_joined_task(task, job.id, self._jobs.environment.wall())
+            self._jobs.retention.add_joined_task(task, job.id)
         if not new.option("debounce") and self._has_sent(job, new):
             self._jobs.warn(job, [JOINED_ITSELF])
         return job
