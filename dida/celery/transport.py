@@ -36,7 +36,7 @@ from dida.client.sending.shared import Destination, create_queue, submit, test_c
 from dida.errors import DidaError, IdInUse, UserError, plain
 from dida.functions.origin import bulk_for_send, on_direct_call, with_origin
 from dida.functions.warnings import collector
-from dida.protocols.wire.runs import TASK_ID, CallInfo, ListWorkers, Run
+from dida.protocols.wire.runs import TASK_ID, CallInfo, ListWorkers, Run, fingerprint_of
 from dida.sql.sender import envelope_for
 
 if TYPE_CHECKING:
@@ -256,6 +256,7 @@ def _run_fields(task: TaskMessage, queue: str, options: Mapping[str, Any]) -> di
         epilogue=EPILOGUE,
         sensitive=bool(task.headers.get(HEADER)),
         carries=carried_operators(task),
+        fingerprint=fingerprint_of(task.body) if options.get("unique") else "",
     )
     return {
         **options,

@@ -27,7 +27,7 @@ from dida.errors import NoSuchOperator
 from dida.functions.origin import bulk_for_send, with_origin
 from dida.protocols.clock import monotonic
 from dida.protocols.wire.run_ids import computed, handle_for
-from dida.protocols.wire.runs import CallInfo, Run
+from dida.protocols.wire.runs import CallInfo, Run, fingerprint_of
 
 if TYPE_CHECKING:
     from dida.client.sync import Client
@@ -55,7 +55,11 @@ def _run_options(call: TaskCall) -> dict[str, Any]:
 
 
 def _call_info(task: Any, call: TaskCall) -> CallInfo | None:
-    return with_origin(CallInfo(arguments=format_arguments(call.args, call.kwargs), full_name=full_name(task)))
+    fingerprint = ""
+    if "unique" in current_options():
+        fingerprint = fingerprint_of(repr((call.args, sorted(call.kwargs.items()))))
+    arguments = format_arguments(call.args, call.kwargs)
+    return with_origin(CallInfo(arguments=arguments, full_name=full_name(task), fingerprint=fingerprint))
 
 
 class OutboxSubmission:

@@ -104,17 +104,18 @@ def test_the_id_of_a_task_that_has_joined_stands_for_that_run(d, index, options,
     assert (index.calls, run.status().phase) == ([], "cancelled")
 
 
-@pytest.mark.filterwarnings("ignore::dida.functions.warnings.DidaWarning")
-def test_a_unique_task_that_sends_itself_gets_a_warning(d, task):
-    @task(name="page", ignore_result=True)
+def test_a_unique_task_sends_its_next_page_but_does_not_repeat_itself(d, task):
+    @task(name="page", ignore_result=True, calls=[])
     def page(number):
-        with dida.task_options(unique="pages"):
-            page.delay(number + 1)
+        page.calls.append(number)
+        if len(page.calls) < 10:
+            with dida.task_options(unique="pages"):
+                page.delay(min(number + 1, 3))
 
     with dida.task_options(unique="pages"):
-        (run,) = runs_of(d, page.delay(1))
-    (warning,) = run.status()["warnings"]
-    assert "debounce" in warning
+        page.delay(1)
+    d.advance(5)
+    assert page.calls == [1, 2, 3]
 
 
 def test_unique_is_refused_where_something_would_wait_in_vain(d, app, add, index, tmp_path):

@@ -23,6 +23,11 @@ class Item:
     name: str
     count: int
 
+@dida.task
+def page(ctx: dida.Context, number: int) -> None:
+    ctx.state.set("last page", number)
+    page.options(unique="crawl").enqueue(min(number + 1, 3))
+
 @dida.operator
 def words(ctx, count: int) -> int:
     for number in range(count):
@@ -159,7 +164,9 @@ def d(request, tmp_path_factory):
             yield client
         return
     worker = f"--modules live --path {folder / 'operators'}" if request.param == "app" else ""
-    with DurableSystem(folder, "s1 w1 sc1", worker=worker) as system, system.connect() as client:
+    system = DurableSystem(folder, "s1 w1 sc1", worker=worker)
+    system.more = {"DIDA_URL": system.urls("scheduler")["sc1"]}  # for the tasks that send
+    with system, system.connect() as client:
         until("the worker has its operators", client.operators)
         yield client
 
@@ -277,6 +284,13 @@ def test_a_unique_key_has_one_open_run(d):
         first.retry()
     second.signal("go", "!")
     assert second.value() == "c!"
+
+
+def test_a_task_sends_its_next_page_under_its_own_unique_key(d):
+    d.options(unique="crawl").submit("page", 1).value()
+    getattr(d, "advance", lambda seconds: None)(1)
+    until("the last page is reached", lambda: d.state.get("last page", int) == 3)
+    until("the crawl has ended", lambda: [run["phase"] for run in d.runs(operator="page")["runs"]] == ["done"] * 3)
 
 
 def test_debounce_keeps_the_newest_input_and_queues_one_more_run(d):

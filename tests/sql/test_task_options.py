@@ -95,18 +95,21 @@ def test_a_client_takes_the_id_of_every_result(task, dida_client):
 
 @on_django
 @pytest.mark.parametrize("task", ["at once"], indirect=True)
-@pytest.mark.filterwarnings("ignore::dida.functions.warnings.DidaWarning")
-def test_a_unique_django_task_that_enqueues_itself_gets_a_warning(task, dida_client):
+def test_a_unique_django_task_enqueues_its_next_page_but_does_not_repeat_itself(task, dida_client):
+    calls = []
+
     @dida.operator(name="greet")
     def again(call: dict) -> None:
-        with dida.task_options(unique="u"):
-            task.enqueue("next")
+        calls.append(call)
+        if len(calls) < 10:
+            with dida.task_options(unique="u"):
+                task.enqueue("next")
 
     offer_operators(dida_client, [again])
     with dida.task_options(unique="u"):
-        result = task.enqueue("first")
-    (warning,) = dida_client.find(result.id).status()["warnings"]
-    assert "debounce" in warning
+        task.enqueue("first")
+    dida_client.advance(1)
+    assert len(calls) == 2
 
 
 @on_django

@@ -1,16 +1,16 @@
-"""Runs with a `unique` key. A key has one open run, and with `debounce` at most one more that waits for it."""
+"""Runs with a `unique` key. They execute one at a time, and a submission normally joins the one that is open.
+
+It is queued behind that run if the run would not do its work: the run is being cancelled, or is itself the sender of
+other work, or has started with an older input under `debounce`.
+"""
 
 from __future__ import annotations
 
 from dida.errors import BadRequest, IdInUse
+from dida.protocols.wire.live import NEW_RULES
 from dida.scheduler.ledger.lifecycle import Lifecycle
 from dida.scheduler.ledger.store.job_index import task_id_of
-from dida.scheduler.ledger.store.rows import QUEUED, Job
-
-JOINED_ITSELF = (
-    "it has sent a task with its own unique key, which joined this run and will not be executed:"
-    " add debounce, so that such a task runs after this one"
-)
+from dida.scheduler.ledger.store.rows import CANCELLED, COMPENSATING, QUEUED, Job
 
 
 def _takes_new_input(job: Job) -> bool:
@@ -20,6 +20,32 @@ def _takes_new_input(job: Job) -> bool:
     """
     is_retried = job.retry_id or job.generation or job.steps or job.updates
     return job.phase == QUEUED and not job.began and not is_retried
+
+
+def _is_being_cancelled(job: Job) -> bool:
+    if job.phase == COMPENSATING:
+        return job.outcome == CANCELLED
+    return job.cancelling or (job.settling is not None and job.settling[0] == CANCELLED)
+
+
+def _has_same_arguments(job: Job, new: Job) -> bool:
+    if job.call and job.call.fingerprint and new.call:
+        return job.call.fingerprint == new.call.fingerprint
+    return job.input == new.input
+
+
+def _queue_behind(new: Job, holder: Job) -> None:
+    """Put a new run into the queue of a run with the same key, since only the runs of one queue wait for each other.
+
+    Raises IdInUse if its sender has chosen another queue.
+    """
+    if "queue" not in new.unset and new.queue != holder.queue:
+        advice = "send to that queue, or wait for the run to end"
+        raise IdInUse(
+            new.option("unique"), f"run {holder.id} holds that unique key, with queue {holder.queue}: {advice}"
+        )
+    new.queue = holder.queue
+    new.unset = tuple(name for name in new.unset if name != "queue")
 
 
 class UniqueRuns:
@@ -57,14 +83,26 @@ class UniqueRuns:
             return None
         if task := task_id_of(new):
             self._jobs.retention.add_joined_task(task, job.id)
-        if not new.option("debounce") and self._has_sent(job, new):
-            self._jobs.warn(job, [JOINED_ITSELF])
         return job
 
-    def _has_sent(self, job: Job, new: Job) -> bool:
-        """Return True if `new` was submitted by `job` itself or, if that is a flow, by one of its calls."""
+    def _sender_among(self, runs: list[Job], new: Job) -> Job | None:
+        """Return the run among `runs` that has submitted `new`, either itself or, if it is a flow, through a call."""
         sender = self._jobs.all.get(new.call.sent_by) if new.call else None
-        return sender is not None and self._jobs.families.root(sender) == job.id
+        if sender is None:
+            return None
+        root = self._jobs.families.root(sender)
+        return next((job for job in runs if job.id == root), None)
+
+    def _doing_its_work(self, runs: list[Job], new: Job) -> Job | None:
+        """Return the open run that stands for a submission without `debounce`, or None if it needs its own run."""
+        candidates = [job for job in runs if not _is_being_cancelled(job)]
+        sender = self._sender_among(runs, new)
+        if sender is not None and sender.rules >= NEW_RULES:
+            # A run's own send is further work, such as its next page. An earlier attempt may have sent it already.
+            candidates = [job for job in candidates if _has_same_arguments(job, new)]
+            if new.not_before:
+                candidates = [job for job in candidates if job is not sender]
+        return candidates[0] if candidates else None
 
     def _join(self, new: Job) -> Job | None:
         key, debounce = new.option("unique"), new.option("debounce")
@@ -76,11 +114,13 @@ class UniqueRuns:
             other = " ".join(runs[0].operators) if runs[0].operators != new.operators else f"queue {runs[0].queue}"
             raise IdInUse(key, f"run {runs[0].id} holds that unique key, with {other}: use another key")
         if not debounce:
-            return runs[0] if runs else None
+            joined = self._doing_its_work(runs, new)
+            if runs and joined is None:
+                _queue_behind(new, runs[0])
+            return joined
         if not runs or not _takes_new_input(job := runs[-1]):
-            if runs:  # only the runs of one queue wait for each other
-                new.queue = runs[0].queue
-                new.unset = tuple(name for name in new.unset if name != "queue")
+            if runs:
+                _queue_behind(new, runs[0])
             new.not_before = max(new.not_before, now + min(debounce, new.option("max_wait") or debounce))
             return None
         latest = job.start + (new.option("max_wait") or job.option("max_wait") or float("inf"))
