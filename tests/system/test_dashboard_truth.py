@@ -22,6 +22,8 @@ pytestmark = [
 ]
 CODE = """
 import asyncio
+import os
+import time
 import traceback
 import dida
 
@@ -60,6 +62,12 @@ def confirm() -> None:
 @dida.operator(timeout=200)
 async def export() -> None:
     await asyncio.sleep(200)
+
+@dida.task
+def stubborn(file: str) -> None:
+    open(file, "w").close()
+    while os.path.exists(file):
+        time.sleep(0.05)
 
 @dida.flow
 async def report(flow) -> None:
@@ -181,6 +189,18 @@ def test_the_total_is_that_of_the_filters_or_else_a_lower_bound(system):
     expect(page.get_by_text("10,000 of at least 10,000 runs. Narrow the filters")).to_be_visible(**SLOW)
     for run in runs:
         run.cancel()
+
+
+def test_a_cancelled_run_says_that_it_waits_for_its_code(system, tmp_path):
+    page, file = system.page, tmp_path / "running"
+    run = system.d.options(unique="stubborn").submit("stubborn", str(file))
+    until("it has begun", file.exists)
+    page.goto(f"/runs/{run.id}")
+    expect(page.locator("[data-key=summary]")).to_be_visible(**SLOW)
+    run.cancel()
+    expect(page.locator("[data-key=wait]")).to_have_text("Waiting for its cancelled attempt to stop on w1", **SLOW)
+    file.unlink()
+    expect(page.locator("[data-key=wait]")).to_have_count(0, **SLOW)
 
 
 def test_a_request_is_called_a_request(system):

@@ -101,6 +101,11 @@ class _DirectChannel:
         flush()
 
 
+def _close(result: Any, connection: Connection) -> Any:
+    connection.close()
+    return result
+
+
 class LocalHost:
     """Executes attempts inside the worker process: in a thread, on the reactor or on an asyncio loop.
 
@@ -183,9 +188,12 @@ class LocalHost:
     async def _in_thread(self, attempt: Attempt, operator: Operator, connection: Connection) -> m.Done:
         budget, threads = connection.budget, self._threads
         left = budget.granted
+        call = partial(attempt.run, operator)
+        if connection.is_exclusive:
+            connection.is_running = partial(threads.is_running, call)
         self._enter(attempt)
         try:
-            done: m.Done | TimedOut = await threads.run(partial(attempt.run, operator), connection.limit, left, budget)
+            done: m.Done | TimedOut = await threads.run(call, connection.limit, left, budget)
         except Lacking as problem:
             raise lacking(problem.what) from None
         finally:
@@ -210,6 +218,8 @@ class LocalHost:
             if work.called:
                 connection.close()
                 return await work
+            if connection.is_exclusive:
+                work.addBoth(_close, connection)
             return await self._done(connection, work)
         finally:
             self._leave(attempt)

@@ -42,6 +42,8 @@ from dida.worker.runner.process.table import resident_memory
 
 STUCK_AFTER = 2.0
 """The seconds past its timeout after which a step counts as stuck."""
+EXCLUSIVE_STUCK_AFTER = 30.0
+"""The seconds after its cancellation at which a step that counts against a limit is stuck, whatever its timeout."""
 SILENT_AFTER = 5.0
 """The seconds without a message after which a runner counts as unresponsive."""
 NOT_STARVED_CPU_SECONDS = 1.0
@@ -182,14 +184,19 @@ class RunnerProcess(ChildProcess):
     def is_stuck(self) -> bool:
         """Return True if the runner should be replaced because it is stuck.
 
-        Either an abandoned step is still running well past its timeout, or the runner has reported that it is stuck
+        Either an abandoned step has been running for too long, or the runner has reported that it is stuck
         (`Beat.stuck`).
         """
         now = self._reactor.seconds()
-        return self._stuck or any(
-            self._is_given_up(id) and now >= self._due[id] + step.waited + STUCK_AFTER
-            for id, step in self.steps.items()
-        )
+        return self._stuck or any(self._is_given_up(id) and now >= self._stuck_at(id) for id in self.steps)
+
+    def _stuck_at(self, id: int) -> float:
+        """Return the time from which an abandoned step counts as stuck."""
+        step = self.steps[id]
+        past_timeout = self._due[id] + step.waited + STUCK_AFTER
+        if step.is_exclusive:
+            return min(past_timeout, step.interrupted_at + EXCLUSIVE_STUCK_AFTER)
+        return past_timeout
 
     def runs(self) -> list[str]:
         """Return a label of the form "RUN (OPERATOR)" for each of the runner's steps.

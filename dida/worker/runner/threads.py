@@ -159,6 +159,10 @@ class Threads:
             task.deadline = self._deadlines.add(left, lambda: self._too_late(task))
         return task.result
 
+    def is_running(self, call: Callable[[], Any]) -> bool:
+        """Return True while a thread is executing this call, even if the call was given up."""
+        return any(task.call is call for task in self._running)
+
     def admit_borrowers(self) -> None:
         """Sort the queued calls by priority again, and start those that now have room.
 

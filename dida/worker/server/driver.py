@@ -230,6 +230,10 @@ class StepTask:
             if live is not None and self in driver.tasks:
                 with suppress(StepFailed):
                     await live.finish()
+            await self._outlast_code(effect)
+            raise
+        except StepLost:
+            await self._outlast_code(effect)
             raise
         finally:
             if live is not None:
@@ -237,6 +241,13 @@ class StepTask:
         if driver.debug.on:
             driver.debug.show(request, outcome.output)
         return outcome
+
+    async def _outlast_code(self, attempt: Attempt) -> None:
+        """Wait until the code of an abandoned attempt has stopped, if its run counts against a limit."""
+        driver, step = self._driver, attempt.request.meta.run
+        if self in driver.tasks and driver.operators.lingering.has(step):
+            with attempt.budget.waiting("its earlier attempt", driver.reactor.seconds):
+                await driver.operators.lingering.wait(step)
 
     async def _secure(self, effect: Secure) -> None:
         seen = CausalContext(dict(effect.request.meta.after), {})  # a copy: replies name updates that are not secured

@@ -1,7 +1,10 @@
 """The checker of the fairness sweep knows exactly when a run is ready, and for how long."""
 
+from math import inf
+
 import pytest
 
+from dida.scheduler.ledger.leading.children import Children
 from dida.scheduler.ledger.life import jobs
 from tests.support.fairness.checker import Checker, unexpected
 from tests.support.fairness.workloads import Task, Workload, drawn
@@ -49,6 +52,28 @@ def test_repeats_that_keep_their_place_are_found_to_starve_a_run_under_a_rate(mo
     tasks = [Task(f"poller{number}", kind="Retry") for number in range(3)]
     world = World(Workload([*tasks, Task("last", at=1.0)], {"default": {"rate": 4.0}}))
     assert "starved by Retry" in world.play(12)
+
+
+@pytest.mark.parametrize("is_counted", [True, False])
+@pytest.mark.parametrize("interruption", ["cancel", "timeout"])
+@pytest.mark.parametrize(
+    ("limits", "options", "name"),
+    [
+        ({"concurrency": 1}, {}, "concurrency"),
+        ({"per_key": 1}, {"key": "k"}, "queue key"),
+        ({}, {"unique": "u"}, "unique key"),
+    ],
+)
+def test_an_abandoned_body_that_is_not_counted_is_found_to_overlap(
+    monkeypatch, limits, options, name, interruption, is_counted
+):
+    if not is_counted:
+        monkeypatch.setattr(Children, "_counts_against_limit", lambda self, job: False)
+    successor = Task("successor", at=inf, **options)
+    task = Task("interrupted", seconds=2.0, interruption=interruption, successor=successor, **options)
+    findings = World(Workload([task, successor], {"default": limits})).play(6)
+    assert list(findings) == ([] if is_counted else [f"bodies overlap under a {name}"])
+    assert len(task.starts + successor.starts) == 2
 
 
 @pytest.mark.slow

@@ -5,14 +5,14 @@ from collections import defaultdict
 from multiprocessing import get_context
 
 from tests.support.fairness.checker import unexpected
-from tests.support.fairness.workloads import drawn
+from tests.support.fairness.workloads import with_interruptions
 from tests.support.fairness.world import World
 from tools.whole_system.__main__ import say, seeds_in
 
 
 def findings_of(seed):
     try:
-        return seed, list(World(drawn(seed)).play())
+        return seed, list(World(with_interruptions(seed)).play())
     except Exception as bug:  # noqa: BLE001 - the other seeds go on
         return seed, [f"{type(bug).__name__}: {bug}"]
 

@@ -8,6 +8,8 @@ process. The checker decides that from what the workers see, and asks the schedu
   it loses to any one queue, or key of a fair queue, at most `MAX_LOST_TURNS_PER_RUN` turns for each run there is.
 - **Rates hold:** no `BURST` steps reach the workers in half of the time that their rate demands.
 - **A retry waits** for a better worker only while some worker is suspect, and never under a deadline.
+- **No overlap:** no more bodies execute at once than `concurrency`, `per_key` or a unique key allow. The body of an
+  attempt that was cancelled or has timed out counts until it returns.
 """
 
 from collections import Counter, defaultdict, deque
@@ -58,6 +60,8 @@ class Checker:
         self._idle, self._causes = defaultdict(float), defaultdict(Counter)
         self._lost = defaultdict(lambda: defaultdict(Counter))
         self._last_start = defaultdict(lambda: -inf)
+        self._bodies = []
+        """The task of each body that is executing."""
         self._last_started = {}
         """By queue."""
         self._arrivals = defaultdict(lambda: deque(maxlen=BURST))
@@ -101,6 +105,20 @@ class Checker:
                 self._lose_turn(other, task)
         self._last_started[task.queue] = task
 
+    def on_body_start(self, task):
+        limits = self._workload.limits[task.queue]
+        own = [each for each in self._bodies if each.queue == task.queue]
+        if len(own) >= limits.get("concurrency", inf):
+            self.findings.setdefault("bodies overlap under a concurrency", task)
+        if task.key and sum(each.key == task.key for each in own) >= limits.get("per_key", inf):
+            self.findings.setdefault("bodies overlap under a queue key", task)
+        if task.unique and any(each.unique == task.unique for each in self._bodies):
+            self.findings.setdefault("bodies overlap under a unique key", task)
+        self._bodies.append(task)
+
+    def on_body_end(self, task):
+        self._bodies.remove(task)
+
     def on_outcome(self, task, worker, has_failed):
         self._note_suspects(task.operator)
         if has_failed:
@@ -133,6 +151,8 @@ class Checker:
         own = [other for other in others if other.queue == task.queue]
         if limits.get("per_key") and any(each.key == task.key and self._holds_key(each) for each in own):
             return False
+        if task.unique and any(each.unique == task.unique and self._holds_key(each) for each in own):
+            return False
         last = self._last_started.get(task.queue, task)
         if limits.get("concurrency") == 1 and last is not task and last.due <= world.now():  # it keeps its order
             return False
@@ -146,7 +166,7 @@ class Checker:
             return False
         if task.operator == "labelled":
             workers = ["w2"]
-        sleepers = [each for each in others if each.where == "sleeping" and self._holds_slot(each)]
+        sleepers = [each for each in others if each.where in ("sleeping", "lingering") and self._holds_slot(each)]
         kind = place_of(task)
         return sum(world.size(kind) - world.busy[worker, kind] for worker in workers) > len(sleepers)
 
@@ -156,7 +176,7 @@ class Checker:
 
     def _holds_slot(self, task):
         if task.where != "sleeping":
-            return task.where == "executing"
+            return task.where in ("executing", "lingering")
         return task.failures <= FREE_BACKOFFS or "concurrency" in self._workload.limits[task.queue]
 
     # --- the rules ------------------------------------------------------------------------------

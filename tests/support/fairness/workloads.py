@@ -45,6 +45,11 @@ class Task:
     repeats: float = inf
     at: float = 0.0
     deadline: float | None = None
+    unique: str = ""
+    interruption: str = ""
+    """Empty, `cancel` or `timeout`. The task's thread runs on after it. A timeout is retried once."""
+    successor: "Task | None" = None
+    """The task that is sent as soon as this one's cancellation is accepted."""
 
     due: float = inf
     starts: list[float] = field(default_factory=list)
@@ -53,7 +58,7 @@ class Task:
     has_kept_slot: bool = False
     """True if its latest attempt follows a backoff in its worker."""
     where: str = ""
-    """Empty, or one of `in a worker`, `executing`, `sleeping` and `ended`."""
+    """Empty, or one of `in a worker`, `executing`, `sleeping`, `lingering` and `ended`."""
     run: str = ""
 
 
@@ -98,4 +103,21 @@ def drawn(seed):
     workload.failovers = tuple(rng.uniform(2, 40) for _ in range(rng.choice([0, 0, 1, 2])))
     if kind in FAILING_KINDS and rng.random() < 0.3:
         workload.broken = "w1"
+    return workload
+
+
+def with_interruptions(seed):
+    """Return the workload of a seed, with further threads that are cancelled or time out."""
+    workload, rng = drawn(seed), Random(f"interruptions {seed}")
+    for number in range(rng.choice([0, 2, 4])):
+        queue = rng.choice(sorted(workload.limits))
+        key = rng.choice("klm") if workload.limits[queue].get("per_key") else ""
+        unique = rng.choice(["", f"unique{number}"])
+        task = Task(f"interrupted{number}", queue, key=key, unique=unique, seconds=rng.uniform(1, 4))
+        task.at = rng.choice([0.0, rng.uniform(0, 10), *(time - 1 for time in workload.failovers)])
+        task.interruption = rng.choice(["cancel", "timeout"])
+        workload.tasks.append(task)
+        if task.interruption == "cancel":
+            task.successor = Task(f"successor{number}", queue, key=key, unique=unique, at=inf)
+            workload.tasks.append(task.successor)
     return workload

@@ -1,6 +1,7 @@
 """Executes a workload: the scheduler is real, and the clients, the workers and a changing record are simulated."""
 
 from collections import Counter, defaultdict, deque
+from contextlib import suppress
 from math import inf
 
 from msgspec.structs import replace
@@ -9,11 +10,21 @@ from twisted.internet.task import Clock
 from dida.base.versions import Version
 from dida.errors import DidaError
 from dida.protocols.wire import grammar
-from dida.protocols.wire.chains import Adopt, Ended, Execute, Failed, Holding, Permit, Postponement
+from dida.protocols.wire.chains import (
+    STILL_RUNNING,
+    Adopt,
+    CancelStep,
+    Ended,
+    Execute,
+    Failed,
+    Holding,
+    Permit,
+    Postponement,
+)
 from dida.protocols.wire.durable import ChangeQueue
 from dida.protocols.wire.flows import CallOptions, Command, Turn, Turned
 from dida.protocols.wire.messages import Ok
-from dida.protocols.wire.runs import Continuation, Run
+from dida.protocols.wire.runs import Cancel, Continuation, Run
 from dida.scheduler.core import effects
 from dida.worker.core.attempts import PERMIT_HORIZON, waits_at_scheduler
 from tests.support.fairness.checker import Checker
@@ -22,6 +33,7 @@ from tests.support.leaders import LeadingScheduler
 from tests.support.specs import add_labels, add_options, add_pool, list_code, offer
 
 STEP, SECONDS = 0.025, 60.0
+INTERRUPTED_AFTER = 0.3
 OPERATORS = ["thread", "pool", "rated", "async", "labelled", "doomed", "main"]
 
 
@@ -37,6 +49,10 @@ class World(LeadingScheduler):
         self._in_worker = defaultdict(deque)
         self._held = {}
         """The request of each step that a worker has, by its run."""
+        self._cancellable = {}
+        """The task, request and end timer of each executing step that is going to be cancelled, by its id."""
+        self._lingering = {}
+        """The worker of each step whose abandoned body still counts against a limit, by its id."""
         self._outcomes = deque(maxlen=20)
         self._unsent = []
         self._version, self._watches = 2, []
@@ -49,7 +65,8 @@ class World(LeadingScheduler):
 
         self.began = self.now()
         for task in workload.tasks:
-            self._time.callLater(task.at, self._send, task)
+            if task.at < inf:
+                self._time.callLater(task.at, self._send, task)
         for time in workload.failovers:
             self._time.callLater(time, self._fail_over)
         self._change_record()
@@ -116,7 +133,12 @@ class World(LeadingScheduler):
             self._time.callLater(0, self._accept, self.tasks, effect)
         elif isinstance(effect, effects.AskWorker) and isinstance(effect.request, Turn):
             self._time.callLater(0, self._turn, self.tasks, effect)
+        elif isinstance(effect, effects.AskWorker) and isinstance(effect.request, CancelStep):
+            self._time.callLater(0, self._answer_cancellation, self.tasks, effect)
+        elif isinstance(effect, effects.TellWorkers) and isinstance(effect.request, CancelStep):
+            self._time.callLater(0, self._cancel_step, effect.request.run)
         elif isinstance(effect, effects.Introduce) and effect.report.term:
+            self.workers.all_reported = False
             self._time.callLater(0.1, self._introduce, self.tasks)
         elif isinstance(effect, effects.WatchRecords):
             self._watches.append(effect)
@@ -150,9 +172,11 @@ class World(LeadingScheduler):
             operator, options = "doomed", {}
             task.queue, task.key, task.operator = "default", "", "thread"
         elif task.kind == "debounce":
+            task.unique = task.name
             options |= {"unique": task.name, "debounce": task.pause}
             task.due = self.now() + task.pause
         else:
+            options["unique"] = task.unique
             task.due = self.now()
         request = Run(task.name, (operator,), durable=True, id=f"{task.name}:{len(task.starts)}", **options)
         self._unsent.append(request)
@@ -161,6 +185,17 @@ class World(LeadingScheduler):
 
     def _submit(self, request):
         self.tasks.start(self.machine.submit(request), lambda reply: self._unsent.remove(request))
+
+    def _cancel(self, task):
+        def on_reply(reply):
+            if isinstance(reply, Ok) and again.active():
+                again.cancel()
+                self._send(task.successor)
+
+        again = self._time.callLater(0.5, self._cancel, task)
+        if self._is_introduced:
+            with suppress(DidaError):
+                self.tasks.start(self.machine.requests.change(Cancel(task.run)), on_reply)
 
     def _change_record(self):
         self._version += 1
@@ -240,12 +275,63 @@ class World(LeadingScheduler):
                 task.starts.append(self.now() - self.began)
                 self.order.append(task.name)
             seconds = 0.01 if worker == self.workload.broken else task.seconds
-            self._time.callLater(seconds, self._end_attempt, task, request, self._version)
+            self.checker.on_body_start(task)
+            end = self._time.callLater(seconds, self._end_attempt, task, request, self._version)
+            if task.interruption == "timeout" and seconds > INTERRUPTED_AFTER:
+                self._time.callLater(INTERRUPTED_AFTER, self._time_out, task, request, end)
+            elif task.interruption == "cancel" and seconds > INTERRUPTED_AFTER:
+                self._cancellable[request.meta.run] = task, request, end
+                self._time.callLater(INTERRUPTED_AFTER, self._cancel, task)
+
+    def _answer_cancellation(self, tasks, effect):
+        step = effect.request.run
+        self._cancel_step(step)
+        if tasks is self.tasks:
+            tasks.resume(effect, Ok((), {STILL_RUNNING: self._lingering.get(step) == effect.worker}))
+
+    def _cancel_step(self, step):
+        if step not in self._cancellable:
+            return
+        task, request, end = self._cancellable.pop(step)
+        if end.active():
+            del self._held[task.run]
+            self._abandon(task, request, end, lambda: setattr(task, "where", "ended"))
+
+    def _time_out(self, task, request, end):
+        def report():
+            if len(task.starts) == 1:
+                self._postpone(task, request, "Retry", 0.1)
+            else:
+                task.where = "ended"
+                self._finish(request, self._failure(request))
+
+        self._abandon(task, request, end, report)
+
+    def _abandon(self, task, request, end, then):
+        """Replace an attempt's thread, which runs on. Call `then` when the attempt no longer counts."""
+
+        def on_return():
+            self.checker.on_body_end(task)
+            if request.parent.exclusive:
+                del self._lingering[request.meta.run]
+                then()
+
+        self._time.callLater(end.getTime() - self.now(), on_return)
+        end.cancel()
+        place = request.assignment.worker, place_of(task)
+        self.busy[place] -= 1
+        if request.parent.exclusive:
+            task.where = "lingering"
+            self._lingering[request.meta.run] = request.assignment.worker
+        else:
+            then()
+        self._begin_next(place)
 
     def _end_attempt(self, task, request, version):
         worker = request.assignment.worker
         place = worker, place_of(task)
         self.busy[place] -= 1
+        self.checker.on_body_end(task)
         kind, pause = (task.kind, task.pause) if len(task.starts) <= task.repeats else ("", 0.0)
         if worker == self.workload.broken:
             kind, pause = "long backoff", 1.1
