@@ -95,6 +95,8 @@ class Told:
     by: str = ""
     """The name of the scheduler that accepted the outcome, or "" for a step of a durable run."""
     was_leading: bool = True
+    is_gone: Callable[[], bool] = lambda: False
+    """Tells whether the process that accepted the outcome has ended since."""
 
 
 def _reply(answer: Callable[[], Reply | Later]) -> Reply | Later:
@@ -504,10 +506,20 @@ class SimulatedRuns:
         text = run.steps[-1].output if run.state == DONE else run.reason
         self.cluster.say(f"{run.id} {run.state.upper()} {text}")
         is_leading = scheduler.machine.election.state.certain
-        told = Told(run.state, text, log, self.updates_of(run.id), scheduler.name, is_leading)
+        life = scheduler.life
+        told = Told(
+            run.state,
+            text,
+            log,
+            self.updates_of(run.id),
+            scheduler.name,
+            is_leading,
+            lambda: not scheduler.alive or scheduler.life != life,
+        )
         first = self.told.setdefault(run.id, told)
         # A plain run's outcome is not replicated, so a replaced leader and its successor may each take one.
-        is_split = first.by != told.by and first.was_leading != told.was_leading
+        # The replaced one may even lead again by then, if its successor has ended and taken the outcome with it.
+        is_split = first.by != told.by and (first.was_leading != told.was_leading or first.is_gone())
         if first.state == DONE == run.state and first.output != text and not is_split:
             self.wrong.append(f"{run.id} has two outputs: {first.output!r} and {text!r}")
         if first.state == DONE and STUCK in text and run.id not in self._unwanted:
