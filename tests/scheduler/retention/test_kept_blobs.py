@@ -81,5 +81,5 @@ def test_a_plain_run_needs_its_blob_while_it_is_open_and_as_a_result_for_seven_d
     it.end(it.reply(it.asked(Execute)[0]))
     assert not named_blobs(it.machine)
     for age, digests in ((MAX_AGE - 1, {DIGEST}), (MAX_AGE + 1, set())):
-        it.machine.context.wall = lambda age=age: it.wall() + age
+        it.machine.election.environment.clock.earliest = lambda age=age: it.wall() + age
         assert result_blobs(it.machine) == digests
