@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Iterator
 from functools import cache
 from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 import click
 
+from dida.base.text import escape_controls
 from dida.cli.connection import asks, system
 from dida.cli.output import emit, warn
 from dida.cli.runs import (
@@ -25,18 +27,30 @@ from dida.cli.runs import (
 from dida.errors import BadRequest, NoSuchRun
 
 if TYPE_CHECKING:
-    from dida.client.results import RunInfo
+    from dida.client.results import RedoInfo, RunInfo
     from dida.client.sync import Client, Run
 
 
 @click.command()
 @click.argument("run", required=False)
-@click.option("--fresh", is_flag=True, help="ignore what was recorded; earlier writes remain and may be repeated")
+@click.option(
+    "--fresh",
+    is_flag=True,
+    help="run the failed step from its start, which may repeat its writes; a flow keeps its successful calls",
+)
 @click.option(
     "--continue", "continue_", is_flag=True, help="resume a flow at its failed call even if it has cleaned up"
 )
+@click.option("--redo", multiple=True, metavar="TASK", help="also repeat a flow's calls of this task; repeatable")
+@click.option(
+    "--signals",
+    type=click.Choice(["keep", "drop"]),
+    help="with --redo: keep or drop the signals that have arrived since",
+)
 @click.option("--failed", is_flag=True, help="retry all failed runs that match the filters, oldest first")
-@click.option("--dry-run", is_flag=True, help="with --failed: only list the runs that would be retried")
+@click.option(
+    "--dry-run", is_flag=True, help="only list the runs that would be retried, or the calls that would be redone"
+)
 @with_filters
 @click.option("--limit", type=click.IntRange(1), help="with --failed: only the newest N runs")
 @with_waiting
@@ -45,6 +59,8 @@ def retry(
     run: str | None,
     fresh: bool,
     continue_: bool,
+    redo: tuple[str, ...],
+    signals: str | None,
     failed: bool,
     dry_run: bool,
     limit: int | None,
@@ -59,21 +75,31 @@ def retry(
         raise click.UsageError("expected either RUN or --failed")
     if fresh and continue_:
         raise click.UsageError("--fresh and --continue are mutually exclusive")
-    if not failed and (dry_run or limit or any(filters.values()) or filters["expected"] is not None):
-        raise click.UsageError("--dry-run and the filters need --failed")
+    if signals and not redo:
+        raise click.UsageError("--signals needs --redo")
+    if dry_run and not (failed or redo):
+        raise click.UsageError("--dry-run needs --failed or --redo")
+    if not failed and (limit or any(filters.values()) or filters["expected"] is not None):
+        raise click.UsageError("the filters need --failed")
     if filters["phase"] not in (None, "failed", "cancelled", "parked"):
         raise click.UsageError("only failed, cancelled and parked runs can be retried: change --phase")
     with system(url) as connected:
         d = connected.options(wait_parked=False)
+        options: dict[str, Any] = {"fresh": fresh, "continue_": continue_, "redo": redo, "signals": signals}
+        if run is not None and dry_run:
+            _emit_plans(form, [d.find(run_named(d, run)).check_retry(**options)])
+            return
         if run is not None:
-            follow(d.find(run_named(d, run)).retry(fresh, continue_=continue_), detach, timeout, form)
+            follow(d.find(run_named(d, run)).retry(**options), detach, timeout, form)
             return
         filters |= {"phase": filters["phase"] or "failed", "expected": bool(filters["expected"])}
         found = _matching(d, filters, limit)
-        if dry_run:
-            emit_runs(form, {"runs": [each for each in found if _is_accepted(d, each.run, fresh, continue_)]})
+        if not dry_run:
+            _retry_all([d.find(each.run) for each in reversed(found)], options, detach, timeout, form)
+        elif redo:
+            _emit_plans(form, [plan for _, plan in _accepted(d, found, options)])
         else:
-            _retry_all([d.find(each.run) for each in reversed(found)], fresh, continue_, detach, timeout, form)
+            emit_runs(form, {"runs": [each for each, _ in _accepted(d, found, options)]})
 
 
 def _matching(d: Client, filters: dict[str, Any], limit: int | None) -> list[RunInfo]:
@@ -103,17 +129,33 @@ def _matching(d: Client, filters: dict[str, Any], limit: int | None) -> list[Run
     return [run for run in found if run.run not in retried_with_flow]
 
 
-def _is_accepted(d: Client, run: str, fresh: bool, continue_: bool) -> bool:
-    """Return True if a retry of the run would be accepted. Otherwise print the reason."""
-    try:
-        d.find(run).check_retry(fresh, continue_=continue_)
-    except (BadRequest, NoSuchRun) as problem:
-        warn(f"{run} would be refused: {problem.words[-1]}")
-        return False
-    return True
+def _accepted(d: Client, runs: list[RunInfo], options: dict[str, Any]) -> Iterator[tuple[RunInfo, RedoInfo | None]]:
+    """Yield each run whose retry would be accepted, with what it would redo. Print the reasons for the others."""
+    for run in runs:
+        try:
+            yield run, d.find(run.run).check_retry(**options)
+        except (BadRequest, NoSuchRun) as problem:
+            warn(f"{run.run} would be refused: {problem.words[-1]}")
 
 
-def _retry_all(runs: list[Run], fresh: bool, continue_: bool, detach: bool, timeout: float | None, form: str) -> None:
+def _emit_plans(form: str, found: list[RedoInfo | None]) -> None:
+    plans = [plan for plan in found if plan is not None]
+    lines = [line for plan in plans for line in _plan_lines(plan)]
+    emit(form, {"runs": plans}, lambda page: lines, [plan.run for plan in plans], "runs")
+
+
+def _plan_lines(plan: RedoInfo) -> Iterator[str]:
+    yield plan.run
+    parts = ("redone", plan.redone, plan.redone_total), ("again if its input changes", plan.later, plan.later_total)
+    for fate, calls, total in parts:
+        yield from (f"  {call['run']}  {escape_controls(call['operator'])}: {fate}" for call in calls)
+        if total > len(calls):
+            yield f"  and {total - len(calls):,} more"
+    if plan.dropped_signals:
+        yield f"  signals to drop: {plan.dropped_signals:,}"
+
+
+def _retry_all(runs: list[Run], options: dict[str, Any], detach: bool, timeout: float | None, form: str) -> None:
     from dida.console.reasons import exception_first
     from dida.console.tables import counted
     from dida.protocols.clock import monotonic
@@ -124,7 +166,7 @@ def _retry_all(runs: list[Run], fresh: bool, continue_: bool, detach: bool, time
     try:
         for run in runs:
             try:
-                started.append(run.retry(fresh, continue_=continue_))
+                started.append(run.retry(**options))
                 results[run.id] = {"state": "going on", "phase": "queued"}
             except (BadRequest, NoSuchRun) as problem:
                 results[run.id] = {"state": "failed", "phase": "failed", "reason": problem.words[-1]}

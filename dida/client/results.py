@@ -295,6 +295,19 @@ class DeploymentInfo(_Members):
     """
 
 
+class RedoInfo(_Members):
+    """What `retry(redo=...)` would do. Each list has at most 100 calls, with their `run` and `operator`."""
+
+    run: str
+    redone: list[dict[str, str]]
+    """The calls whose outcomes are forgotten."""
+    redone_total: int
+    later: list[dict[str, str]]
+    """The calls after them, which run again if their input changes or they have not succeeded."""
+    later_total: int
+    dropped_signals: int
+
+
 class UpgradeInfo(_Members):
     """The result of upgrading one flow to the current code, or of a dry run.
 

@@ -327,3 +327,21 @@ def test_the_one_failure_in_a_large_flow_is_a_click_away(system, visit):
     button(page, "failed 1").click()
     expect(page.get_by_role("row", name="778 reserve")).to_contain_text("sold out")
     assert "phase=failed" in page.url
+
+
+@pytest.mark.parametrize("page_name", ["run", pytest.param("list", marks=pytest.mark.release)])
+def test_a_call_of_a_waiting_flow_is_redone_after_a_preview(system, visit, page_name):
+    run = system.client.options(tags={"redo": page_name}).submit("checkout", "tea")
+    until("it waits", lambda: "approved" in run.status().get("waiting_for", ""))
+    page = visit(f"/runs/{run.id}" if page_name == "run" else f"/runs?tag=redo%3D{page_name}")
+    if page_name == "list":
+        page.get_by_label("Choose all").check()
+    button(page, "Redo calls…" if page_name == "run" else "Redo chosen runs (1)").click()
+    page.get_by_label("Tasks to redo").fill("restock")
+    page.get_by_role("dialog").get_by_role("button", name="Check").click()
+    expect(page.get_by_role("dialog")).to_contain_text("Redone: restock (1 call)")
+    assert not any(each.get("before_retry") for each in run.children().children)
+    page.get_by_role("dialog").get_by_role("button", name="Redo").click()
+    page.get_by_text("Redid 1 run.").wait_for()
+    assert [each["name"] for each in run.children().children if each.get("before_retry")] == ["restock"]
+    run.cancel()

@@ -15,6 +15,8 @@ export const canCancel = (run) => run.state === "going on";
 const awaitsAttempt = (run) => run.phase === "waiting" && !run.flow && /^attempt \d/.test(run.waiting_for);
 export const canRetry = (run) => run.phase === "parked" || awaitsAttempt(run) || (run.state === "failed" && (!run.parent || run.own_failure) && !run.archived && !run.compensated && !run.retry_problem);
 
+export const canRedo = (run) => Boolean(run.flow) && !run.parent && !run.archived && !run.compensated && !["done", "compensating"].includes(run.phase);
+
 /** Apply a verb to each run. Returns the refusals. */
 async function applyToAll(runs, verb, body) {
   const refused = [];
@@ -75,12 +77,44 @@ export async function retrySelection(runs) {
   return retryRuns(include.checked ? runs : others);
 }
 
+const callsIn = (calls, total) => [...new Set(calls.map((call) => call.operator))].join(", ") + ` (${plural(total, "call")})`;
+
+/** Ask which tasks had wrong results, show what a dry run of the first flow has found, and then redo all. */
+export async function redoRuns(runs) {
+  const tasks = h("input", { required: true });
+  const choices = { "": "Refuse if there are any", drop: "Drop them, and wait for new ones", keep: "Keep them, although they were meant for the old result" };
+  const signals = h("select", {}, Object.entries(choices).map(([value, text]) => h("option", { value }, text)));
+  const fields = [
+    h("p", {}, "The flow calls these tasks again, on the current code. What they have already done is not undone."),
+    h("label", {}, "Tasks to redo, separated by spaces", tasks),
+    h("label", {}, "Signals that have arrived since", signals),
+  ];
+  if (!(await dialog(`Redo calls of ${plural(runs.length, "flow")}`, "Check", fields))) return "";
+
+  const body = { redo: tasks.value.split(/[\s,]+/).filter(Boolean), signals: signals.value || null };
+  if (!body.redo.length) throw new Error("Name a task to redo.");
+  const refused = await applyToAll(runs, "retry", { ...body, dry_run: true });
+  const accepted = runs.filter((run) => !refused.some((each) => each.run === run));
+  if (!accepted.length) throw new Error(refused[0].message);
+  const plan = await post(path`v1/runs/${accepted[0].run}/retry`, { ...body, dry_run: true });
+  const findings = [
+    accepted.length > 1 && h("p", {}, "For example, in the first of them:"),
+    h("p", {}, "Redone: ", h("bdi", {}, callsIn(plan.redone, plan.redone_total))),
+    plan.later_total > 0 && h("p", {}, "Again if their input changes: ", h("bdi", {}, callsIn(plan.later, plan.later_total))),
+    plan.dropped_signals > 0 && h("p", {}, `${plural(plan.dropped_signals, "signal")} will be dropped.`),
+    refused.length > 0 && h("p", {}, `${plural(refused.length, "flow")} cannot be redone, for example: `, h("bdi", {}, refused[0].message)),
+  ];
+  if (!(await dialog(`Redo ${plural(accepted.length, "flow")}?`, "Redo", findings))) return "";
+  return report("Redid", accepted, await applyToAll(accepted, "retry", body));
+}
+
 export function toolbar(run) {
   const cancel = async () => (await confirmed("Cancel this run?", run.flow ? "Its calls are cancelled too, and its compensations run." : "What it has already written stays.", "Cancel run")) && cancelRuns([run]);
   const fresh = async () => (await confirmFresh([run])) && report("Retried", [run], await applyToAll([run], "retry", { fresh: true }));
   return h("div", { className: "tools", "data-key": "toolbar" },
     canRetry(run) && action(awaitsAttempt(run) ? "Retry now" : "Retry", "runner", () => retryRuns([run]), { className: "primary" }),
     canRetry(run) && suggestsFresh(run.reason) && action("Retry afresh", "runner", fresh),
+    canRedo(run) && action("Redo calls…", "runner", () => redoRuns([run])),
     canCancel(run) && action("Cancel", "runner", cancel),
     canCancel(run) && run.flow && action(run.signals ? "Other signal…" : "Send signal…", "runner", () => askForSignal(run)),
     canCancel(run) && run.flow && action(run.signals ? "Other request…" : "Send request…", "runner", () => askForRequest(run)),

@@ -4,7 +4,7 @@ import { get, listRuns, now, path } from "./api.js";
 import { h, render } from "./dom.js";
 import { count, phaseOf, plural } from "./format.js";
 import { polled } from "./poll.js";
-import { canCancel, canRetry, cancelSelection, retrySelection } from "./run-actions.js";
+import { canCancel, canRedo, canRetry, cancelSelection, redoRuns, retrySelection } from "./run-actions.js";
 import { runRows, selectable } from "./run-rows.js";
 import { containsText, runSearch, tryListing } from "./run-search.js";
 import { watch } from "./stream.js";
@@ -92,7 +92,7 @@ export default function runs(main, { query, signal }) {
   const total = h("p", { className: "quiet", role: "status" });
   const behind = h("p", { className: "quiet", hidden: true }, "Catching up: some runs may be missing.");
   const more = button("", () => { rows.element.scrollTop = 0; arrange(); }, { hidden: true });
-  const bulk = [["Retry", canRetry, retrySelection], ["Cancel", canCancel, cancelSelection]].map(([verb, applies, apply]) => {
+  const bulk = [["Retry", canRetry, retrySelection], ["Redo", canRedo, redoRuns], ["Cancel", canCancel, cancelSelection]].map(([verb, applies, apply]) => {
     const targets = () => [...chosen].map((id) => known.get(id)).filter((run) => run && applies(run));
     const perform = () => { const found = targets(); choose(found, false); return apply(found); };
     return { verb, targets, element: action(`${verb} chosen runs`, "runner", perform, { disabled: true }) };

@@ -20,7 +20,7 @@ from dida.protocols.wire.chains import (
     Returned,
     Superseded,
 )
-from dida.protocols.wire.durable import Retry, Signal
+from dida.protocols.wire.durable import Redo, Retry, Signal
 from dida.protocols.wire.flows import Turn
 from dida.protocols.wire.live import AskFlow
 from dida.protocols.wire.messages import No, Ok, verb_of
@@ -120,6 +120,7 @@ MEANINGS: Meanings = {
     RetryRuns: _about_runs,
     CancelStep: _about_run,
     Retry: _about_run,
+    Redo: _about_run,
     Signal: _signal,
     AskFlow: _signal,
     Turn: _turn,

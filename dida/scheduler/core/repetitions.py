@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from dida.protocols.wire import grammar
 from dida.protocols.wire.batches import CancelRuns, RetryRuns
 from dida.protocols.wire.call_ids import REPLAYED, call_id_of, is_generated
-from dida.protocols.wire.durable import UNMET, ChangeQueue, ChangeSchedule, Retry, Retryable, Revoke
+from dida.protocols.wire.durable import UNMET, ChangeQueue, ChangeSchedule, Redoable, Retry, Retryable, Revoke
 from dida.protocols.wire.history import DeleteRuns
 from dida.protocols.wire.messages import DEFAULT_DEADLINE, Error, Ok, Request, expect_ok
 from dida.protocols.wire.runs import Cancel
@@ -34,7 +34,7 @@ def receipt_of(request: Request) -> str:
     """
     if (
         not isinstance(request, DEDUPLICATED_REQUESTS)
-        or isinstance(request, Retryable)
+        or isinstance(request, Retryable | Redoable)
         or not (id := call_id_of(request))
     ):
         return ""

@@ -97,8 +97,7 @@ class History:
         if entry is None:
             return None
         if entry.ending == DELETED:
-            text = "it was deleted: if it had an idempotency key, start a new run with another one"
-            raise NoSuchRun(entry.id, text, object={"deleted": True})
+            raise self._machine.no_such_run(entry.id, is_deleted=True)
         return archived.answer(entry, request, self._ended.wall())
 
     def may_be_deleted(self, run: RunView) -> bool:

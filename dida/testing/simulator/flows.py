@@ -103,7 +103,18 @@ async def talker(flow: Flow, input: str) -> list[str]:
     return items
 
 
-FLOWS = {each.__name__: FlowDefinition(each, {}) for each in (race, saga, listener, relay, cashier, talker)}
+async def invoice(flow: Flow, input: str) -> None:
+    """Make a call that clients redo, and one that they do not. Then fail with the approval that it has read."""
+    await flow.call("own", "sum")
+    flow.on_failure("acts", "release")
+    await flow.call("looks", "kept")
+    approval = await flow.signal("approve", str)
+    await flow.signal("end", str)
+    raise ValueError(f"approval {approval}")
+
+
+REDONE_FLOW = invoice.__name__
+FLOWS = {each.__name__: FlowDefinition(each, {}) for each in (race, saga, listener, relay, cashier, talker, invoice)}
 
 
 def root_of(job: Job, jobs: Mapping[str, Job]) -> Job:
