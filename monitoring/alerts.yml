@@ -41,11 +41,20 @@ groups:
         for: 2m
         annotations:
           summary: "{{ $labels.node }} is running but not ready: a storage node needs a quorum, and a scheduler its workers"
+      # A task's counters appear when its first run ends, which `increase` cannot see. So a new series counts whole.
+      - record: dida:outermost_runs:increase15m
+        expr: |
+          sum by (operator, outcome) (
+            (increase(dida_outermost_runs_total[15m]) and dida_outermost_runs_total offset 15m)
+            or dida_outermost_runs_total
+          )
       - alert: RunsFail
-        expr: sum(rate(dida_runs_total{outcome="failed"}[5m])) / sum(rate(dida_runs_total[5m])) > 0.05
+        expr: |
+          sum by (operator) (dida:outermost_runs:increase15m{outcome="failed"})
+          / sum by (operator) (dida:outermost_runs:increase15m{outcome!="cancelled"}) > 0.05
         for: 5m
         annotations:
-          summary: "{{ $value | humanizePercentage }} of the runs fail: dida runs --state failed --no-expected"
+          summary: "{{ $value | humanizePercentage }} of the runs of {{ $labels.operator }} fail: dida failures"
       # Only the leader reports these two. While there is none, the last value stands, so that the alert stays active.
       - alert: ScheduleFailing
         expr: |

@@ -10,8 +10,8 @@ tests:
       - {series: 'up{job="dida", node="s3"}', values: "1x33"}
       - {series: 'up{job="dida", node="worker.0123456789abcdef", ephemeral="true"}', values: "1x2 0 stale"}
       - {series: 'dida_ready{node="s3"}', values: "1x3 0x30"}
-      - {series: 'dida_runs_total{outcome="done"}', values: "0+90x30"}
-      - {series: 'dida_runs_total{outcome="failed"}', values: "0+10x30"}
+      - {series: 'dida_outermost_runs_total{operator="mail", outcome="done"}', values: "0+90x30"}
+      - {series: 'dida_outermost_runs_total{operator="mail", outcome="failed"}', values: "0+10x30"}
       - {series: 'dida_replication_lag_records{node="s1", peer="s2"}', values: "2000x30"}
       - {series: 'dida_view_changes_total{node="s1"}', values: "1+1x30"}
       - {series: 'dida_memory_used_bytes{node="s1"}', values: "95x30"}
@@ -35,7 +35,8 @@ tests:
       - eval_time: 15m
         alertname: RunsFail
         exp_alerts:
-          - exp_annotations: {summary: "10% of the runs fail: dida runs --state failed --no-expected"}
+          - exp_labels: {operator: mail}
+            exp_annotations: {summary: "10% of the runs of mail fail: dida failures"}
       - eval_time: 10m
         alertname: ReplicationLags
         exp_alerts:
@@ -68,9 +69,10 @@ tests:
     input_series:
       - {series: 'up{job="dida", node="s1"}', values: "1x30"}
       - {series: 'dida_ready{node="s1"}', values: "1x30"}
-      - {series: 'dida_runs_total{outcome="done"}', values: "0+90x30"}
-      - {series: 'dida_runs_total{outcome="failed"}', values: "0+1x30"}
-      - {series: 'dida_runs_total{outcome="expected"}', values: "0+50x30"}
+      - {series: 'dida_outermost_runs_total{operator="mail", outcome="done"}', values: "0+90x30"}
+      - {series: 'dida_outermost_runs_total{operator="mail", outcome="failed"}', values: "0+1x30"}
+      - {series: 'dida_outermost_runs_total{operator="mail", outcome="expected"}', values: "0+50x30"}
+      - {series: 'dida_outermost_runs_total{operator="mail", outcome="cancelled"}', values: "0+50x30"}
       - {series: 'dida_replication_lag_records{node="s1", peer="s2"}', values: "3x30"}
       - {series: 'dida_view_changes_total{node="s1"}', values: "1x30"}
       - {series: 'dida_memory_used_bytes{node="s1"}', values: "5x30"}
@@ -219,3 +221,16 @@ tests:
           - exp_labels: {node: s1}
             exp_annotations: {summary: "s1 has discarded updates, so acknowledged work may be lost: see dida status"}
       - {eval_time: 6m, alertname: UpdatesDiscarded}
+  - name: a rare task whose first run fails is noticed beside a busy one, and forgotten later
+    interval: 1m
+    input_series:
+      - {series: 'dida_outermost_runs_total{operator="mail", outcome="done"}', values: "0+900x60"}
+      - {series: 'dida_outermost_runs_total{operator="ingest", outcome="done"}', values: "_x20 0x40"}
+      - {series: 'dida_outermost_runs_total{operator="ingest", outcome="failed"}', values: "_x20 1x40"}
+    alert_rule_test:
+      - eval_time: 27m
+        alertname: RunsFail
+        exp_alerts:
+          - exp_labels: {operator: ingest}
+            exp_annotations: {summary: "100% of the runs of ingest fail: dida failures"}
+      - {eval_time: 40m, alertname: RunsFail}

@@ -222,7 +222,16 @@ class ScheduleInfo(_Members):
     etag: str | None
     """The entity tag to send in `If-Match` for a conditional change over HTTP."""
     skipped: int
+    """How many of its times have had no run, because of `overlap` or an outage."""
+    last_skipped: str | None
     problem: str | None
+
+
+class PastTime(_Members):
+    """A past time of a schedule in ISO 8601, and the id of the run for it, which a dry run lacks."""
+
+    time: str
+    run: str | None
 
 
 class NodeInfo(_Members):

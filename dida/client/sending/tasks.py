@@ -278,18 +278,20 @@ def task(function: Any = None, /, **options: Any) -> Any:
 @overload
 def flow(function: Callable[P, R], /) -> Task[P, R]: ...
 @overload
-def flow(*, name: str = ...) -> TaskDecorator: ...
-def flow(function: Any = None, /, *, name: str = "") -> Any:
+def flow(*, name: str = ..., on_failure: Callable[..., Any] | None = ...) -> TaskDecorator: ...
+def flow(function: Any = None, /, *, name: str = "", on_failure: Callable[..., Any] | None = None) -> Any:
     """Make an ``async def``, whose first parameter is a `Flow`, a durable workflow.
 
     It gets the methods of a `task`, such as ``enqueue`` and ``map``.
 
     :param name: the name by which it is started; by default the function's.
+    :param on_failure: a function that is queued with a `Failure` when the workflow has failed. It undoes nothing, so
+        the workflow can still be retried.
     :raises TypeError: for any other kind of function.
     """
     from dida.functions.flows import definition  # slow to import, and an application without flows does without
 
     def decorate(function: Any) -> Any:
-        return _with_methods(definition.flow(name=name)(function))
+        return _with_methods(definition.flow(name=name, on_failure=on_failure)(function))
 
     return decorate if function is None else decorate(function)

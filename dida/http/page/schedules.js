@@ -2,8 +2,8 @@
 import { action, confirmed, roleHint } from "./actions.js";
 import { get, path, post } from "./api.js";
 import { callOf } from "./calls.js";
-import { h } from "./dom.js";
-import { count, localZone, relative, time, took } from "./format.js";
+import { dialog, h } from "./dom.js";
+import { count, localZone, plural, relative, time, took } from "./format.js";
 import { pauseButton } from "./pause.js";
 import { polled } from "./poll.js";
 import { code, note, runLink, runsLink, state, table } from "./ui.js";
@@ -24,7 +24,7 @@ function row(it) {
     it.problem ? [state("failed"), note(it.problem)] : state(it.paused ? "paused" : "active"),
     [it.cron ? [code(it.cron), ` ${it.timezone}`] : `every ${took(1000 * it.every)}`, note(`overlap: ${it.overlap}, catch-up: ${it.catch_up}`)],
     next.length ? [h("span", { title: next.map(time).join("\n") }, time(next[0])), note(relative(next[0]))] : "–",
-    lastRun(it), count(it.skipped), [runButton(it), pauseButton("schedule", it)],
+    lastRun(it), [count(it.skipped), it.last_skipped && note(`last: ${time(Date.parse(it.last_skipped) / 1000)}`)], [runButton(it), pastButton(it), pauseButton("schedule", it)],
   ];
 }
 
@@ -35,6 +35,22 @@ function runButton(it) {
     const { run } = await post(path`v1/schedules/${name}/run`);
     return ["Started run ", runLink(run), ` of schedule ${name}.`];
   }, { "aria-label": `Run now: ${name}` });
+}
+
+function pastButton(it) {
+  const { name } = it;
+  return action("Run past times…", "admin", async () => {
+    const since = h("input", { type: "datetime-local", step: 1, required: true, value: it.last_skipped?.slice(0, 19) ?? "" });
+    const until = h("input", { type: "datetime-local", step: 1 });
+    const fields = [h("p", {}, `Times are in the schedule's zone, ${it.timezone}.`), h("label", {}, "From", since), h("label", {}, "Until (default now)", until)];
+    if (!(await dialog(`Run past times of schedule ${name}`, "Check", fields))) return "";
+    const route = path`v1/schedules/${name}/run`;
+    const { runs } = await post(route, { since: since.value, until: until.value || null, dry_run: true });
+    const range = runs.length > 1 ? `from ${runs[0].time} to ${runs.at(-1).time}, one after the other` : `for ${runs[0].time}`;
+    if (!(await confirmed(`Start ${plural(runs.length, "run")}?`, ["This starts ", code(callOf(it)), ` ${range}, even for times that have run before.`], "Start runs"))) return "";
+    const started = await post(route, { since: since.value, until: until.value || null });
+    return ["Started ", runsLink({ application: name }, plural(started.runs.length, "run")), ` of schedule ${name}.`];
+  }, { "aria-label": `Run past times: ${name}` });
 }
 
 function lastRun(it) {

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta, tzinfo
-from itertools import islice, pairwise
+from itertools import islice, pairwise, takewhile
 from zoneinfo import ZoneInfo
 
 from cronsim import CronSim, CronSimError
@@ -25,6 +25,8 @@ NICKNAMES = {
     "@yearly": "0 0 1 1 *",
     "@annually": "0 0 1 1 *",
 }
+MAX_COUNTED_TIMES = 200
+"""The most missed times of a cron schedule that are counted one by one, since a leader must not stall."""
 CELERY = "celery "
 """The prefix that marks a cron expression as having Celery's semantics."""
 _INTERVALS = {1: "every second", 60: "every minute", 3600: "hourly", 86_400: "daily", 7 * 86_400: "weekly"}
@@ -68,6 +70,28 @@ def following(spec: ChangeSchedule, time: float) -> float:
         if spec.cron.lstrip().startswith("@"):
             why, hint = "unsupported nickname", f"use {', '.join(NICKNAMES)}, or five fields"
         raise BadRequest(f"invalid cron expression {spec.cron!r} ({why}): {hint}") from None
+
+
+def times_after(spec: ChangeSchedule, time: float) -> Iterator[float]:
+    """Yield the times after `time` at which a schedule is due, without end. Raises BadRequest."""
+    while True:
+        time = following(spec, time)
+        yield time
+
+
+def count_times(spec: ChangeSchedule, first: float, end: float) -> int:
+    """Return how many times a schedule has from `first`, which is one of them, until before `end`.
+
+    Beyond `MAX_COUNTED_TIMES` cron times, the rest are estimated from their average interval.
+    """
+    if end <= first:
+        return 0
+    if spec.every:
+        return round((end - first) / spec.every)
+    later = list(islice(takewhile(lambda time: time < end, times_after(spec, first)), MAX_COUNTED_TIMES))
+    if len(later) < MAX_COUNTED_TIMES:
+        return 1 + len(later)
+    return max(1 + len(later), round((end - first) * len(later) / (later[-1] - first)))
 
 
 def _as_in_celery(cron: str, start: datetime) -> Iterator[datetime]:

@@ -13,7 +13,16 @@ from msgspec.structs import replace
 from dida.protocols.wire import grammar
 from dida.protocols.wire.batches import CancelRuns, RetryRuns
 from dida.protocols.wire.call_ids import REPLAYED, call_id_of, is_generated
-from dida.protocols.wire.durable import UNMET, ChangeQueue, ChangeSchedule, Redoable, Retry, Retryable, Revoke
+from dida.protocols.wire.durable import (
+    UNMET,
+    ChangeQueue,
+    ChangeSchedule,
+    Redoable,
+    Retry,
+    Retryable,
+    Revoke,
+    RunPastTimes,
+)
 from dida.protocols.wire.history import DeleteRuns
 from dida.protocols.wire.messages import DEFAULT_DEADLINE, Error, Ok, Request, expect_ok
 from dida.protocols.wire.runs import Cancel
@@ -21,7 +30,17 @@ from dida.scheduler.core.election import Election
 from dida.scheduler.ledger.ended.receipts import GENERATED_ID_SECONDS, receipt_id
 from dida.scheduler.ledger.ended.retention import KEY_AGE
 
-DEDUPLICATED_REQUESTS = (Cancel, CancelRuns, Retry, RetryRuns, Revoke, ChangeQueue, ChangeSchedule, DeleteRuns)
+DEDUPLICATED_REQUESTS = (
+    Cancel,
+    CancelRuns,
+    Retry,
+    RetryRuns,
+    Revoke,
+    ChangeQueue,
+    ChangeSchedule,
+    DeleteRuns,
+    RunPastTimes,
+)
 """The request types that are deduplicated here. Runs, signals and deployments detect their own duplicates."""
 MAX_CACHED_REPLIES = 10_000
 """The most replies that are cached in memory, outside the ledger. Beyond that, the oldest are evicted."""
@@ -35,9 +54,12 @@ def receipt_of(request: Request) -> str:
     if (
         not isinstance(request, DEDUPLICATED_REQUESTS)
         or isinstance(request, Retryable | Redoable)
+        or (isinstance(request, RunPastTimes) and request.dry_run)
         or not (id := call_id_of(request))
     ):
         return ""
+    if isinstance(request, RunPastTimes):
+        request = replace(request, after={})
     return receipt_id(is_generated(id), grammar.encode(replace(request, deadline=DEFAULT_DEADLINE)).decode())
 
 

@@ -49,14 +49,14 @@ class KeyTurns:
 
     def add(self, job: Job) -> None:
         """Count a run that has become due."""
-        group = rank_of(job), job.queue_key
+        group = rank_of(job), job.fairness_key
         if group not in self._due:
             self.of[group] = next(self._turns)
         self._due[group] = self._due.get(group, 0) + 1
 
     def remove(self, job: Job, has_started: bool) -> None:
         """Stop counting a run as due. If it has started, move its key to the back."""
-        group = rank_of(job), job.queue_key
+        group = rank_of(job), job.fairness_key
         self._due[group] -= 1
         if not self._due[group]:
             del self._due[group], self.of[group]
@@ -117,7 +117,7 @@ class FairLine:
 
     def push(self, entry: Entry) -> None:
         """Add an entry."""
-        group = entry[0], entry[3].queue_key
+        group = entry[0], entry[3].fairness_key
         if group in self._groups:
             heappush(self._groups[group], entry)
         else:

@@ -79,4 +79,4 @@ class Repeats:
 
 
 def _group_of(job: Job, is_fair: bool) -> _Group:
-    return rank_of(job), job.queue_key if is_fair else ""
+    return rank_of(job), job.fairness_key if is_fair else ""
