@@ -42,7 +42,13 @@ def follow(reader, page):
 
 @pytest.mark.skipif(SECURED, reason="the guide runs without TLS")
 @pytest.mark.parametrize(
-    "pages", ["install retries queues batches", "workflows state testing", "failures troubleshooting operations sql"]
+    "pages",
+    [
+        "install retries queues batches",
+        "workflows state testing",
+        "failures troubleshooting operations sql",
+        "bad-deploy",
+    ],
 )
 def test_the_pages_of_the_first_project(pages, tmp_path):
     with Reader(Place(tmp_path)) as reader:

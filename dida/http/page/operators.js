@@ -2,7 +2,7 @@
 import { action, button, confirmed, needs } from "./actions.js";
 import { ROOT, get, path, post } from "./api.js";
 import { h } from "./dom.js";
-import { count, rounded, time, took } from "./format.js";
+import { count, plural, rounded, time, took } from "./format.js";
 import { polled, refresh } from "./poll.js";
 import { upgradeFlows } from "./run-actions.js";
 import { code, navigate, note, remember, runsLink, section, table, tag } from "./ui.js";
@@ -23,8 +23,9 @@ export default function operators(main, { query, signal }) {
       h("p", { className: "quiet" }, current ? ["Deployment ", code(current), " is current."] : "Workers use their own folders.", ` Figures cover the last ${took(1000 * stats.window)}.`),
       table(["task:text", "workers", ...FIGURES, "actions:actions single"], found.slice(0, MAX_ROWS).map((each) => row(each, byOperator.get(each.operator))), "No tasks found."),
       found.length > MAX_ROWS && note(`Showing ${MAX_ROWS} of ${count(found.length)}. Filter by name to see the others.`),
-      section("Deployments", h("div", { className: "tools" }, action("Upgrade open flows…", "admin", () => upgradeFlows("v1/upgrades"))), table(["version", "deployed", "files:number", ...FIGURES, "actions:actions"],
-        deployments.map((each) => [[code(each.version), each.current && tag("current")], time(each.deployed), count(each.files), ...figures(byVersion.get(each.version)),
+      section("Deployments", h("div", { className: "tools" }, action("Upgrade open flows…", "admin", () => upgradeFlows("v1/upgrades"))), table(["version", "deployed", "files:number", "open runs:number", ...FIGURES, "actions:actions"],
+        deployments.map((each) => [[runsLink({ version: each.version }, code(each.version)), each.current && tag("current")], time(each.deployed), count(each.files),
+          each.open_runs ? runsLink({ version: each.version, state: "going on" }, count(each.open_runs)) : "0", ...figures(byVersion.get(each.version)),
           !each.current && action("Make current", "admin", () => activate(each.version))]), ["Nothing is deployed. Ship code with ", code("dida deploy"), "."])),
     ];
   }));
@@ -46,6 +47,6 @@ function figures(stats) {
 
 async function activate(version) {
   if (!(await confirmed(`Make ${version} current?`, "New runs will use this version. Runs in progress keep theirs.", "Deploy"))) return "";
-  await post("v1/deployments", { version });
-  return `Deployed ${version}.`;
+  const staying = Object.values((await post("v1/deployments", { version })).other_flows ?? {}).reduce((sum, each) => sum + each, 0);
+  return `Deployed ${version}.${staying ? ` Still on other code: ${plural(staying, "open flow")}. Use “Upgrade open flows…” to move them.` : ""}`;
 }

@@ -34,6 +34,7 @@ function filterForm(query, oninput) {
     ...(query.has("application") && { Application: text("application") }),
     ...(query.has("cause") && { Cause: text("cause") }),
     ...(query.has("expected") && { "Expected errors": choice("expected", ["true", "included"], ["false", "left out"]) }),
+    ...(query.has("version") && { Version: text("version") }),
     ...(query.has("sent_by") && { "Sent by": text("sent_by") }),
     Tags: h("input", { name: "tag", size: 12, type: "search", placeholder: "customer=7", value: query.get("tag") }),
     Key: text("key"),
@@ -48,7 +49,7 @@ const isBeatSending = (run) => run.state === "done" && run.operators[0]?.startsW
 /** The complete tags in a text such as "customer=7, city=New York". */
 const tagsIn = (text) => text.trim().split(/[\s,]+(?=[\w.:-]+=)/).filter((each) => /^[\w.:-]+=/.test(each));
 
-function matcher({ state, operator, queue, application, text, since, tag, key, cause, expected, sent_by }) {
+function matcher({ state, operator, queue, application, text, since, tag, key, cause, expected, sent_by, version }) {
   const tags = tagsIn(tag);
   const from = since && !cause ? now() - since : 0; // with a cause, the server selects by the time of the failure
   const part = text.trim().toLowerCase();
@@ -57,14 +58,15 @@ function matcher({ state, operator, queue, application, text, since, tag, key, c
     && tags.every((each) => Object.entries(run.tags ?? {}).some((pair) => pair.join("=") === each))
     && (!cause || run.cause?.startsWith(cause)) && (!sent_by || run.sent_by === sent_by)
     && (!run.expected || (expected ? expected === "true" : !cause))
+    && (!version || [run.code, ...(run.earlier_codes ?? [])].some((each) => each?.startsWith(version)))
     && (!key || run.id === key || run.key === key)
     && (!operator || run.operators.some((name) => name.includes(operator)))
     && (!part || containsText(run, part));
 }
 
 /** Yield the pages to show. The server finds older runs and the calls of flows, but matches whole operator names only. */
-async function* pages({ state, operator, queue, application, since, tag, key, cause, expected, sent_by, text }, find, signal) {
-  const filter = { [state === "going on" ? "state" : "phase"]: state === "scheduled" ? "queued" : state, queue, application, key, cause, expected, sent_by, tag: tagsIn(tag), since: since && now() - since };
+async function* pages({ state, operator, queue, application, since, tag, key, cause, expected, sent_by, version, text }, find, signal) {
+  const filter = { [state === "going on" ? "state" : "phase"]: state === "scheduled" ? "queued" : state, queue, application, key, cause, expected, sent_by, version, tag: tagsIn(tag), since: since && now() - since };
   if (text.trim() && !key) yield* find(text.trim(), filter, signal);
   if (operator) yield* tryListing({ ...filter, operator }, KEPT, signal);
   yield* listRuns(filter, KEPT, signal);

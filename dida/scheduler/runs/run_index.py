@@ -33,6 +33,7 @@ def matches(run: RunView, request: ListRuns) -> bool:
         and request.phase in (None, run.phase)
         and request.queue in (None, run.durable and run.durable.queue)
         and request.sent_by in (None, run.call.sent_by)
+        and (request.version is None or request.version in run.versions)
         and request.application in (None, run.application)
         and (request.since is None or time >= request.since)
         and (request.until is None or time < request.until)

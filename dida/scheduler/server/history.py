@@ -132,9 +132,11 @@ class History:
 
     async def failures(self, request: ListFailures) -> Ok:
         """Answer the `failures` request with the failed runs, grouped by cause."""
-        request = request.at(self._ended.wall())
+        request = self._machine.with_whole_version(request).at(self._ended.wall())
         steps: dict[str, list[FailedStep]] = {}
         if archiver := await self._working_archiver():
+            if request.version:
+                await archiver.index_versions()
             search = archived.search(request, None)
             found = await archiver.read(archiver.archive.causes, search, self._ended.retried_jobs())
             frequent = [it["cause"] for it in found["failures"][: request.limit] if it["count"] >= MIN_FAILED_RUNS]
@@ -218,6 +220,8 @@ class History:
                     found[at] = listed(run, request)
 
         await archiver.flush()
+        if request.version:
+            await archiver.index_versions()
         if adopted := [id for _, id in found if self._ended.is_adopted(id)]:
             ended = await self._ended_earlier(archiver, adopted)
             found = {at: run for at, run in found.items() if at[1] not in ended}
@@ -330,7 +334,7 @@ class History:
 
     async def _to_delete(self, request: DeleteRuns) -> dict[str, Any]:
         """Return the listing of the runs that a request names or matches."""
-        request = replace(request, limit=min(request.limit, MAX_PAGE))
+        request = replace(self._machine.with_whole_version(request), limit=min(request.limit, MAX_PAGE))
         entries: Sequence[Entry | None] = [None] * len(request.runs)
         if (archiver := self.archiver) is not None:
             await archiver.flush()

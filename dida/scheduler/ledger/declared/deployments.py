@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from itertools import takewhile
+from itertools import groupby, takewhile
 from typing import Any
 
 from dida.errors import BadRequest, Unavailable
 from dida.protocols.wire.bundles import version_of
 from dida.protocols.wire.deployments import MAX_PARTS, Deploy, Manifest
+from dida.protocols.wire.live import NEW_RULES
 from dida.scheduler.ledger.life.jobs import Jobs
 from dida.scheduler.ledger.store.effects import Acknowledge, Deployed
 from dida.scheduler.ledger.store.rows import ENDED, Bundle, BundlePart, Rollout
 
 MAX_HISTORY = 10
 """The number of deployments that are remembered for rollbacks, including the current one."""
+MAX_KNOWN = 1000
+"""The number of versions that a filter can name by their beginning, even if they are no longer stored."""
+VERSION_DIGITS = 16
 MAX_UPLOADS = 8
 UPLOAD_TIMEOUT = 300.0
 """The seconds of inactivity after which an upload that was never deployed is deleted."""
@@ -109,10 +113,13 @@ class Deployments:
             self._uploads.pop(version, None)
             self._announce(version, manifest)
             self._jobs.task_queues.limit(request.queues)
+            rollout.known = tuple(dict.fromkeys((*rollout.known, *self.bundles)))[-MAX_KNOWN:]
         if request.action == "rollback":
             if len(rollout.history) < 2:
                 raise BadRequest("there is no earlier deployment to roll back to: --clear uses the workers' folders")
             rollout.undone, rollout.history = self.current, rollout.history[:-1]
+        elif request.may_go_back and version in rollout.history[:-1] and version != self.current:
+            self._go_back_to(version)
         elif version != self.current:
             rollout.history = (*rollout.history, version)[-MAX_HISTORY:]
         if request.id:
@@ -121,6 +128,29 @@ class Deployments:
         self._table.put(rollout)
         # Plain runs do not wait for a commit, so they must not see the version before it is stored.
         self._table.effects.append(Deployed(self.current, now))
+
+    def _go_back_to(self, version: str) -> None:
+        """Make an earlier version current, so that a rollback goes on from there, and never to the one that is left."""
+        rollout, left = self.rollout, self.current
+        end = max(place for place, each in enumerate(rollout.history) if each == version) + 1
+        rollout.passed = (*rollout.passed, *rollout.history[end:])[-MAX_HISTORY:]
+        earlier = (each for each in rollout.history[:end] if each != left)
+        rollout.history = tuple(each for each, _ in groupby(earlier))
+
+    def resolve(self, prefix: str) -> str:
+        """Return the version that begins with `prefix`. Raises BadRequest."""
+        if self._jobs.format < NEW_RULES:
+            raise BadRequest(f"--version needs ledger format {NEW_RULES}: upgrade all schedulers and workers first")
+        found = sorted(each for each in {*self.rollout.known, *self.bundles} if each.startswith(prefix))
+        if len(found) > 1:
+            raise BadRequest(f"version {prefix} may mean {found[0]} or {found[1]}: give more of its digits")
+        if not found and len(prefix) < VERSION_DIGITS:
+            raise BadRequest(f"no version begins with {prefix}: see dida deploy --list, or give all of its digits")
+        return found[0] if found else prefix
+
+    def other_flows(self) -> dict[str, int]:
+        """Return how many open outermost workflows are on each version other than the current one."""
+        return {version: count for version, count in self._jobs.versions.flows.items() if version != self.current}
 
     def amend(self, version: str, manifest: Manifest) -> None:
         """Replace a bundle's manifest with a more complete one from a later inspection of its code."""
@@ -142,7 +172,7 @@ class Deployments:
         A bundle is deleted only if it was unused at the previous call too. It counts as used if an open durable run or
         a rollback needs it, or if `in_use` lists its version.
         """
-        unused = self.bundles.keys() - {*self.rollout.history, self.rollout.undone}
+        unused = self.bundles.keys() - {*self.rollout.history, *self.rollout.passed, self.rollout.undone}
         if unused:
             unused.difference_update(in_use, (job.code for job in self._jobs.all.values() if job.phase not in ENDED))
         for version in unused & self._unused:
@@ -164,6 +194,7 @@ class Deployments:
             "deployed": bundle.deployed,
             "files": bundle.manifest.files,
             "bytes": bundle.size,
+            "open_runs": self._jobs.versions.runs[version],
         }
 
     def listing(self) -> list[dict[str, Any]]:

@@ -36,6 +36,7 @@ from dida.scheduler.ledger.steps.waiters import Waiters
 from dida.scheduler.ledger.store.effects import Changed, LedgerEnvironment, Release
 from dida.scheduler.ledger.store.formats import stored_format
 from dida.scheduler.ledger.store.job_index import JobIndex
+from dida.scheduler.ledger.store.open_versions import OpenVersions
 from dida.scheduler.ledger.store.rows import (
     DEFAULT_QUEUE,
     ENDED,
@@ -65,6 +66,7 @@ class JobParts(ABC):
         self.index = JobIndex()
         """Finds the runs of `all` by other fields than their id."""
         self.packed = PackedRuns(table, environment)
+        self.versions = OpenVersions()
         self.code = ""
         """The version of the currently deployed code; empty if the workers use their own folders."""
         self.crowded = False
@@ -211,6 +213,7 @@ class JobParts(ABC):
         """Count a new, loaded or retried run as open, and queue or continue it according to its phase."""
         if job.parent:
             self.families.add(job)
+        self.versions.update(job)
         self.unique.add(job)
         self.tasks.add(job)
         self.open += 1
@@ -260,6 +263,7 @@ class JobParts(ABC):
         """Store a run's new phase, and announce it once that is committed."""
         if job.phase != phase:
             self.index.set_phase(job, phase)
+        self.versions.update(job)
         if phase == PARKED:
             self.parked.add(job)
         elif self.parked:
