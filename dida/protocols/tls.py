@@ -471,9 +471,9 @@ class _Pinned:
         from twisted.internet.threads import deferToThreadPool
 
         from dida.protocols.security.credentials import FetchedAuthority
-        from dida.protocols.security.pinning import fetch_authority
+        from dida.protocols.security.pinning import fetch_authority, is_ending
 
-        if self._pin not in _fetched:
+        if self._pin not in _fetched or is_ending(_fetched[self._pin].ends):
             pool = self._reactor.getThreadPool()
             pem = await deferToThreadPool(
                 self._reactor, pool, fetch_authority, self._address, self._pin, CLIENT_HELLO_TIMEOUT

@@ -29,6 +29,7 @@ from dida.machine.project.files import StateFolder
 from dida.machine.project.state import refuse_second_system
 from dida.protocols.security.client import Access
 from dida.protocols.security.files import replace_file, write
+from dida.protocols.security.pinning import is_same_authority
 from dida.protocols.wire.backups import ExchangeGeneration, Generation
 from dida.protocols.wire.cluster import ClusterSettings, Role
 from dida.protocols.wire.messages import expect_ok
@@ -78,7 +79,7 @@ def join_as_client(profile: Path, server: Address, token: str, flags: Mapping[st
     if str(flags.get("host", "")).lower() in said.servers:
         raise Forbidden(f"{flags['host']} is a server, but the token is for a client: see dida invite --role server")
     folder = MachineFolder(StateFolder(profile.parent).membership)
-    if (earlier := folder.read()) and not earlier.removed and (folder.path / "ca.pem").read_text() != said.authority:
+    if (earlier := folder.read()) and not earlier.removed and not is_same_authority(folder.authority(), said.authority):
         how = f"run dida leave first, or remove {folder.path} if that cluster is gone"
         raise UserError(f"you are a member of the cluster of {earlier.settings.servers[0]}: {how}")
     with _replacing(folder) as new:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import socket
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path
+from shlex import quote
 from typing import Any, NamedTuple
 
 from attrs import field, frozen
@@ -206,9 +207,11 @@ def in_cluster(settings: ClusterSettings, name: str, role: Role, workers: int, t
 def issue_certificates(folder: Path, nodes: Iterable[Sequence[Any]]) -> Path:
     """Issue a certificate for each (kind, id) of a single-machine system, and return the path of the last one."""
     from dida.protocols.clock import utc
-    from dida.protocols.security.authority import CA, create, issue
+    from dida.protocols.security.authority import CA, certificate_and_key, create, issue
     from dida.protocols.security.identity import Identity
 
     if not (folder / f"{CA}.pem").exists():
         create(folder, "dida", utc())
+    if certificate_and_key(folder)[0].not_valid_after_utc < utc():
+        raise UserError(f"the CA's certificate has expired: run dida ca renew --folder {quote(str(folder))}")
     return [issue(folder, Identity("dida", kind, id), utc()) for kind, id, *_ in nodes][-1]

@@ -42,6 +42,7 @@ def system_problems(system: Statuses) -> Iterator[str]:
     for node in system.all:
         if any(text in node.problem for text in _CERTIFICATE_TIME_ERRORS):
             yield f"the certificate of {host_of(node)} is not valid at this time: check its clock, and this machine's"
+    yield from _expiring_authorities(system)
 
     presumed_dead = _presumed_dead(system)
     places = {node.id: located(node) for node in system.storage if members}
@@ -60,6 +61,14 @@ def system_problems(system: Statuses) -> Iterator[str]:
         yield from differing_stores(system.schedulers)
     if not absent:  # a cluster that is still being founded has lost nobody
         yield from last_majority(node for node in system.storage if node.dead)
+
+
+def _expiring_authorities(system: Statuses) -> Iterator[str]:
+    """Yield each warning about a CA once, with a node that has it. Some nodes may have a renewed `ca.pem` already."""
+    for text in dict.fromkeys(node.authority_problem for node in system.all if node.authority_problem):
+        first, *others = (node for node in system.all if node.authority_problem == text)
+        more = f" and {len(others)} more" if others else ""
+        yield f"{text} (reported by {located(first)}{more})"
 
 
 def _presumed_dead(system: Statuses) -> list[str]:

@@ -120,6 +120,20 @@ class MachineFolder:
         """Return the file of one of its certificates."""
         return self.path / f"{id}.pem"
 
+    def authority(self) -> str:
+        """Return the text of `ca.pem`. Raises UserError."""
+        try:
+            return (self.path / "ca.pem").read_text(errors="replace")
+        except OSError as problem:
+            raise UserError(f"cannot read {self.path / 'ca.pem'} ({problem.strerror}): copy it from a server") from None
+
+    def learn_authority(self, offered: str) -> None:
+        """Store another machine's CA certificate, given in PEM, if it is a renewal of this machine's."""
+        if offered and offered != self.authority():
+            from dida.protocols.security.ca_renewal import adopt
+
+            adopt(self.path, offered)
+
     def change(self, **changes: object) -> None:
         """Update fields of `machine.json`, but never replace its list of servers with an older one."""
         with alone_in(self.path):
@@ -142,6 +156,7 @@ class MachineFolder:
         `machine.json` is written last, so if it exists, the other files do too.
         """
         self.update_roster(lambda roster: roster.merged(enrolment.roster))
+        self.learn_authority(enrolment.authority)
         with alone_in(self.path):
             key = (self.path / KEY).read_bytes()
             if enrolment.authority_key:

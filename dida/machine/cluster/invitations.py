@@ -1,6 +1,7 @@
 """Invitations: tokens that the cluster's authority has signed. Any server can check one without knowing of it.
 
-A token also has the hash of the authority's certificate, so that whoever joins can verify the server before sending it.
+Whoever joins verifies the server before sending the token, by that signature or by the hash of the authority's original
+certificate, which the token also has.
 """
 
 from __future__ import annotations
@@ -82,8 +83,9 @@ class Invitation(Struct, frozen=True):
         return _BODY.pack(self.authority, ROLES.index(self.role), self.expires, bytes.fromhex(self.id))
 
     def is_for(self, authority: bytes) -> bool:
-        """Return True if the invitation has the fingerprint of this certificate authority, given in PEM."""
-        return fingerprint(x509.load_pem_x509_certificate(authority)) == self.authority
+        """Return True if the invitation names this certificate authority, given in PEM, or is signed with its key."""
+        certificate = x509.load_pem_x509_certificate(authority)
+        return fingerprint(certificate) == self.authority or self.is_from(certificate)
 
     def is_from(self, authority: x509.Certificate) -> bool:
         """Return True if that authority has signed it."""

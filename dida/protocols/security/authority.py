@@ -35,23 +35,25 @@ from dida.base.fsync import sync_parents
 from dida.base.ownership import make_directory
 from dida.errors import BadRequest, UserError, shown
 from dida.protocols.security.client import encrypted
-from dida.protocols.security.files import write
+from dida.protocols.security.files import alone_in, write
 from dida.protocols.security.identity import Identity, cluster_in
 
 CA = "ca"
 """The base name of the CA's own certificate and key files."""
-AUTHORITY_DAYS = 3650
 CA_VALID_FROM = datetime(2015, 1, 1, tzinfo=UTC)
 """The fixed date from which every new CA certificate is valid.
 
-A CA is never renewed, so its certificate must work even if the clock was wrong when it was created.
+The certificate must work even if the clock was wrong when it was created.
 """
+CA_VALID_UNTIL = datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC)
+"""The end of every new CA certificate. This date means that it never expires (RFC 5280, section 4.1.2.5)."""
 CERTIFICATE_DAYS = 365
 """The default lifetime, in days, of a certificate from `issue` or `renew`."""
 CLOCK_SKEW_ALLOWANCE = timedelta(hours=1)
 """How far a new certificate's validity is backdated, to allow for clock skew."""
 LOOPBACK_HOSTS = ("localhost", "127.0.0.1", "::1")
 """The default hosts in a node's certificate, by which only this machine can reach the node."""
+_CA_NAME = "DIDA cluster "
 _TOKEN_URI = "dida-token:"  # noqa: S105 - a URI scheme
 _EDWARDS = (ed25519.Ed25519PrivateKey, ed448.Ed448PrivateKey)
 """The types of keys that sign without a separate hash algorithm."""
@@ -77,6 +79,7 @@ class Issued:
     """The identity in the certificate, or None if it states none, as the CA's own certificate does."""
     hosts: tuple[str, ...]
     ends: datetime
+    begins: datetime
 
 
 def create(folder: Path, cluster: str, now: datetime, key: ec.EllipticCurvePrivateKey | None = None) -> Path:
@@ -96,17 +99,27 @@ def create(folder: Path, cluster: str, now: datetime, key: ec.EllipticCurvePriva
     make_directory(folder, parents=True)
     sync_parents(folder)
     key = key or ec.generate_private_key(ec.SECP256R1())
-    name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"DIDA cluster {cluster}"[:64])])
-    lifetime = max(now, CA_VALID_FROM + timedelta(AUTHORITY_DAYS)) - CA_VALID_FROM + timedelta(AUTHORITY_DAYS)
-    builder = _builder(name, name, key.public_key(), CA_VALID_FROM, lifetime).add_extension(
-        x509.BasicConstraints(True, 0), critical=True
-    )
-    usage = x509.KeyUsage(False, False, False, False, False, True, True, False, False)
-    names = x509.SubjectAlternativeName([x509.UniformResourceIdentifier(f"dida://{quote(cluster, safe='')}")])
-    builder = builder.add_extension(names, critical=False)
-    certificate = builder.add_extension(usage, critical=True).sign(key, SHA256())
+    name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"{_CA_NAME}{cluster}"[:64])])
+    certificate = ca_builder(name, key.public_key(), [f"dida://{quote(cluster, safe='')}"]).sign(key, SHA256())
     _write_pair(folder, CA, key, certificate.public_bytes(Encoding.PEM))
     return folder / f"{CA}.pem"
+
+
+def ca_builder(name: x509.Name, key: Any, uris: Iterable[str]) -> x509.CertificateBuilder:
+    """Return the unsigned certificate of a CA with that public key. It never expires."""
+    usage = x509.KeyUsage(False, False, False, False, False, True, True, False, False)
+    return (
+        _builder(name, name, key, CA_VALID_FROM, CA_VALID_UNTIL - CA_VALID_FROM)
+        .add_extension(x509.BasicConstraints(True, 0), critical=True)
+        .add_extension(x509.SubjectAlternativeName(map(x509.UniformResourceIdentifier, uris)), critical=False)
+        .add_extension(usage, critical=True)
+    )
+
+
+def is_made_by_dida(certificate: x509.Certificate) -> bool:
+    """Return True if a CA's certificate comes from `create`, and not from another tool."""
+    names = certificate.subject.get_attributes_for_oid(NameOID.COMMON_NAME)
+    return certificate.issuer == certificate.subject and any(str(name.value).startswith(_CA_NAME) for name in names)
 
 
 def issue(
@@ -117,14 +130,16 @@ def issue(
     `hosts` are the names and addresses at which others reach a node, by default only those of localhost. Raises
     UserError if the folder has no CA, or if the id is invalid or belongs to another kind.
     """
-    _authority(folder)
+    certificate_and_key(folder)
     if identity.id == CA or not re.fullmatch(r"[^/.][^/]{0,99}", identity.id):
         raise UserError(f"no certificate can have the id {shown(identity.id)}: its files would have that name")
     path = folder / f"{identity.id}.pem"
     if path.exists() and (known := look(path).identity) is not None and known.kind != identity.kind:
         raise UserError(f"{path} belongs to the {known.kind} {known.id}: choose another id")
     key = ec.generate_private_key(ec.SECP256R1())
-    _write_pair(folder, identity.id, key, certify(folder, identity, key.public_key(), now, timedelta(days), hosts))
+    chain = certify(folder, identity, key.public_key(), now, timedelta(days), hosts)
+    with alone_in(folder):
+        _write_pair(folder, identity.id, key, chain)
     return path
 
 
@@ -141,7 +156,7 @@ def certify(
 
     With a `token_tag`, nodes accept it only while that token is valid.
     """
-    authority, authority_key = _authority(folder)
+    authority, authority_key = certificate_and_key(folder)
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, identity.id[:64])])
     names: list[x509.GeneralName] = [x509.UniformResourceIdentifier(str(identity))]
     if token_tag:
@@ -182,8 +197,18 @@ def renew(folder: Path, id: str, now: datetime, days: int = CERTIFICATE_DAYS) ->
     path = folder / f"{id}.pem"
     known = look(path)
     if known.identity is None:
-        raise UserError(f"{path} is the authority's own: make a new authority, and issue all certificates again")
+        raise UserError(f"{path} states no DIDA identity: renew it with the tool that has made it")
     return issue(folder, known.identity, now, known.hosts, days)
+
+
+def extend(path: Path, identity: Identity, hosts: Iterable[str], now: datetime) -> None:
+    """Issue a certificate again for its present key.
+
+    Only one file changes, so a process that starts meanwhile cannot read a certificate and a key that do not match.
+    """
+    with alone_in(path.parent):
+        key = load_key(path.with_suffix(".key")).public_key()
+        write(path, certify(path.parent, identity, key, now, timedelta(CERTIFICATE_DAYS), hosts))
 
 
 def look(path: Path) -> Issued:
@@ -192,8 +217,9 @@ def look(path: Path) -> Issued:
 
 
 def _issued(path: Path, certificate: x509.Certificate) -> Issued:
-    hosts = _names(certificate, x509.DNSName) + _names(certificate, x509.IPAddress)
-    return Issued(path, identity_of(certificate), tuple(hosts), certificate.not_valid_after_utc)
+    hosts = names_in(certificate, x509.DNSName) + names_in(certificate, x509.IPAddress)
+    ends, begins = certificate.not_valid_after_utc, certificate.not_valid_before_utc
+    return Issued(path, identity_of(certificate), tuple(hosts), ends, begins)
 
 
 def cluster_of(folder: Path) -> str:
@@ -208,7 +234,7 @@ def cluster_named_by(authorities: Iterable[x509.Certificate]) -> str | None:
 
     Certificates that other tools have made usually have none.
     """
-    uris = (uri for each in authorities for uri in _names(each))
+    uris = (uri for each in authorities for uri in names_in(each))
     return next(filter(None, map(cluster_in, uris)), None)
 
 
@@ -237,12 +263,18 @@ def issuers_of(certificate: x509.Certificate, candidates: Iterable[x509.Certific
     """
     rest = sorted(candidates, key=lambda each: each.not_valid_after_utc, reverse=True)
     for issuer in rest if certificate.issuer != certificate.subject else ():
-        try:
-            certificate.verify_directly_issued_by(issuer)
-        except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
-            continue
-        return [issuer, *issuers_of(issuer, (each for each in rest if each != issuer))]
+        if has_issued(issuer, certificate):
+            return [issuer, *issuers_of(issuer, (each for each in rest if each != issuer))]
     return []
+
+
+def has_issued(issuer: x509.Certificate, certificate: x509.Certificate) -> bool:
+    """Return True if `certificate` names that issuer, and is signed with its key."""
+    try:
+        certificate.verify_directly_issued_by(issuer)
+    except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
+        return False
+    return True
 
 
 def load_key(path: Path) -> Any:
@@ -272,7 +304,7 @@ def load_all(path: Path) -> list[x509.Certificate]:
 
 def identity_of(certificate: x509.Certificate) -> Identity | None:
     """Return the DIDA identity that a certificate states, or None if it states none."""
-    for uri in _names(certificate):
+    for uri in names_in(certificate):
         try:
             return Identity.parse(uri)
         except UserError:
@@ -282,10 +314,11 @@ def identity_of(certificate: x509.Certificate) -> Identity | None:
 
 def token_tag_of(certificate: x509.Certificate) -> str:
     """Return the tag that identifies the token for which a certificate was issued, or an empty string."""
-    return next((uri.removeprefix(_TOKEN_URI) for uri in _names(certificate) if uri.startswith(_TOKEN_URI)), "")
+    return next((uri.removeprefix(_TOKEN_URI) for uri in names_in(certificate) if uri.startswith(_TOKEN_URI)), "")
 
 
-def _names(certificate: x509.Certificate, kind: Any = x509.UniformResourceIdentifier) -> list[str]:
+def names_in(certificate: x509.Certificate, kind: Any = x509.UniformResourceIdentifier) -> list[str]:
+    """Return a certificate's subject alternative names of one kind."""
     try:
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     except x509.ExtensionNotFound:
@@ -319,7 +352,7 @@ def _builder(
     )
 
 
-def _authority(folder: Path) -> tuple[x509.Certificate, Any]:
+def certificate_and_key(folder: Path) -> tuple[x509.Certificate, Any]:
     """Return the CA's certificate and its private key.
 
     If `ca.pem` has several certificates, the one that matches the key is returned.

@@ -19,7 +19,7 @@ from msgspec import Struct
 from dida.base.addresses import Address, is_transient, split_urls
 from dida.errors import UserError
 from dida.protocols.security.identity import NODES, Identity, cluster_in
-from dida.protocols.security.pinning import fetch_authority, pin_in
+from dida.protocols.security.pinning import end_of, fetch_authority, is_ending, pin_in, pin_of
 from dida.protocols.security.variables import secret_from
 
 if TYPE_CHECKING:
@@ -47,22 +47,27 @@ class Access(Struct):
     before_connecting: Callable[[], None] | None = None
     """A hook that is called before each new connection, to renew the certificate if that is due."""
     pin: str = ""
-    """The hash of the CA's key, taken from the token.
+    """The hash of the CA's key, by which the CA's certificate is fetched if there is no `ca.pem`."""
+    authority_ends: float = 0.0
+    """The Unix time at which the pinned CA's certificate expires. Until it is fetched, this is 0."""
 
-    It is cleared once the CA's certificate has been fetched. Until then, no server is trusted.
-    """
+    @property
+    def needs_authority(self) -> bool:
+        """True if the pinned CA's certificate has not been fetched yet, or may have been renewed since."""
+        return bool(self.pin) and is_ending(self.authority_ends)
 
     def learn_authority(self, address: Address, timeout: float, handshake: float | None = None) -> None:
-        """Fetch the CA certificate from the node at `address`, unless it is already known.
+        """Fetch the CA certificate from the node at `address`, unless a valid one is known.
 
         The certificate must match the hash in the token (`pin`). Raises OSError and Forbidden.
         """
-        if pin := self.pin:
+        if self.needs_authority:
+            authority = fetch_authority(address, self.pin, timeout, handshake)
             context = _verifying_context()
-            context.load_verify_locations(cadata=fetch_authority(address, pin, timeout, handshake))
+            context.load_verify_locations(cadata=authority)
             self.cluster = _cluster_of(context)
             self.context = context
-            self.pin = ""
+            self.authority_ends = end_of(authority)
 
     @classmethod
     def pinned(cls, token: str) -> Access:
@@ -96,13 +101,13 @@ class Access(Struct):
     def by(cls, authority: str, cluster: str) -> Access:
         """Return the settings for an anonymous client that trusts the CA certificate `authority`.
 
-        If `authority` is empty, TLS is off.
+        Once that expires, the client fetches the CA's renewed certificate. If `authority` is empty, TLS is off.
         """
         if not authority:
             return cls()
         context = _verifying_context()
         context.load_verify_locations(cadata=authority)
-        return cls(context, cluster=cluster or None)
+        return cls(context, cluster=cluster or None, pin=pin_of(authority), authority_ends=end_of(authority))
 
     @classmethod
     def trusting_anybody(cls) -> Access:

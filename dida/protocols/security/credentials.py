@@ -111,7 +111,12 @@ class Credentials:
     @property
     def ends(self) -> datetime:
         """The earliest expiry time among the certificate and its issuers."""
-        return _expiry(*self._chain.value(), *self._trusted.value())
+        return min(self.certificate.not_valid_after_utc, self.issuer.not_valid_after_utc)
+
+    @property
+    def issuer(self) -> x509.Certificate:
+        """The CA certificate that expires first among those on which this process's certificate depends."""
+        return _first_issuer_to_expire(*self._chain.value(), *self._trusted.value())
 
     def _context(self, chain: list[x509.Certificate], trusted: list[x509.Certificate], key: Any = None) -> SSL.Context:
         context = _trusting(trusted)
@@ -148,6 +153,8 @@ class FetchedAuthority:
 
     def __init__(self, pem: str) -> None:
         self._trusted = [x509.load_pem_x509_certificate(pem.encode())]
+        self.ends = self._trusted[0].not_valid_after_utc.timestamp()
+        """The Unix time at which the certificate expires."""
 
     def client(self, host: str, refuse: Callable[[str], None]) -> SSL.Context:
         """Return the SSL context for a connection to `host`. If the server is rejected, `refuse` gets the reason."""
@@ -172,8 +179,8 @@ def _trusting(trusted: list[x509.Certificate]) -> SSL.Context:
 
 
 @lru_cache(maxsize=1)  # every `status` asks, and finding the issuers verifies signatures
-def _expiry(certificate: x509.Certificate, *others: x509.Certificate) -> datetime:
-    return min(each.not_valid_after_utc for each in (certificate, *issuers_of(certificate, others)))
+def _first_issuer_to_expire(certificate: x509.Certificate, *others: x509.Certificate) -> x509.Certificate:
+    return min(issuers_of(certificate, others), key=lambda each: each.not_valid_after_utc, default=certificate)
 
 
 def _present(context: SSL.Context, chain: list[x509.Certificate], key: Any) -> None:

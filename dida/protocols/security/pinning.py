@@ -11,10 +11,12 @@ import re
 from base64 import b64decode, urlsafe_b64encode
 from contextlib import suppress
 from hashlib import sha256
+from math import inf
 from typing import Any
 
 from dida.base.addresses import Address
 from dida.errors import Forbidden, UserError
+from dida.protocols.clock import time_of_day, unix_time
 from dida.protocols.dialling import dial
 
 PREFIX = "dida2."
@@ -22,6 +24,10 @@ SECRET_PREFIX = "dida-secret."  # noqa: S105 - what a server secret begins with
 _TOKEN = re.compile(r"dida2\.([\w-]{43})\.[\w-]{43}", re.ASCII)
 _CERTIFICATE = re.compile(r"-----BEGIN CERTIFICATE-----([^-]+)-----END CERTIFICATE-----")
 _VERSION_TAG = 0xA0
+REFETCH_SECONDS = 60.0
+"""How many seconds before the end of a CA's certificate those who hold it begin to ask the nodes for a renewed one."""
+_UTC_TIME_TAG = 0x17
+_FIELDS_BEFORE_VALIDITY = 3
 _FIELDS_BEFORE_KEY = 5
 """The number of required fields before the public key in a certificate (RFC 5280, section 4.1).
 
@@ -59,14 +65,47 @@ def pin_of_key(public_key: bytes) -> str:
 def pin_of(pem: str) -> str:
     """Return the pin of the first certificate in a text, or an empty string if it has no valid one."""
     with suppress(IndexError, ValueError):
-        der = b64decode(_CERTIFICATE.findall(pem)[0])
-        signed_part, _ = _content(der, 0)
-        position, _ = _content(der, signed_part)
-        for _ in range(_FIELDS_BEFORE_KEY + (der[position] == _VERSION_TAG)):
-            _, position = _content(der, position)
-        _, end = _content(der, position)
-        return pin_of_key(der[position:end])
+        return pin_of_key(_field(_CERTIFICATE.findall(pem)[0], _FIELDS_BEFORE_KEY))
     return ""
+
+
+def is_same_authority(one: str, other: str) -> bool:
+    """Return True if two certificates in PEM are those of one CA, which is identified by its key."""
+    return one == other or pin_of(one) == pin_of(other) != ""
+
+
+def end_of(pem: str) -> float:
+    """Return the Unix time at which the last of the certificates in a text expires, or infinity if that is unknown."""
+    with suppress(IndexError, ValueError):
+        return max(map(_end, _CERTIFICATE.findall(pem)))
+    return inf
+
+
+def is_ending(ends: float) -> bool:
+    """Return True if it is time to ask for the renewal of a CA certificate that expires at that Unix time."""
+    return time_of_day() >= ends - REFETCH_SECONDS
+
+
+def _end(certificate: str) -> float:
+    validity = _field(certificate, _FIELDS_BEFORE_VALIDITY)
+    not_before, _ = _content(validity, 0)
+    _, not_after = _content(validity, not_before)
+    start, end = _content(validity, not_after)
+    text = validity[start:end].decode()
+    if validity[not_after] == _UTC_TIME_TAG:  # its years are 1950 to 2049
+        text = ("20" if text < "50" else "19") + text
+    return unix_time(f"{text[:8]}T{text[8:]}")
+
+
+def _field(certificate: str, index: int) -> bytes:
+    """Return one of the required fields of a certificate that is given in base64, as DER."""
+    der = b64decode(certificate)
+    signed_part, _ = _content(der, 0)
+    position, _ = _content(der, signed_part)
+    for _ in range(index + (der[position] == _VERSION_TAG)):
+        _, position = _content(der, position)
+    _, end = _content(der, position)
+    return der[position:end]
 
 
 def _content(der: bytes, position: int) -> tuple[int, int]:

@@ -128,6 +128,10 @@ class Tokens:
         """Why the file could not be used when it was last read, or empty if it could."""
         return self._file.problem
 
+    def entries(self) -> tuple[Token, ...]:
+        """Return the tokens in the file, including those that have expired."""
+        return self._file.value() if self._file.path.exists() else ()
+
     def has_worker_token(self) -> bool:
         """Return True if one of the tokens is for `dida worker`."""
         return any(token.is_for_workers for token in self._file.value())
@@ -157,8 +161,7 @@ class Tokens:
 
         On a `dida worker`, the result has other hashes too, because its file does not mark which are tags.
         """
-        lines = self._file.value() if self._file.path.exists() else ()
-        valid = [token for token in lines if token.is_for_workers and token.holds(day)]
+        valid = [token for token in self.entries() if token.is_for_workers and token.holds(day)]
         tags = {token.tag for token in valid}
         if self._worker:  # see `lines_for_worker`
             tags.update(token.digest for token in valid)

@@ -57,8 +57,12 @@ def create(folder: Path, data: Path, target: Target, setup: Setup, secrets: Secr
 
 
 def _write_authority(folder: Path, setup: Setup, secrets: Secrets) -> None:
+    from dida.protocols.security import ca_renewal
+
     write(folder / "ca.pem", setup.authority.encode())
     write(folder / "ca.key", secrets.authority_key.encode(), 0o600)
+    if ca_renewal.is_due(folder, utc()):  # an old backup may have a certificate with which no node could start
+        ca_renewal.renew(folder)
 
 
 def describe(target: Target, setup: Setup, secrets: Secrets | None, reporter: Reporter) -> None:

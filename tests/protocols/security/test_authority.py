@@ -99,7 +99,7 @@ def test_who_is_a_node_at_a_host(folder: Path, id: Identity, host: str, cluster:
         (lambda folder: issue(folder, Identity("tea", "runner", ""), NOW), "no certificate can have the id ''"),
         (lambda folder: issue(folder, Identity("tea", "runner", "x" * 300), NOW), "no certificate can have the id"),
         (lambda folder: [issue(folder, Identity("tea", kind, "s1"), NOW) for kind in ("storage", "viewer")], "another"),
-        (lambda folder: renew(folder, "ca", NOW), "is the authority's own"),
+        (lambda folder: renew(folder, "ca", NOW), "states no DIDA identity"),
         (lambda folder: Credentials(folder, "s9"), "cannot read"),
         (lambda folder: cluster_of(folder / "nowhere"), "dida ca init"),
     ],

@@ -29,6 +29,7 @@ def join(server, path, role, name, token=None):
     key = registrar.make_key(path)
     request = registrar.join_request(key, token or server.invite(role, NOW + HOUR), name, 1)
     enrolment, folder = server.admit(request, NOW), MachineFolder(path)
+    (path / "ca.pem").write_text(server.certificate)
     folder.store(Machine(name, role, enrolment.settings, authority.key_hash(key.public_key())), enrolment, 1, 0)
     return folder
 
