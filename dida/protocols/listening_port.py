@@ -19,6 +19,7 @@ from dida.protocols.deadlines import Deadlines
 from dida.protocols.node_commands import Answer, NodeCommands
 from dida.protocols.protection import gate_of
 from dida.protocols.refusals import LOG_INTERVAL, Refusals
+from dida.protocols.reply_queues import ReplyQueues
 from dida.protocols.shortage import lack_of_descriptors
 from dida.protocols.tuning import has_ended
 from dida.protocols.wire import grammar
@@ -62,6 +63,8 @@ class ListeningPort(Factory, typing.Generic[C], ABC):
         self.deadlines = Deadlines(clock)
         """The deadlines of unanswered requests."""
         self.commands: dict[type[Request], Callable[[Any], Answer]] = {}
+        self.unsent: ReplyQueues[C] = ReplyQueues(max_line)
+        """The replies for which the connections' transports have no room yet."""
         self.stopped: dict[C, None] = {}
         """The connections whose reading is paused. They are polled, since the reactor would not notice their close."""
         self.crowd: set[C] = set()
@@ -126,6 +129,7 @@ class ListeningPort(Factory, typing.Generic[C], ABC):
         """Forget a connection that is lost."""
         self.connections.discard(connection)
         self.crowd.discard(connection)
+        self.unsent.discard(connection)
         self.stopped.pop(connection, None)
         if self._looking is not None and not self.connections:
             self._looking.cancel()
