@@ -7,12 +7,19 @@ from typing import IO, Any
 
 import msgspec
 
+from dida.base import decoding
 from dida.base.text import decode_text
 from dida.errors import BadRequest, LineTooLong
 from dida.functions.json_text import read_exactly
 
 MAX_OTHER_FIELDS_BYTES = 2**20
 """The size limit for the body's fields other than `input`, in bytes."""
+
+
+class _Input(msgspec.Struct):
+    """A body's `input` field. Decoding it builds no objects for the other fields."""
+
+    input: msgspec.Raw = msgspec.Raw()
 
 
 def split_input(file: IO[bytes]) -> tuple[Any, str]:
@@ -38,8 +45,10 @@ def _members(file: IO[bytes]) -> tuple[Any, str]:
     data = file.read()
     if not data.startswith(b"{"):  # decoding would multiply the memory that a usual body needs
         data = decode_text(data, "the body").encode()
-    members = msgspec.json.decode(data, type=dict[str, msgspec.Raw])
-    input = members.pop("input", b"")
-    if sum(len(name) + len(raw) for name, raw in members.items()) > MAX_OTHER_FIELDS_BYTES:
+    input = decoding.decode(data, type=_Input).input
+    if len(data) - len(input) > MAX_OTHER_FIELDS_BYTES:
         raise LineTooLong(f"apart from its input, the body is longer than {MAX_OTHER_FIELDS_BYTES} bytes")
+
+    members = msgspec.json.decode(data, type=dict[str, msgspec.Raw])
+    members.pop("input", None)
     return read_exactly(msgspec.json.encode(members)) | {"input": ""}, str(input, "utf-8")
