@@ -4,6 +4,7 @@ import pytest
 from click.testing import CliRunner
 
 from dida.cli.main import main
+from dida.machine.project.config import app_config
 
 pytestmark = pytest.mark.system
 
@@ -85,3 +86,34 @@ def test_what_works_with_a_flag_or_on_another_machine_is_a_warning(check, config
     done = check(config)
     assert done.exit_code == 0
     assert warning in done.stderr
+
+
+@pytest.mark.parametrize(
+    "config",
+    [
+        "ports = " + "[" * 5000 + "]" * 5000,
+        APP + "labels = " + "{a = " * 5000 + "1" + "}" * 5000,
+        "[queues.mail]\nrate" + ".a" * 2000 + " = 1",
+    ],
+    ids=["arrays", "inline tables", "dotted keys"],
+)
+def test_a_deeply_nested_file_is_refused_in_one_line(check, tmp_path, config):
+    done = check(config)
+    assert (done.exit_code, done.output) == (2, "dida: dida.toml is nested too deeply: flatten its arrays and tables\n")
+    assert bool(app_config(tmp_path)) == config.startswith(APP)
+
+
+@pytest.mark.parametrize(
+    ("table", "most", "error"),
+    [
+        ("[queues.q{}]\n", 999, "1,001 queues, including default, but a system takes 1,000"),
+        ('[schedules.s{}]\noperators = "echo"\nevery = "1h"\n', 1000, "1,001 schedules, but a system takes 1,000"),
+    ],
+    ids=["queues", "schedules"],
+)
+def test_more_queues_or_schedules_than_a_system_takes_are_refused(check, table, most, error):
+    assert check("".join(map(table.format, range(most)))).exit_code == 0
+    done = check("".join(map(table.format, range(most + 1))))
+    (line,) = done.output.splitlines()
+    assert done.exit_code == 2
+    assert error in line
