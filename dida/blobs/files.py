@@ -87,6 +87,9 @@ class Files(Protocol):
     def open(self, name: str) -> BinaryIO | None:
         """Return a seekable stream, whose reads may raise OSError; None if there is no such file."""
 
+    def read_range(self, name: str, start: int, count: int) -> bytes | None:
+        """Return up to `count` bytes of a file from `start`, or None if there is no such file. Raises OSError too."""
+
     def modified(self, name: str) -> float | None:
         """Return a file's time by the store's clock, in seconds since 1970; None if there is no such file."""
 
@@ -277,6 +280,13 @@ class Directory:
         with self.errors(), suppress(FileNotFoundError):
             return io.BufferedReader(_NotedFile(self._path(name), self))
         return None
+
+    def read_range(self, name: str, start: int, count: int) -> bytes | None:
+        if (stream := self.open(name)) is None:
+            return None
+        with stream:
+            stream.seek(start)
+            return stream.read(count)
 
     def modified(self, name: str) -> float | None:
         with self.errors(), suppress(FileNotFoundError):

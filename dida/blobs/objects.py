@@ -9,6 +9,8 @@ S3 reports times in whole seconds. `touch` therefore writes the exact time into 
 
 A bucket with Object Lock requires a checksum with each upload, which not every compatible server supports. So checksums
 are sent once the server has asked for one.
+
+Only the error code `NoSuchKey` means that an object is absent. A proxy that has lost its route replies 404 too.
 """
 
 from __future__ import annotations
@@ -17,7 +19,7 @@ import io
 import os
 import re
 import tempfile
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 from functools import cache, partial
@@ -25,17 +27,20 @@ from importlib.util import find_spec
 from math import inf
 from random import SystemRandom
 from time import monotonic, sleep, time  # noqa: TID251 - dida.protocols.clock is in a higher layer
-from typing import IO, TYPE_CHECKING, BinaryIO
+from typing import IO, TYPE_CHECKING, BinaryIO, TypeVar
 
 from dida.base.text import escape_controls
 from dida.blobs.files import MTIME_RESOLUTION_SECONDS, PARTIAL_PREFIX, Draft
 from dida.blobs.forking import outside_parent
 from dida.blobs.ranges import MAX_RANGE_BYTES, MIN_BYTES_PER_SECOND, RangeReader
-from dida.blobs.s3_errors import is_transient, needs_checksum, reason
+from dida.blobs.s3_errors import is_absent, is_temporary_refusal, is_transient, needs_body, needs_checksum, reason
 from dida.errors import StorageFull, Unavailable, UserError
 
 if TYPE_CHECKING:
-    from obstore.store import S3Config, S3Store
+    from obstore import GetResult, ObjectMeta
+    from obstore.store import ClientConfig, S3Config, S3Store
+
+T = TypeVar("T")
 
 CONNECT_TIMEOUT = timedelta(seconds=5)
 REQUEST_TIMEOUT = timedelta(seconds=60)
@@ -48,6 +53,8 @@ PART_RETRY_TIMEOUT = timedelta(minutes=4)
 If attempts fail quickly, MAX_RETRIES ends them sooner.
 """
 MAX_RETRIES = 20
+MAX_REPETITIONS = 5
+"""How often a call is repeated after `RequestTimeout` or `OperationAborted`. An upload in parts starts over."""
 FIRST_PAUSE = 0.25
 MAX_PAUSE = 2.0
 """The longest pause between two attempts at a request, in seconds."""
@@ -109,17 +116,20 @@ class Bucket:
         if name and not _SERVER.fullmatch(os.environ[name]):
             raise Unavailable(f"cannot use the {self._what} {self.where}: {name} must be like https://HOST:PORT")
         config: S3Config = {"checksum_algorithm": "SHA256"} if checksums else {}
+        options: ClientConfig = {
+            "allow_http": os.environ.get(name, "").startswith("http://"),
+            "connect_timeout": CONNECT_TIMEOUT,
+            "timeout": timeout,
+            "read_timeout": timeout if is_upload else REQUEST_TIMEOUT,  # it also runs while a body is sent
+        }
+        if bundle := os.environ.get("AWS_CA_BUNDLE"):
+            options["root_certificate"] = self._certificates_in(bundle)
         return S3Store(
             self._bucket,
             prefix=self._prefix or None,
             config=config,
             disable_bulk_delete=True,  # not every server has it, and objects are deleted one at a time anyway
-            client_options={
-                "allow_http": os.environ.get(name, "").startswith("http://"),
-                "connect_timeout": CONNECT_TIMEOUT,
-                "timeout": timeout,
-                "read_timeout": timeout if is_upload else REQUEST_TIMEOUT,  # it also runs while a body is sent
-            },
+            client_options=options,
             retry_config={
                 "max_retries": MAX_RETRIES if retry_timeout else 0,
                 "retry_timeout": retry_timeout or RETRY_TIMEOUT,
@@ -130,6 +140,18 @@ class Bucket:
                 },
             },
         )
+
+    def _certificates_in(self, bundle: str) -> bytes:
+        where = f"cannot use the {self._what} {self.where}: AWS_CA_BUNDLE names {escape_controls(bundle)}"
+        try:
+            with open(os.path.expanduser(bundle), "rb") as file:
+                certificates = file.read()
+        except OSError as problem:
+            why = (problem.strerror or str(problem)).lower()
+            raise Unavailable(f"{where}, which cannot be read ({why}): correct it") from None
+        if b"-----BEGIN CERTIFICATE-----" not in certificates:
+            raise Unavailable(f"{where}, which has no certificate: give a file in PEM format")
+        return certificates
 
     @contextmanager
     def _client(self, retry_timeout: timedelta | None, sent: int = 0, received: int = 0) -> Iterator[S3Store]:
@@ -175,16 +197,19 @@ class Bucket:
     def _put_parts(self, name: str, source: IO[bytes] | bytes, part: int) -> None:
         from obstore.exceptions import BaseError
 
+        def put() -> None:
+            if not isinstance(source, bytes):
+                source.seek(0)
+            client.put(name, source, chunk_size=part, max_concurrency=CONCURRENT_PARTS)
+
         has_checksum = self._sends_checksums
         with self._client(PART_RETRY_TIMEOUT, sent=CONCURRENT_PARTS * part) as client:
             try:
-                client.put(name, source, chunk_size=part, max_concurrency=CONCURRENT_PARTS)
+                _repeating(put)
                 return
             except BaseError as problem:
                 if has_checksum or not needs_checksum(problem):
                     raise
-            if not isinstance(source, bytes):
-                source.seek(0)
         self._sends_checksums = True
         self._put_parts(name, source, part)
 
@@ -222,10 +247,9 @@ class Bucket:
 
     def _version(self, name: str) -> object:
         """Return a value that changes when an object is written; None if there is no such object."""
-        with self._client(None) as client, suppress(FileNotFoundError):
-            found = client.head(name)
-            return found["e_tag"], found["last_modified"]
-        return None
+        with self._client(None) as client:
+            found = _metadata(client, name)
+        return None if found is None else (found["e_tag"], found["last_modified"])
 
     def write(self, name: str, data: bytes) -> None:
         self.upload(name, data, len(data))
@@ -243,7 +267,7 @@ class Bucket:
     @outside_parent
     def touched(self, name: str) -> float:
         with self._client(RETRY_TIMEOUT) as client:
-            return _touched(client, name)
+            return _repeating(lambda: _touched(client, name))
 
     def sync(self) -> None:
         """Do nothing: an object is durable once it is visible."""
@@ -252,41 +276,64 @@ class Bucket:
         size = self._size(name)
         return None if size is None else io.BufferedReader(RangeReader(partial(self._range, name), size))
 
+    def read_range(self, name: str, start: int, count: int) -> bytes | None:
+        size = self._size(name)
+        if size is None:
+            return None
+        end = min(start + count, size)
+        return self._range(name, start, end) if start < end else b""
+
     @outside_parent
     def _size(self, name: str) -> int | None:
-        with self._client(RETRY_TIMEOUT) as client, suppress(FileNotFoundError):
-            return client.head(name)["size"]
-        return None
+        with self._client(RETRY_TIMEOUT) as client:
+            found = _repeating(lambda: _metadata(client, name))
+        return None if found is None else found["size"]
 
     @outside_parent
     def _range(self, name: str, start: int, end: int) -> bytes:
         with self._client(RETRY_TIMEOUT, received=MAX_RANGE_BYTES) as client:
-            return bytes(client.get_range(name, start=start, end=end))
+            return bytes(_repeating(lambda: client.get_range(name, start=start, end=end)))
 
     @outside_parent
     def modified(self, name: str) -> float | None:
-        with self._client(RETRY_TIMEOUT) as client, suppress(FileNotFoundError):
-            return client.head(name)["last_modified"].timestamp()
-        return None
+        with self._client(RETRY_TIMEOUT) as client:
+            found = _repeating(lambda: _metadata(client, name))
+        return None if found is None else found["last_modified"].timestamp()
 
     @outside_parent
     def listing(self) -> dict[str, float]:
         with self._client(RETRY_TIMEOUT) as client:
-            found = client.list_with_delimiter()["objects"]
+            found = _repeating(client.list_with_delimiter)["objects"]
         # No draft is in the bucket, so an object that is named like one is somebody else's.
         return {
             it["path"]: it["last_modified"].timestamp() for it in found if not it["path"].startswith(PARTIAL_PREFIX)
         }
 
     def sizes(self) -> Iterator[tuple[str, int]]:
+        last: str | None = None
+        pages: Iterator[Sequence[ObjectMeta]] | None = None
+
+        def next_page() -> Sequence[ObjectMeta]:
+            nonlocal pages
+            listing = pages or iter(client.list(offset=last, chunk_size=1000))
+            pages = None  # a listing that has failed cannot go on, so a new one begins after the last name
+            page = next(listing, ())
+            pages = listing
+            return page
+
         with self._client(RETRY_TIMEOUT) as client:
-            for page in client.list(chunk_size=1000):
+            while page := _repeating(next_page):
+                last = page[-1]["path"]
                 yield from ((it["path"], it["size"]) for it in page if "/" not in it["path"])
 
     @outside_parent
     def delete(self, name: str) -> None:
-        with self._client(RETRY_TIMEOUT) as client, suppress(FileNotFoundError):
-            client.delete(name)
+        with self._client(RETRY_TIMEOUT) as client:
+            try:
+                _repeating(lambda: client.delete(name))
+            except FileNotFoundError as problem:
+                if not is_absent(problem):
+                    raise
 
 
 @cache
@@ -312,10 +359,46 @@ def _stamp() -> bytes:
     return repr(time()).encode()
 
 
-def _touched(client: S3Store, name: str) -> float:
+def _repeating(call: Callable[[], T]) -> T:
+    """Make a call of obstore, and repeat it after the temporary refusals that obstore takes for final."""
+    from obstore.exceptions import BaseError
+
+    for number in range(MAX_REPETITIONS):
+        try:
+            return call()
+        except BaseError as problem:
+            if not is_temporary_refusal(problem):
+                raise
+        pause = min(FIRST_PAUSE * 2**number, MAX_PAUSE)
+        sleep(SystemRandom().uniform(pause / 2, pause))
+    return call()
+
+
+def _get(client: S3Store, name: str) -> GetResult | None:
+    """Begin to read an object. Return None if there is no such object."""
     try:
-        found = client.get(name)
-    except FileNotFoundError:
+        return client.get(name)
+    except FileNotFoundError as problem:
+        if is_absent(problem):
+            return None
+        raise
+
+
+def _metadata(client: S3Store, name: str) -> ObjectMeta | None:
+    """Return an object's size, time and version, or None if there is no such object."""
+    from obstore.exceptions import BaseError
+
+    try:
+        return client.head(name)
+    except (BaseError, FileNotFoundError) as problem:
+        if not needs_body(problem):
+            raise
+    found = _get(client, name)
+    return None if found is None else found.meta
+
+
+def _touched(client: S3Store, name: str) -> float:
+    if (found := _get(client, name)) is None:
         return 0.0
     latest = found.meta["last_modified"].timestamp() + MTIME_RESOLUTION_SECONDS
     try:

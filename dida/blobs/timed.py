@@ -93,6 +93,9 @@ class TimedFiles:
         source = self.call(partial(self._files.open, name))
         return source and cast(BinaryIO, _Reader(self, source))
 
+    def read_range(self, name: str, start: int, count: int) -> bytes | None:
+        return self.call(partial(self._files.read_range, name, start, count))
+
     def modified(self, name: str) -> float | None:
         return self.call(partial(self._files.modified, name))
 

@@ -99,10 +99,6 @@ class BlobExport:
             if request.id not in self._listings:
                 raise Unavailable("the scheduler has dropped the list of blobs: try again")
             return {"files": list(islice(self._listings[request.id], PAGE))}
-        else:
-            stream = files.open(request.name)
-            if stream is not None:
-                with stream:
-                    stream.seek(request.offset)
-                    return {"data": b64encode(stream.read(MAX_PIECE_BYTES)).decode()}
+        elif (piece := files.read_range(request.name, request.offset, MAX_PIECE_BYTES)) is not None:
+            return {"data": b64encode(piece).decode()}
         return {}
