@@ -5,6 +5,7 @@ import re
 import sys
 from functools import cache
 from importlib import import_module
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
@@ -20,7 +21,9 @@ from dida.sql import private_names as of_sql
 from tests.support.apps import System, write
 
 LISTS = {"celery": of_celery.NAMES, "django": of_django.NAMES, "sql": (*of_sql.SQLALCHEMY, *of_sql.DJANGO)}
-ALL = list(dict.fromkeys(each for names in LISTS.values() for each in names))
+ABSENT = {name for name in ("pg8000", "mariadb", "mysql") if find_spec(name) is None}
+"""The database drivers that are not development dependencies, unless they are installed anyway."""
+ALL = list(dict.fromkeys(each for names in LISTS.values() for each in names if each.library not in ABSENT))
 OF_PYTHON = {"_getframe", "_get_running_loop", "_default_executor", "_replace", "_asdict"}
 PACKAGE = Path(dida.__file__).parent
 

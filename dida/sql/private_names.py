@@ -7,8 +7,14 @@ import sys
 from dida.base.private_names import PrivateName, library_warnings
 
 _LISTENERS = "calling the event listeners of an async engine"
+_SILENCE = "noticing that the database has fallen silent"
 _LOOPS = "refusing a connection of another event loop"
 
+_OF_MYSQL_DRIVERS = (
+    PrivateName("pymysql.connections", "Connection._sock", _SILENCE, is_assigned=True),
+    PrivateName("mysql.connector.connection", "MySQLConnection._socket", _SILENCE, is_assigned=True),
+    PrivateName("mysql.connector.connection_cext", "CMySQLConnection._cmysql", _SILENCE, is_assigned=True),
+)
 SQLALCHEMY = (
     PrivateName("sqlalchemy.engine.base", "Connection._is_autocommit_isolation", "refusing an AUTOCOMMIT engine"),
     PrivateName("sqlalchemy.engine.base", "Engine._has_events", _LISTENERS),
@@ -19,8 +25,15 @@ SQLALCHEMY = (
     PrivateName("sqlalchemy.util", "await_only", "async sessions"),
     PrivateName("asyncpg.connection", "Connection._loop", _LOOPS, is_assigned=True),
     PrivateName("aiomysql.connection", "Connection._loop", _LOOPS, is_assigned=True),
+    PrivateName("asyncpg.connection", "Connection._transport", _SILENCE, is_assigned=True),
+    PrivateName("aiomysql.connection", "Connection._writer", _SILENCE, is_assigned=True),
+    PrivateName("pg8000.core", "CoreConnection._usock", _SILENCE, is_assigned=True),
+    PrivateName("mariadb.connections", "Connection._get_socket", _SILENCE, is_assigned=True),
+    *_OF_MYSQL_DRIVERS,
 )
 DJANGO = (
+    *_OF_MYSQL_DRIVERS,
+    PrivateName("psycopg_pool.pool", "ConnectionPool._check", _SILENCE, is_assigned=True),
     PrivateName(
         "django.db.transaction", "Atomic._from_testcase", "ignoring the transaction of a TestCase", is_assigned=True
     ),
@@ -54,4 +67,4 @@ def warnings() -> list[str]:
         names += SQLALCHEMY
     if "dida.sql.django.database" in sys.modules:
         names += DJANGO
-    return library_warnings(names)
+    return library_warnings(dict.fromkeys(names))

@@ -3,6 +3,7 @@
 import asyncio
 import os
 from contextlib import suppress
+from importlib.util import find_spec
 from pathlib import Path
 
 import sqlalchemy
@@ -94,7 +95,7 @@ class Site:
         from django.conf import settings
         from django.db import connections
 
-        if self.backend == "mariadb":
+        if self.backend == "mariadb" and find_spec("MySQLdb") is None:
             import pymysql
 
             pymysql.install_as_MySQLdb()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from traceback import walk_tb
 from typing import Any, TypeVar
 
@@ -22,6 +23,7 @@ from dida.sql.django.apps import SqlConfig
 from dida.sql.django.sending import holds_row, insert, outside_event_loop
 from dida.sql.envelope import Envelope
 from dida.sql.errors import Failure, has_passed_through
+from dida.sql.keepalive import limit_silence
 
 T = TypeVar("T")
 
@@ -73,6 +75,8 @@ class Django(ApplicationDatabase):
         is_outermost = not self.in_transaction
         connection = _Connection(self._connection)
         try:
+            if is_outermost:
+                connection.open()
             if is_outermost and not self._connection.get_autocommit():
                 raise UserError(
                     f"autocommit is off for the database {self.alias!r}, so nothing would commit: enable it"
@@ -160,11 +164,28 @@ class Django(ApplicationDatabase):
         return command
 
 
+def _check_pooled(check: Callable[[Any], None], driver: Any) -> None:
+    limit_silence(driver)
+    check(driver)
+
+
 class _Connection(Connection):
     def __init__(self, connection: Any) -> None:
         self.vendor = supported_vendor(connection.vendor)
         self._connection = connection
         self._restoring: tuple[Any, str] | None = None
+
+    def open(self) -> None:
+        """Connect if necessary, so that neither a health check nor a later statement waits for a silent server."""
+        pool = getattr(self._connection, "pool", None)
+        check = getattr(pool, "_check", None)
+        if pool is not None and check is not None and getattr(check, "func", None) is not _check_pooled:
+            pool._check = partial(_check_pooled, check)
+
+        limit_silence(self._connection.connection)
+        self._connection.close_if_health_check_failed()
+        self._connection.ensure_connection()
+        limit_silence(self._connection.connection)
 
     def after_transaction(self, sql: str) -> None:
         self._restoring = self._connection.connection, sql

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import closing
+from functools import partial
 from typing import Any
 
 import sqlalchemy
-from sqlalchemy import CursorResult, Engine, Pool, bindparam, event, exc, text
+from sqlalchemy import CursorResult, Dialect, Engine, Pool, bindparam, event, exc, text
 from sqlalchemy.orm import Session
 
 from dida.errors import UserError
 from dida.sql.database import Connection, isolation_sql, supported_vendor
 from dida.sql.errors import has_passed_through
+from dida.sql.keepalive import limit_silence
 
 _RESTORE = "dida.restore"
 """The key in a connection's `info` for the statement that runs when the connection returns to its pool."""
@@ -35,6 +38,7 @@ class SessionConnection(Connection):
         options = {}
         if isolation and isinstance(self._bind, Engine) and self.vendor != "sqlite":
             options["isolation_level"] = isolation_sql(isolation)
+        _limit_pings(self._bind.dialect)
         try:
             connection = self._connection(**options)
         except Exception as error:
@@ -42,6 +46,7 @@ class SessionConnection(Connection):
             if is_from_driver or isinstance(error, OSError):  # SQLAlchemy does not wrap these for asyncpg
                 raise exc.OperationalError(None, None, error) from error
             raise
+        limit_silence(connection.connection.driver_connection)
         if connection._is_autocommit_isolation():
             raise UserError("the engine has no transactions: give dida.sql one whose isolation_level is not AUTOCOMMIT")
 
@@ -85,6 +90,17 @@ class SessionConnection(Connection):
         lists = [name for name, value in parameters.items() if isinstance(value, list | tuple)]
         statement = text(sql).bindparams(*(bindparam(name, expanding=True) for name in lists))
         return self._connection().execute(statement, parameters)
+
+
+def _limit_pings(dialect: Dialect) -> None:
+    """Keep `pool_pre_ping` from waiting for a silent server. No event comes before that ping, so it is wrapped."""
+    if getattr(dialect.do_ping, "func", None) is not _ping:
+        dialect.do_ping = partial(_ping, dialect, dialect.do_ping)  # type: ignore[method-assign]
+
+
+def _ping(dialect: Dialect, ping: Callable[[Any], bool], connection: Any) -> bool:
+    limit_silence(dialect.get_driver_connection(connection))
+    return ping(connection)
 
 
 @event.listens_for(Pool, "checkin")
