@@ -52,7 +52,7 @@ class Project:
         if isinstance(request, System):
             return Ok(object={"schedulers": [{"id": "sc1", "url": str(address)}]})
         if isinstance(request, Result):
-            return Ok(("done", "4"), {"run": "r1"})
+            return Ok(("done", "4"), {"run": "r1", "operator": "double"})
         return Ok(("r1",), {"durable": True})
 
     def sleep(self, seconds):

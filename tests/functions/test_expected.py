@@ -54,7 +54,7 @@ def test_an_expected_error_is_marked_and_retried_only_if_retry_on_names_it(d, du
     attempts = []
     run = d.options(durable=durable).submit(raising(problem, attempts, expected=SoldOut, retries=2, **options), 7)
     assert (is_marked(run), len(attempts)) == (marked, count)
-    assert d.system.durable.runs.expected == marked
+    assert d.system.durable.runs.outcomes.totals["expected"] == marked
     assert [bool(each.expected) for each in d.runs().runs] == [marked]
     assert len(d.runs(expected=False).runs) == len(d.runs(cause=run.status().cause).runs) == (not marked)
     assert len(d.runs(cause=run.status().cause, expected=True).runs) == 1

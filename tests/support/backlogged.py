@@ -54,6 +54,8 @@ class Worker(replay._Worker):
         turn, commands = grammar.decode(line, {"turn": Turn})[1], []
         if turn.number == 0 and turn.input.isdecimal():
             commands = [{"kind": "call", "name": TASK, "options": {"queue": "paused"}}] * int(turn.input)
+        elif turn.number == 0 and turn.input == "call":
+            commands = [{"kind": "call", "name": TASK, "value": "succeed"}, {"kind": "wait", "name": "go"}]
         elif turn.number == 0:
             commands = [{"kind": "wait", "name": "go"}]
         elif any(event.kind == "cancel" for event in turn.events):
@@ -160,6 +162,7 @@ class BackloggedLeader(replay.Replay):
             "done": lambda: self.send("succeed"),
             "failed": lambda: self.send("fail"),
             "flow": lambda: self.send("wait", FLOW),
+            "caller": lambda: self.send("call", FLOW),
             "running": lambda: self.send("hold"),
             "step": lambda: f"{self.send('hold')}~0.0",
         }[name]()

@@ -18,12 +18,14 @@ class StoredLedger:
     def __init__(self, wall=1_000_000.0, room=1000, **limits):
         self.now, self.wall, self.room = 0.0, wall, room
         self.environment = LedgerEnvironment(lambda: self.now, lambda: self.wall, lambda: self.room, **limits)
-        self.records, self.term, self.effects = {}, 0, []
+        self.records, self.term, self.effects, self.has_led = {}, 0, [], False
         self.fail_over()
 
     def fail_over(self):
         """Lose all that is not committed."""
         self.term += 1
+        if self.has_led:
+            self.environment.clock.resume(self.environment.clock.stored())  # as from the leader row
         self.ledger = Ledger(Table(self.records), self.environment, self.term, {}, set())
         self.ledger.follow_cluster()
         store(self.records, self.ledger.table.flush()[0] if not self.records else {})
@@ -44,7 +46,7 @@ class StoredLedger:
         """Move both clocks, and commit one batch. Return the runs of which it starts a step."""
         self.now += seconds
         self.wall += seconds
-        self.idle = self.ledger.tick()
+        self.idle, self.has_led = self.ledger.tick(), True
         writes, self.effects = self.ledger.table.flush()
         store(self.records, writes)
         return [each.job.id for each in self.effects if isinstance(each, Launch) and not each.inherited]

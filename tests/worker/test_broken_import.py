@@ -21,6 +21,7 @@ def failure_of(error, *, is_durable=True, deployment="", attempt=1):
     code, task = Mock(), Mock()
     code.find.side_effect = error("why")
     task._driver.tasks = set()
+    task._outlast_code = AsyncMock()
     task._driver.versions.run = AsyncMock(side_effect=lambda *_: find_target(code, "greet", deployment))
     request = Mock(call=None, code=deployment, assignment=SimpleNamespace(attempt=attempt))
     request.parent = SimpleNamespace() if is_durable else None

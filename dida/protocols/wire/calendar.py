@@ -50,6 +50,12 @@ def shown(time: float, timezone: str = "UTC") -> str:
     return (_EPOCH + timedelta(seconds=time)).astimezone(zone(timezone)).isoformat(timespec="seconds")
 
 
+def parsed(text: str, timezone: str) -> float:
+    """Convert an ISO date or time, in `timezone` unless it has its own, to a Unix time. Raises ValueError."""
+    moment = datetime.fromisoformat(text)
+    return moment.replace(tzinfo=moment.tzinfo or zone(timezone)).timestamp()
+
+
 def following(spec: ChangeSchedule, time: float) -> float:
     """Return the first time after `time` at which a schedule is due. An interval counts from `time`.
 

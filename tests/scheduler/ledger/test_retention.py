@@ -313,7 +313,7 @@ def test_a_clock_that_jumped_while_no_scheduler_ran_is_noticed_from_packed_keys(
     it.load(*(Key(id, "run", it.wall + KEY_AGE) for id in "ab"))
     it.advance()
     later = Ended(wall=it.wall + MAX_AGE + 10)
-    later.records = it.records
+    later.records, later.has_led = it.records, False
     later.fail_over()
     later.advance()
     assert (later.stored("Key"), later.jobs.retention.run_of("a")) == ([], "run")

@@ -146,7 +146,7 @@ async def test_a_run_is_counted_once_its_outcome_is_final(system, monkeypatch, c
         return await fence(*arguments)
 
     def counts():
-        return [runs.done, runs.failed, *(sum(runs.durations[state].counts) for state in ("done", "failed"))]
+        return [runs.done, runs.failed, *(sum(runs.durations[state].counts) for state in ("done", "cancelled"))]
 
     monkeypatch.setattr(system.scheduler.storage_client, "fence", slow)
     if committed:

@@ -28,7 +28,9 @@ def accept(recheck=(), endings=None, problem=""):
         archive=SimpleNamespace(get=lambda run, detail: entries.get(run)),
     )
     admitted, replies = {}, []
-    accepting = accept_batch(RelayRuns(RUNS, recheck), lambda run: admitted.setdefault(run.id, Deferred()), archiver)
+    accepting = accept_batch(
+        RelayRuns(RUNS, recheck), lambda run: admitted.setdefault(run.id, Deferred()), archiver, 7.0
+    )
     Deferred.fromCoroutine(accepting).addBoth(replies.append)
     return admitted, replies
 
@@ -40,14 +42,14 @@ def test_runs_are_admitted_together_and_answered_after_the_commit():
     admitted[C].errback(Unavailable("full"))
     assert replies == []
     admitted[A].callback(None)
-    assert replies[0].object == {"refused": {B: "no queue"}, "postponed": {C: "full"}}
+    assert replies[0].object == {"refused": {B: "no queue"}, "postponed": {C: "full"}, "time": 7.0}
 
 
 def test_an_archived_or_deleted_run_does_not_start_again():
     admitted, replies = accept(KEYS, {A: 0, B: DELETED})
     assert list(admitted) == [C]
     admitted[C].callback(None)
-    assert replies[0].object == {"deleted": [B]}
+    assert replies[0].object == {"deleted": [B], "time": 7.0}
 
 
 def test_a_broken_history_holds_back_only_the_rows_that_need_it():

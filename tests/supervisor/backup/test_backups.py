@@ -171,9 +171,10 @@ def test_pruning_keeps_manual_backups_and_other_files_whatever_the_clock_says(sy
     repository.files.write("notes.txt", b"mine")
     repository.files.write("000009-abcdef.history", b"of a killed backup")
     prune(repository, "another system", 1)
-    prune(repository, made[0].setup.system, 2)
-    assert repository.names() == [made[at].name for at in (0, 2, 3)]
-    assert set(dict(repository.contents.sizes())) == {sha256(bytes([at])).hexdigest() for at in (0, 2, 3)}
+    prune(repository, made[0].setup.system, 1)
+    kept = (0, 1, 3)  # the manual one, the last before the clock went back, and the newest
+    assert repository.names() == [made[at].name for at in kept]
+    assert set(dict(repository.contents.sizes())) == {sha256(bytes([at])).hexdigest() for at in kept}
     assert repository.files.listing().keys() & {"notes.txt", "000009-abcdef.history"} == {"notes.txt"}
 
 

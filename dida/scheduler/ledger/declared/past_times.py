@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
-from datetime import datetime
 from itertools import count, islice, takewhile
 from math import ceil
 
@@ -50,8 +49,7 @@ def _moment(text: str, option: str, spec: ChangeSchedule, now: float) -> float:
         time = now - parse_duration(text, option)
     else:
         try:
-            moment = datetime.fromisoformat(text)
-            time = moment.replace(tzinfo=moment.tzinfo or calendar.zone(spec.timezone)).timestamp()
+            time = calendar.parsed(text, spec.timezone)
         except (ValueError, OverflowError):
             raise BadRequest(f"invalid {option} {text!r}: {advice}") from None
     if time <= 0:
