@@ -3,6 +3,7 @@
 import pytest
 
 import dida
+from dida.scheduler.runs import outcome_counts
 
 SEEN = []
 
@@ -64,6 +65,14 @@ def test_outermost_runs_are_counted_apart_from_their_calls(d):
         "read_page": {"done": 1},
     }
     assert counts.totals == {"done": 32, "failed": 3, "expected": 0, "cancelled": 1}
+
+
+def test_the_tasks_beyond_the_bound_on_labels_are_counted_together(d, monkeypatch):
+    monkeypatch.setattr(outcome_counts, "MAX_TASKS", 1)
+    for workflow in (ingest, nested, nested, ingest, ingest):
+        workflow.enqueue("tea", 1).value()
+    counts = d.system.durable.runs.outcomes.by_task
+    assert {task: each["done"] for task, each in counts.items()} == {"ingest": 3, "others": 2}
 
 
 @pytest.mark.parametrize("workflow", [ingest, nested])

@@ -136,6 +136,38 @@ def test_effects_stay_and_an_identical_compensation_is_registered_once():
     assert CALLS == {"total": 3, "refund": 3, "release": 1}
 
 
+def test_a_compensation_stays_registered_once_after_a_redo_that_did_not_reach_it():
+    @dida.flow
+    async def reserves(flow: dida.Flow) -> None:
+        if await flow.call(total) > 0:
+            await flow.signal("never")
+        flow.on_failure(note, "release")
+        await flow.signal("give up")
+        raise ValueError("declined")
+
+    run = reserves.enqueue()
+    BUGS.clear()
+    run.retry(redo="total")
+    BUGS.add("sign")
+    run.retry(redo="total").signal("give up")
+    assert "declined" in run.outcome().reason
+    assert CALLS == {"total": 3, "release": 1}
+
+
+def test_a_redo_is_refused_once_a_later_call_has_been_compensated():
+    @dida.flow
+    async def races(flow: dida.Flow) -> None:
+        await flow.call(total)
+        await flow.first(flow.call(note, "wins"), flow.options(undo=note).call(note, "loses"))
+        await flow.signal("never")
+
+    run = races.enqueue()
+    assert CALLS["loses"] == 2  # the call, and its compensation
+    with pytest.raises(BadRequest, match="was compensated after the first call to redo"):
+        run.retry(redo="total")
+    assert CALLS["total"] == 1
+
+
 def test_a_sleep_starts_anew(d):
     run = started(pause=100)
     d.advance(90)
@@ -260,6 +292,20 @@ def test_a_call_in_an_open_child_is_redone(d):
     (child,) = children_of(d, run, "approved_then_booked")
     child.signal("approve", "yes")
     assert run.value() == [30, "yes"]
+
+
+def test_an_approval_inside_a_failed_child_needs_a_decision_too(d):
+    d.system.catalog.add([approved_then_booked])
+    run = outer.enqueue("approved_then_booked")
+    (child,) = children_of(d, run, "approved_then_booked")
+    child.signal("approve", "old")
+    BUGS.clear()
+    with pytest.raises(BadRequest, match="has received approve since"):
+        run.retry(redo="total")
+
+    run.retry(redo="total", signals="drop")
+    child.signal("approve", "new")
+    assert run.value() == [30, "new"]
 
 
 @dida.flow

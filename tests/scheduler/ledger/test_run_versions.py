@@ -2,13 +2,17 @@
 
 import pytest
 
+from dida.client.requests.conversation import Conversation
 from dida.errors import BadRequest
 from dida.protocols.wire.bundles import version_of
 from dida.protocols.wire.deployments import Deploy
 from dida.protocols.wire.durable import Retry
 from dida.protocols.wire.history import Entry
+from dida.protocols.wire.live import ListOutdated
+from dida.protocols.wire.messages import Ok
 from dida.protocols.wire.runs import ListRuns
 from dida.scheduler.archive.history import Archive
+from dida.scheduler.core.upgrades import outdated
 from dida.scheduler.ledger.declared.deployments import MAX_HISTORY
 from dida.scheduler.ledger.leading.views import Views
 from dida.scheduler.runs import archived
@@ -49,6 +53,68 @@ def test_a_retried_run_matches_the_version_that_it_has_left_but_counts_only_for_
     for _ in range(2):
         assert (listed(it, bad), listed(it, good), open_runs(it)) == ([run], [run], {bad: 0, good: 1})
         it.fail_over()
+
+
+def parked_workflow(it):
+    job = it.jobs.all[it.submit()]
+    it.advance()
+    it.jobs.flows.start(job)
+    it.jobs.flows.park(job, "has diverged")
+    return job.id
+
+
+def test_an_upgrade_by_version_takes_only_the_workflows_that_are_on_it_now():
+    it = StoredLedger()
+    bad = deploy(it, 1)
+    stays, resumed = parked_workflow(it), parked_workflow(it)
+    other = deploy(it, 2)
+    it.answer(Retry(resumed))
+    deploy(it, 3)
+    found = [outdated(it.ledger, ListOutdated(version=version)).object["runs"] for version in (bad, other, None)]
+    assert found == [[stays], [resumed], [stays, resumed]]
+
+
+def test_a_resumed_workflow_matches_the_version_that_it_has_left():
+    it = StoredLedger()
+    bad = deploy(it, 1)
+    run = parked_workflow(it)
+    good = deploy(it, 2)
+    it.answer(Retry(run))
+    assert (listed(it, bad), listed(it, good), open_runs(it)) == ([run], [run], {bad: 0, good: 1})
+
+
+def test_an_archived_run_matches_the_version_that_it_has_left(tmp_path):
+    it = StoredLedger()
+    bad = deploy(it, 1)
+    run = it.submit()
+    it.advance()
+    it.jobs.end(it.jobs.all[run], "cancelled")
+    good = deploy(it, 2)
+    it.answer(Retry(run))
+    it.advance()
+    it.finish(run)
+    it.advance()
+    it.jobs.unsaved.clear()
+    unused = deploy(it, 3)
+
+    view = Views(it.ledger, RunIndex("life", 10, 10**6, 100)).get(run)
+    archive = Archive(tmp_path, 1.0, 2**30)
+    archive.put([archived.entry_of(view, 0, it.wall, keyed=False)], "", 0, {})
+    searches = [archived.search(ListRuns(version=version), None) for version in (bad, good, unused)]
+    found = [[entry.id for entry in archive.find(search, 10, False)] for search in searches]
+    archive.close()
+    assert found == [[run], [run], []]
+
+
+def test_a_listing_is_refused_if_an_old_leader_has_ignored_its_version(monkeypatch):
+    def old_leader(talk, request, ends):
+        return (yield request)
+
+    monkeypatch.setattr(Conversation, "_ask_scheduler", old_leader)
+    call = Conversation(["localhost:1"], "test", lambda: 0.0).ask_leader(ListRuns(version="7f3a"))
+    assert next(call).version == "7f3a"
+    with pytest.raises(BadRequest, match="too old to filter by version"):
+        call.send(Ok((), {"runs": [{"run": "of another version"}], "ignored": ["version"]}))
 
 
 def test_a_prefix_names_one_version_even_if_that_is_no_longer_stored():
