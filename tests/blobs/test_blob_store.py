@@ -219,6 +219,15 @@ def test_the_grace_period_begins_at_the_last_read_or_the_release(store):
     assert sweep(store.files, (), time_of_day(), GRACE) == 0
 
 
+def test_a_blob_outlasts_a_use_during_which_the_clock_was_doubted(store):
+    used = put(store, b"used")
+    sweep(store.files, {used.digest}, time_of_day(), GRACE)
+    age(store, stop := 10 * GRACE)
+    sweep(store.files, {used.digest}, time_of_day() - stop, GRACE, doubt=stop)
+    assert sweep(store.files, (), time_of_day(), GRACE) == 0
+    assert held(store) == {used.digest}
+
+
 def test_a_file_that_cannot_be_changed_does_not_stop_the_sweep(store, tmp_path):
     named, stuck = put(store, b"named"), put(store, b"stuck")
     put(store, b"unused")

@@ -1,5 +1,6 @@
 """A bucket's replies mean what S3 specifies."""
 
+import io
 import os
 import ssl
 import subprocess
@@ -111,6 +112,15 @@ def test_a_temporary_refusal_is_repeated(s3, name, reply):
     sizes = {"delete": [], "write": [3], "write in parts": [objects.UPLOAD_PART_BYTES + 1]}
     assert list(map(len, s3.objects.values())) == sizes.get(name, [7])
     assert result or name in sizes
+
+
+def test_a_file_whose_upload_is_repeated_is_read_from_its_start_again(s3):
+    content = b"start" + bytes(objects.UPLOAD_PART_BYTES)
+    refusals = [error(400, "RequestTimeout")]
+    s3.refusal = lambda request: request.command == "PUT" and refusals and refusals.pop()
+    Bucket(URL).upload(NAME, io.BytesIO(content), len(content))
+    assert not refusals
+    assert [(each[:5], len(each)) for each in s3.objects.values()] == [(b"start", len(content))]
 
 
 @pytest.mark.parametrize("name", CALLS)

@@ -44,6 +44,17 @@ def test_a_stop_is_doubted_and_a_long_one_is_noted(stop, is_noted):
     assert (it.clock.earliest(), bool(it.clock.notes())) == (it.wall - stop, is_noted)
 
 
+def test_a_smaller_jump_does_not_inherit_the_time_for_which_a_larger_one_has_held():
+    it = Machine()
+    it.wall += 60 * DAY
+    it.run(HOLD_SECONDS - HOUR)
+    it.wall -= 30 * DAY
+    it.run(2 * HOUR)
+    assert it.clock.earliest() == 1e9 + it.now
+    it.run(HOLD_SECONDS)
+    assert it.clock.earliest() == it.wall
+
+
 def test_small_steps_do_not_add_up_unnoticed():
     it = Machine()
     for _ in range(1000):
