@@ -54,6 +54,20 @@ async def keeps_calls_through_a_race(flow: dida.Flow) -> int:
 
 
 @dida.flow
+async def keeps_calls_while_another_branch_fails(flow: dida.Flow) -> None:
+    async def forgets() -> int:
+        calls = [flow.call(square, 5)]
+        await flow.sleep(10)
+        return len(calls)
+
+    async def recovers() -> None:
+        with suppress(dida.StepFailed):
+            await flow.call(broken)
+
+    await flow.gather(forgets(), recovers())
+
+
+@dida.flow
 async def stops(flow: dida.Flow) -> None:
     calls = [flow.call(square, 5)]
     raise dida.Stop(len(calls))
@@ -100,6 +114,7 @@ MISTAKES = {
     keeps_calls: f"line {keeps_calls.__code__.co_firstlineno + 2} never awaits flow.call(",
     drops_calls_early: "never awaits flow.call(",
     keeps_calls_through_a_race: "never awaits flow.call(",
+    keeps_calls_while_another_branch_fails: "never awaits flow.call(",
     stops: "never awaits flow.call(",
     restarts: "never awaits flow.call(",
     drops_a_helper: "never awaits notify(",

@@ -296,6 +296,17 @@ def test_hiding_the_values_of_a_run_hides_their_shapes(dida_client):
     assert not shapes & without_values(status).keys()
 
 
+def test_a_result_that_a_redo_reuses_keeps_its_shape(dida_client):
+    @dida.flow
+    async def reuses(flow: dida.Flow) -> str:
+        await flow.call(zone_of, NINE)
+        moment = await flow.call(nine)
+        await flow.sleep(60)
+        return str(moment.tzinfo)
+
+    assert reuses.enqueue().retry(redo="zone_of").value() == "Europe/Berlin"
+
+
 # --- runs from before format 8 ---
 
 
@@ -326,3 +337,9 @@ def test_a_workflow_from_before_format_8_replays_and_finishes_with_the_values_of
     dida_client.system.durable.crashes = lambda number: True
     run.signal("late", "1.10")
     assert run.value() == ["UTC+01:00", 100, 8, {"1": "str"}, "UTC+01:00", 1.1, 1.1, 1.1, "UTC+01:00", 8]
+
+
+def test_the_result_of_a_task_from_before_format_8_has_the_value_of_its_release(dida_client):
+    with accepted(dida_client, is_old=True):
+        run = nine.enqueue()
+    assert str(run.value().tzinfo) == "UTC+01:00"

@@ -2,7 +2,7 @@
 
 import pytest
 
-from dida.errors import TimedOut
+from dida.errors import TimedOut, Unavailable
 from dida.protocols.wire.chains import MAX_LINGER_SECONDS, STILL_RUNNING, CancelStep, Execute, Holding
 from dida.protocols.wire.durable import ChangeQueue
 from dida.protocols.wire.messages import Ok
@@ -125,6 +125,22 @@ def test_a_worker_that_never_answers_holds_the_place_for_a_limited_time():
     assert it.phase(old) == RUNNING
     for _ in range(round(MAX_LINGER_SECONDS / 2)):
         it.tick(2)
+    assert it.phase(old) == CANCELLED
+
+
+def test_a_step_that_was_handed_on_is_awaited_on_its_first_worker_too():
+    it = Scheduler({"concurrency": 1})
+    old = it.submit("a").id
+    first = it.asked(Execute)[-1]
+    it.tasks.resume(first, Unavailable("the connection was lost"))
+    it.wait(1)
+    assert it.reply(it.asked(Execute)[-1]).assignment.worker != first.worker
+    it.replies[first.worker] = Ok((), {STILL_RUNNING: True})
+    it.cancel(old)
+    it.wait(10)
+    assert it.waiting_for(old) == f"its cancelled attempt to stop on {first.worker}"
+    it.replies.clear()
+    it.wait(1)
     assert it.phase(old) == CANCELLED
 
 
