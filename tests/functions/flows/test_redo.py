@@ -8,6 +8,7 @@ import pytest
 import dida
 import dida.client.lowlevel
 from dida.errors import BadRequest
+from dida.scheduler.ledger.workflows.inbox import MAX_CARRIED_SIGNALS
 from tests.functions.support import accepted
 
 CALLS = Counter()
@@ -208,6 +209,30 @@ def test_a_dropped_approval_is_awaited_again_and_its_key_stays_used(is_read):
     run.signal("approve", "old", key="first")
     run.signal("approve", "new")
     assert run.value() == [30, "new"]
+
+
+@pytest.mark.parametrize("are_read", [False, True], ids=["unread", "read"])
+@pytest.mark.parametrize("count", [1, MAX_CARRIED_SIGNALS + 1], ids=["in the history", "in the inbox"])
+def test_signals_from_before_the_redone_call_are_not_dropped(d, count, are_read):
+    @dida.flow
+    async def collects(flow: dida.Flow, is_first: bool = True) -> list:
+        await flow.sleep(10)
+        if is_first:
+            flow.restart(False)
+        cents = await flow.call(total)
+        await flow.sleep(100)
+        items = [await flow.signal("item", int) for _ in range(count)]
+        await flow.sleep(1000)
+        return [cents, items, await flow.signal("approve", str)]
+
+    run = collects.enqueue()
+    for number in range(count):
+        run.signal("item", number)
+    d.advance(200 if are_read else 30)
+    run.signal("approve", "old")
+    BUGS.clear()
+    run.retry(redo="total", signals="drop").signal("approve", "new")
+    assert run.value() == [30, list(range(count)), "new"]
 
 
 @dida.flow
