@@ -42,10 +42,12 @@ groups:
         annotations:
           summary: "{{ $labels.node }} is running but not ready: a storage node needs a quorum, and a scheduler its workers"
       # A task's counters appear when its first run ends, which `increase` cannot see. So a new series counts whole.
+      # After a gap in scraping, it counts from its last value.
       - record: dida:outermost_runs:increase15m
         expr: |
           sum by (operator, outcome) (
             (increase(dida_outermost_runs_total[15m]) and dida_outermost_runs_total offset 15m)
+            or (dida_outermost_runs_total - last_over_time(dida_outermost_runs_total[1d] offset 15m)) >= 0
             or dida_outermost_runs_total
           )
       - alert: RunsFail

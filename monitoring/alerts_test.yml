@@ -234,3 +234,10 @@ tests:
           - exp_labels: {operator: ingest}
             exp_annotations: {summary: "100% of the runs of ingest fail: dida failures"}
       - {eval_time: 40m, alertname: RunsFail}
+  - name: old failures do not count again after a gap in scraping
+    interval: 1m
+    input_series:
+      - {series: 'dida_outermost_runs_total{operator="mail", outcome="failed"}', values: "50x60 _x15 50x60"}
+      - {series: 'dida_outermost_runs_total{operator="mail", outcome="done"}', values: "100+1x60 _x15 176+1x60"}
+    alert_rule_test:
+      - {eval_time: 88m, alertname: RunsFail}

@@ -82,7 +82,8 @@ def retry(
     if not failed and (limit or any(filters.values()) or filters["expected"] is not None):
         raise click.UsageError("the filters need --failed")
     if filters["phase"] not in (None, "failed", "cancelled", "parked"):
-        raise click.UsageError("only failed, cancelled and parked runs can be retried: change --phase")
+        advice = "redo an open flow by its id" if redo else "change --phase"
+        raise click.UsageError(f"only failed, cancelled and parked runs can be retried in bulk: {advice}")
     with system(url) as connected:
         d = connected.options(wait_parked=False)
         options: dict[str, Any] = {"fresh": fresh, "continue_": continue_, "redo": redo, "signals": signals}

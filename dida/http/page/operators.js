@@ -48,5 +48,5 @@ function figures(stats) {
 async function activate(version) {
   if (!(await confirmed(`Make ${version} current?`, "New runs will use this version. Runs in progress keep theirs.", "Deploy"))) return "";
   const staying = Object.values((await post("v1/deployments", { version })).other_flows ?? {}).reduce((sum, each) => sum + each, 0);
-  return `Deployed ${version}.${staying ? ` Still on other code: ${plural(staying, "open flow")}. Use “Upgrade open flows…” to move them.` : ""}`;
+  return `Deployed ${version}.${staying ? ` Still on other code: ${plural(staying, "open flow")}. Use “Upgrade open flows…” to move them. That keeps their results: if a task's were wrong, follow the version's link and redo it instead.` : ""}`;
 }

@@ -263,10 +263,12 @@ def _signals_since(cut: _Cut, began: float) -> Iterator[Event]:
     first = min([cut.commands, *cut.children])
     causes = {each.name for each in history.commands[:first] if each.kind == "take" and each.time <= began}
     forgotten = {call.id for call in cut.forgotten}
-    is_after_result = False  # this holds even if the clocks of two leaders have differed
+    # The order holds even if the clocks of two leaders have differed, but a restart's inbox may have changed it.
+    is_in_order = history.start is None or history.start.name != "restart"
+    is_after_result = False
     for event in (*history.events, *history.inbox.signals.values()):
         if event.kind == "result" and history.commands[event.target].run in forgotten:
-            is_after_result = True
+            is_after_result = is_in_order
         elif event.kind == "signal" and (is_after_result or event.time >= began) and event.id not in causes:
             yield event
 
