@@ -140,7 +140,7 @@ def test_memory_only_storage_warns_once(system, caplog):
         ("schedule set s a echo --cron x", "invalid cron expression 'x'"),
         ("schedule set s a echo --every 1h --timezone Mars", "unknown time zone 'Mars'"),
         ("schedule pause nope", "there is no schedule nope"),
-        ("retry r1 --dry-run", "need --failed"),
+        ("retry r1 --dry-run", "needs --failed or --redo"),
     ],
 )
 def test_mistakes(system, line, message):

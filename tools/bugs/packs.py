@@ -69,7 +69,7 @@ PACK_BUGS = tuple(
         ("a rewritten pack is not stored", around(Packs, "_rewrite", _not_stored), PACKS),
         ("a deleted run is only hidden", ((PackedRuns, "erase", _nothing),), PACKS),
         ("the key of a packed run is not found", ((PackedRuns, "with_key", _nothing),), PACKS),
-        ("keys go with their pack", ((Retention, "_drop_pack", lambda it, pack, now: it._packed.drop(pack)),), DROPS),
+        ("keys go with their pack", ((Retention, "_drop_pack", lambda it, pack: it._packed.drop(pack)),), DROPS),
         ("a packed key is not found", ((Retention, "_packed_key", _nothing),), DROPS),
         ("packed runs are not listed", ((PackedRuns, "newest_first", lambda *rest: iter(())),), PACKS),
         ("an expired result is shown", ((Results, "_has_expired", lambda *rest: False),), PACKS),
