@@ -44,15 +44,15 @@ def system_problems(system: Statuses) -> Iterator[str]:
             yield f"the certificate of {host_of(node)} is not valid at this time: check its clock, and this machine's"
     yield from _expiring_authorities(system)
 
-    presumed_dead = _presumed_dead(system)
+    dead = presumed_dead(system)
     places = {node.id: located(node) for node in system.storage if members}
     for node in system.all:
         if host_of(node) not in (*off, *absent):
-            yield from node_problems(node, node.id in presumed_dead, places)
+            yield from node_problems(node, node.id in dead, places)
     if not members:  # the workers of a cluster come and go with their machines
         retired = {id for machine in machines for id in machine.retired}  # others may still count them as dead
         known = {node.id for node in system.all} | retired | alive_behind_links(system)
-        yield from (f"{id} is dead" for id in presumed_dead if id not in known)
+        yield from (f"{id} is dead" for id in dead if id not in known)
 
     if {scheduler.leading for scheduler in system.schedulers} - {None} == {False}:
         yield from [*failed_election(system.schedulers), *_loading(system)] or ["no scheduler leads"]
@@ -71,7 +71,8 @@ def _expiring_authorities(system: Statuses) -> Iterator[str]:
         yield f"{text} (reported by {located(first)}{more})"
 
 
-def _presumed_dead(system: Statuses) -> list[str]:
+def presumed_dead(system: Statuses) -> list[str]:
+    """Return the ids of the nodes on which a storage node or a scheduler has given up."""
     ids = []
     for node in system.all:
         if isinstance(node, StorageStatus):

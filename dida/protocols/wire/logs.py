@@ -25,6 +25,8 @@ class LogLine(Struct, frozen=True, gc=False):
     operator: str = ""
     position: int = 0
     worker: str = ""
+    attempt: int = 0
+    """The step's attempt, or 0 for a line that belongs to none."""
 
 
 class LogPage(Struct, frozen=True, gc=False):

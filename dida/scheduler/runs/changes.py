@@ -17,6 +17,8 @@ class ChangedRuns:
 
     number: int = 0
     """The sequence number of the newest change."""
+    deletions: int = 0
+    """How many requests have deleted runs."""
     _at: OrderedDict[str, int] = Factory(OrderedDict)
     """The number of each run's last change, by run id, newest last."""
     _dropped: int = 0
@@ -31,6 +33,11 @@ class ChangedRuns:
             self._at.move_to_end(run)
         elif len(self._at) > MAX_REMEMBERED_RUNS:
             self._dropped = self._at.popitem(last=False)[1]
+
+    def note_deletion(self) -> None:
+        """Note that some runs may have been deleted."""
+        self.number += 1
+        self.deletions += 1
 
     def after(self, number: int) -> list[str]:
         """Return the ids of the runs that have changed since the change `number`, most recent first."""

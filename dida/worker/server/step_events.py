@@ -28,7 +28,7 @@ class WorkLog(Protocol):
     def emit(self, event: WorkEvent) -> None:
         """Add an event to the work log. Any thread may call it."""
 
-    def keep_line(self, request: Execute, level: str, text: str) -> None:
+    def keep_line(self, request: Execute, attempt: int, level: str, text: str) -> None:
         """Keep a line of a step's output for `dida logs`."""
 
     def log_line(self, request: Execute, line: str) -> None:
@@ -89,7 +89,7 @@ class StepOutput(Printed):
         self._log.log_line(self._request, line)
 
     def on_line(self, level: str, text: str) -> None:
-        self._log.keep_line(self._request, level, text)
+        self._log.keep_line(self._request, self._attempt, level, text)
         if self._log.is_wanted:
             recent = self._recent = self._recent or deque(maxlen=RECENT_LINES)
             recent.append(text)

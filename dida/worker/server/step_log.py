@@ -54,11 +54,14 @@ class LogOfSteps:
         if self.feed is not None and self.feed.is_followed:
             self.feed.add(event)
 
-    def keep_line(self, request: Execute, level: str, text: str) -> None:
+    def keep_line(self, request: Execute, attempt: int, level: str, text: str) -> None:
         """Store a line of a step's output for `dida logs`, under its outermost run."""
         run, position = request.place
         root = request.parent.root if request.parent else ""
-        self.keep(root or run, LogLine(time_of_day(), level, text, run, request.assignment.operator, position))
+        self.keep(
+            root or run,
+            LogLine(time_of_day(), level, text, run, request.assignment.operator, position, attempt=attempt),
+        )
 
     def log_line(self, request: Execute, line: str) -> None:
         """Write a line of a step's output to the worker's log, unless `show` is set or the rate limit is reached."""
