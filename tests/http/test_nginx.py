@@ -16,6 +16,17 @@ from tools.harness.nodes import ROOT, until
 
 pytestmark = [pytest.mark.system, needs("nginx")]
 ORIGIN = "http://127.0.0.1:8000"
+PAGES = {
+    "Live": "behind a proxy",
+    "Runs": "behind a proxy",
+    "Failures": "behind a proxy",
+    "Queues": "default",
+    "Schedules": "No schedules yet",
+    "Tasks": "Sleeps",
+    "Nodes": "w1",
+    "Start a run": "Edit as raw text",
+}
+"""The dashboard's pages, each with a text that it has once it has loaded."""
 CONFIG = f"""
 daemon off; master_process off; pid nginx.pid; events {{}}
 http {{
@@ -89,14 +100,26 @@ def test_streams_are_not_buffered(http):
 def test_the_dashboard_stays_under_the_prefix(http):
     pytest.importorskip("playwright.sync_api")
     http.put("/dida/v1/records/stock%2Fpears", json={"value": "seventeen"})
+    http.post("/dida/v1/runs", json={"input": "behind a proxy", "operators": ["Fails"]})
     with chromium() as browser:
         page = browser.new_page()
         page.set_default_timeout(30_000)
-        urls = []
+        urls, links = [], []
         page.on("request", lambda request: urls.append(request.url))
         page.goto(f"{ORIGIN}/dida/")
         page.get_by_role("link", name="Records", exact=True).click()
         page.get_by_role("link", name="stock/pears").click()
         page.reload()
         page.get_by_text("seventeen").first.wait_for()
-    assert [url for url in urls if not url.startswith(f"{ORIGIN}/dida/")] == []
+        for name, text in PAGES.items():
+            page.get_by_role("navigation").get_by_role("link", name=name, exact=True).click()
+            page.reload()
+            page.locator("main").get_by_text(text).first.wait_for()
+            page.get_by_text("live", exact=True).wait_for()
+            links += page.locator("a").evaluate_all("links => links.map((link) => link.href)")
+            assert page.get_by_role("alert").count() == 0, name
+        page.get_by_label("Task").first.select_option("Fails")
+        page.get_by_role("button", name="Start run").click()
+        page.get_by_text("Traceback").first.wait_for()
+        links += page.locator("a").evaluate_all("links => links.map((link) => link.href)")
+    assert [url for url in urls + links if not url.startswith(f"{ORIGIN}/dida/")] == []

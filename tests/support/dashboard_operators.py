@@ -2,6 +2,7 @@
 
 import asyncio
 from dataclasses import dataclass
+from datetime import date
 from pathlib import Path
 from typing import Literal
 
@@ -72,3 +73,47 @@ async def publish(flow: dida.Flow, path: str) -> str:
         await flow.call(reserve, "withdrawn")
         warn("the upload was withdrawn")
         raise
+
+
+@dida.task
+def greet(name: str = "world") -> str:
+    return f"hello {name}"
+
+
+@dida.task
+def describe(
+    text: str, limit: int | None = 10, title: str = "none", sizes: list[int] | None = None, day: date | None = None
+) -> str:
+    return repr((text, limit, title, sizes, day and str(day)))
+
+
+@dida.task(retries=0)
+def fail(why: str = "") -> None:
+    raise ValueError(why)
+
+
+@dida.task(retries=5, backoff=600, max_backoff=600)
+def back_off() -> None:
+    raise ConnectionError("busy")
+
+
+@dida.task(retries=1, backoff=0.01)
+def fetch(ctx: dida.Context) -> None:
+    print("fetching")  # noqa: T201
+    if ctx.attempt == 1:
+        raise ConnectionError(f"Max retries exceeded {'with url ' * 40}(Connection refused)")
+
+
+@dida.task
+def complete(prompt: str, max_tokens: int) -> dict[str, int]:
+    return {"tokens": max_tokens + 1}
+
+
+@dida.flow
+async def approval(flow: dida.Flow) -> bool:
+    return await flow.signal("approved", bool)
+
+
+@dida.flow
+async def delegate(flow: dida.Flow) -> bool:
+    return await flow.call(approval)

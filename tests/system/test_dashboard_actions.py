@@ -196,6 +196,7 @@ def test_failed_runs_are_retried_singly_and_in_bulk(system, visit, tmp_path):
     page.get_by_text("2 of ").wait_for()
     page.get_by_label("Choose all").check()
     button(page, "Retry chosen runs (2)").click()
+    button(page, "Retry").click()
     page.get_by_text("Retried 2 runs.").wait_for()
     page.get_by_role("combobox", name="State", exact=True).select_option("done")
     page.get_by_text("3 of ").wait_for()
@@ -345,3 +346,20 @@ def test_a_call_of_a_waiting_flow_is_redone_after_a_preview(system, visit, page_
     page.get_by_text("Redid 1 run.").wait_for()
     assert [each["name"] for each in run.children().children if each.get("before_retry")] == ["restock"]
     run.cancel()
+
+
+@pytest.mark.release
+def test_a_revoked_token_is_asked_for_again(system, visit):
+    system.tokens["brief"] = tokens.new(system.folder / "tokens", "viewer", "brief")
+    until(
+        "it is accepted",
+        lambda: system.browser.request.get("/v1/me", headers={"Authorization": f"Bearer {system.tokens['brief']}"}).ok,
+    )
+    page = visit("/queues", "brief")
+    button(page, "Pause mail").wait_for()
+    tokens.revoke(system.folder / "tokens", "brief")
+    button(page, "Close").click()
+    expect(page.locator("#user")).to_contain_text("Signed out")
+    expect(page.locator("header")).not_to_contain_text("does not answer")
+    button(page, "Sign in").click()
+    page.get_by_label("Token").wait_for()

@@ -24,7 +24,7 @@ from dida.scheduler.archive.trends import load_buckets
 from dida.scheduler.runs.archived import term
 from dida.scheduler.runs.trends import Trends
 from tools.harness.clusters import StorageCluster
-from tools.harness.history import fill, order
+from tools.harness.history import failure, fill, order
 from tools.harness.netcat import object_of
 from tools.harness.nodes import NodeProcess, environment, free_port, until
 
@@ -259,6 +259,31 @@ def test_a_run_is_found_by_its_tag_after_the_leaders_machine_was_replaced(tmp_pa
         expect(page.get_by_text("This run is archived")).to_be_visible(timeout=30_000)
         expect(page.get_by_role("link", name="region=eu")).to_be_visible()
         expect(page.get_by_role("alert")).to_have_count(0)
+
+
+@pytest.mark.release
+@pytest.mark.skipif(shutil.which("chromium") is None, reason="there is no chromium (Debian: chromium)")
+def test_the_dashboard_shows_a_failure_that_only_the_archive_has(tmp_path, stack):
+    from playwright.sync_api import expect
+
+    from tools.harness.chromium import chromium
+
+    fill(tmp_path / "sc1", "sc1", 1)
+    with closing(Archive(tmp_path / "sc1", 30 * 86_400, 2**31)) as archive:
+        archive.put([run := failure(7, time_of_day() - 3600)])
+    (system := System(tmp_path, stack)).connect()
+    assert system.over_http(f"/v1/runs/{run.id}")["archived"]
+    with chromium() as browser:
+        page = browser.new_page(base_url=f"http://127.0.0.1:{system.ports['http']}")
+        page.goto("/")
+        page.locator("[data-key='Recent failures']").get_by_role("link", name=run.id).wait_for()
+        page.get_by_role("link", name="Failures", exact=True).click()
+        page.get_by_role("button", name="Retry all").click()
+        page.get_by_text("1 archived or compensated run cannot be retried").wait_for()
+        page.get_by_role("link", name=run.id).click()
+        page.get_by_text("This run is archived").wait_for()
+        expect(page.get_by_role("alert")).to_contain_text("ValueError: 7")
+        expect(page.get_by_role("button", name="Retry", exact=True)).to_have_count(0)
 
 
 def test_the_calls_of_a_flow_are_archived_although_the_ledger_is_full(tmp_path, stack):

@@ -12,10 +12,12 @@ export async function identify() {
     const me = await get("v1/me");
     permissions = me.permissions;
     render(place, me.name, !may("runner") && " (read-only)", me.name && button("Sign out", signOut));
-  } catch (caught) {
-    if (caught.status === 401) render(place, button("Sign in", () => signIn("This system requires a token.")));
+  } catch {
+    // the page reports the problem
   }
 }
+
+addEventListener("signedout", () => render(document.getElementById("user"), "Signed out", button("Sign in", () => signIn("This system requires a token."))));
 
 export const may = (role) => permissions?.includes(role) ?? true;
 export const needs = (role) => (may(role) ? {} : { disabled: true, title: `Requires the ${role} role` });
@@ -38,7 +40,7 @@ export const performing = (work) => async (event) => {
   if (target.hasAttribute("aria-busy") || event.detail > 1) return;
   target.setAttribute("aria-busy", "true");
   try {
-    notify(await work(target, event.submitter));
+    notify(await work(target));
   } catch (caught) {
     notify(caught.message, true);
   }

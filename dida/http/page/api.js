@@ -15,10 +15,17 @@ export function search(parameters) {
   return text && `?${text}`;
 }
 
+/** An error's text for a person, in place of the advice to a program. */
+function sentence({ code, detail, id }) {
+  if (code === "no-such-run") return detail.replace(/^no-such-run: (\S+)$/, "There is no run $1. Check its id: it may also have been deleted, or have expired.").replace(/^no-such-run: /, "Run ");
+  if (id && detail.endsWith(`Idempotency-Key: ${id}`)) return "The system did not confirm this. It may still take effect, so look again before you repeat it.";
+  return detail;
+}
+
 /** An error response, with its `status` and `code`. */
 export class Refusal extends Error {
   constructor(status, members) {
-    super(members.detail ?? `the gateway replied ${status}`);
+    super(sentence(members) ?? `the gateway replied ${status}`);
     this.status = status;
     this.code = members.code;
   }
@@ -38,7 +45,10 @@ export async function request(url, options = {}) {
   const ahead = Date.parse(response.headers.get("Date")) + 500 - Date.now();
   skew = Math.abs(ahead) > 3000 ? ahead : 0; // the header has whole seconds only
   if (response.ok) return response;
-  if (response.status === 401) await (prompt ??= signIn(token ? "That token was not accepted." : "This system requires a token."));
+  if (response.status === 401) {
+    dispatchEvent(new Event("signedout"));
+    await (prompt ??= signIn(token ? "That token was not accepted." : "This system requires a token."));
+  }
   throw new Refusal(response.status, await response.json().catch(() => ({})));
 }
 
@@ -51,23 +61,35 @@ export async function get(url, signal) {
 export const exactly = (text) => JSON.parse(text, (key, found, context) => (typeof found === "number" && Math.abs(found) > Number.MAX_SAFE_INTEGER && context ? JSON.rawJSON(context.source) : found));
 
 let unanswered = null;
-/** POST JSON. Repeating a request whose outcome is unknown reuses its idempotency key, so it takes effect once. */
-export async function post(url, members = {}) {
+addEventListener("popstate", () => { unanswered = null; });
+
+/**
+ * POST JSON. Repeating a request whose outcome is unknown reuses its idempotency key, so it takes effect once.
+ * `seen` is what the page shows of the request's subject. If that has changed, the same request is a new action.
+ */
+export async function post(url, members = {}, seen = "") {
   const body = JSON.stringify(members);
-  const key = unanswered?.request === url + body ? unanswered.key : crypto.getRandomValues(new Uint32Array(4)).join("-");
+  const action = `${url} ${body} ${seen}`;
+  const key = unanswered?.action === action ? unanswered.key : crypto.getRandomValues(new Uint32Array(4)).join("-");
   const headers = { "Content-Type": "application/json", "Idempotency-Key": key };
   unanswered = null;
   try {
     return exactly(await (await request(url, { method: "POST", headers, body, signal: AbortSignal.timeout(TIMEOUT) })).text());
   } catch (caught) {
-    if (!(caught.status < 500) || caught.status === 409) unanswered = { request: url + body, key };
+    if (!(caught.status < 500) || caught.status === 409) unanswered = { action, key };
     throw caught;
   }
 }
 
+/** POST a request for a state, such as paused. It does no harm twice, whereas a replayed reply could be untrue. */
+export function set(url, members) {
+  unanswered = null;
+  return post(url, members);
+}
+
 /** Send a protocol line to a node, and return its reply without the `ok`. */
 export async function tell(node, line) {
-  const { line: reply } = await post("v1/lines", { node, line });
+  const { line: reply } = await set("v1/lines", { node, line });
   if (reply.startsWith("error ")) throw new Refusal(400, { detail: reply.slice(6) });
   return reply.replace(/^(ok|no) ?/, "");
 }

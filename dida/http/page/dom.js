@@ -53,7 +53,19 @@ function patch(old, fresh) {
   return old;
 }
 
-/** Show a modal form. Resolves to true if it was submitted. */
+// The first click of a double click may open or close a dialog, or move a row. The second must not hit what has appeared.
+let firstClicked = null;
+addEventListener("click", (event) => {
+  const control = event.target.closest?.("a, button, input, label");
+  if (event.detail === 1) firstClicked = control;
+  if (event.detail < 2 || !control || control.contains(firstClicked) || firstClicked?.contains(control)) return;
+  event.preventDefault();
+  event.stopPropagation();
+}, { capture: true });
+
+addEventListener("popstate", () => document.querySelectorAll("dialog").forEach((each) => each.close()));
+
+/** Show a modal form. Resolves to true if it was submitted, and to false if it was closed or its page was left. */
 export function dialog(title, submit, ...content) {
   return new Promise((resolve) => {
     const made = h("dialog", { "aria-label": title, onclose: () => { made.remove(); resolve(made.returnValue === "ok"); } },

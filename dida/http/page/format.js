@@ -27,16 +27,20 @@ export const relative = (seconds) => (seconds > now() ? `in ${age(seconds)}` : `
 
 const CLOCK = new Intl.DateTimeFormat([], { timeStyle: "medium", hourCycle: "h23" });
 const DAY = new Intl.DateTimeFormat([], { month: "short", day: "numeric" });
+const DAY_AND_YEAR = new Intl.DateTimeFormat([], { dateStyle: "medium" });
 
 export const localZone = () => CLOCK.resolvedOptions().timeZone;
 
-/** The local time, with the date unless it is today. */
+/** The local time, with the date unless it is today, and the year unless it is this one. */
 export function time(seconds) {
-  const date = new Date(1000 * seconds);
-  return `${date.toDateString() === new Date().toDateString() ? "" : `${DAY.format(date)}, `}${CLOCK.format(date)}`;
+  const [date, today] = [new Date(1000 * seconds), new Date(1000 * now())];
+  const day = date.getFullYear() === today.getFullYear() ? DAY : DAY_AND_YEAR;
+  return `${date.toDateString() === today.toDateString() ? "" : `${day.format(date)}, `}${CLOCK.format(date)}`;
 }
 
-export const phaseOf = (run) => run.stage ?? run.phase ?? (run.state === "going on" ? "running" : run.state);
+/** True while a step waits on its worker for its next attempt. */
+export const isPausing = (run) => Boolean(run.next_attempt) && run.next_attempt > now();
+export const phaseOf = (run) => (isPausing(run) ? "waiting" : run.stage) ?? run.phase ?? (run.state === "going on" ? "running" : run.state);
 
 /** What a run is waiting for, with deadlines in local time. */
 export const awaited = (run) => run.waiting_for.replace(/until (\S+\+00:00)/g, (all, iso) => (Date.parse(iso) ? `until ${time(Date.parse(iso) / 1000)}` : all));
@@ -58,4 +62,4 @@ export function exceptionFirst(reason = "", parts = {}) {
 }
 
 /** Why a run has failed or is not moving; empty if all is well. */
-export const cause = (run) => (run.ignored && "ignored") || (run.expected ? "expected: " : "") + exceptionFirst(run.reason, run.reason_parts) || (run.last_error && `retrying: ${withoutColours(run.last_error)}`) || (run.waiting_for && `waiting for ${awaited(run)}`) || "";
+export const cause = (run) => (run.ignored && "ignored") || (run.expected ? "expected: " : "") + exceptionFirst(run.reason, run.reason_parts) || (run.last_error && `retrying${isPausing(run) ? ` at ${time(run.next_attempt)}` : ""}: ${withoutColours(run.last_error)}`) || (run.waiting_for && `waiting for ${awaited(run)}`) || "";

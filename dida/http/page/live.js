@@ -6,7 +6,8 @@ import { callOf } from "./calls.js";
 import { h, render } from "./dom.js";
 import { count, exceptionFirst, phaseOf, time, took, shortId } from "./format.js";
 import { OTHER, WINDOW, assignColours, paint } from "./lanes.js";
-import { watch } from "./stream.js";
+import { polled } from "./poll.js";
+import { staleNote, watch } from "./stream.js";
 import { facts, link, nodeName, runLink, runsLink, section, state, table } from "./ui.js";
 import workerTable from "./workers.js";
 
@@ -14,22 +15,17 @@ const FAILURES = 5;
 const MANY = 3000; // runs in the window from which on it is drawn once a second
 
 export default function live(main, { query, signal }) {
-  const [figures, problems, failures, cluster] = [h("div"), h("div"), h("div"), h("div", { className: "columns" })];
+  const [figures, problems, cluster] = [h("div"), h("div"), h("div", { className: "columns" })];
   const canvas = h("canvas", { role: "img" });
   const legend = h("p", { className: "legend" });
   let counted = null; // the sum of the counts under "In progress"
-  main.append(figures, charts(signal, query), problems, inProgress(signal, (found) => { counted = found; }), section("Recent failures", failures),
+  main.append(staleNote(signal), figures, charts(signal, query), problems, inProgress(signal, (found) => { counted = found; }), section("Recent failures", recentFailures(signal)),
     section("Finished steps by worker", h("div", { className: "sheet" }, canvas), legend), workerTable(signal), cluster);
   const colours = new Map();
-  let failed = []; // the latest first
   const drawn = new Map();
   const runs = new Map();
   let nodes = [];
   const ends = []; // how many runs had ended, and when
-
-  get(`v1/runs?phase=failed&expected=false&limit=${FAILURES}`, signal).then((page) => {
-    failed = [...failed, ...page.runs.filter((run) => !runs.has(run.run) && !failed.some((each) => each.run === run.run))].slice(0, FAILURES);
-  }, () => {}); // the sections above report an outage
 
   watch((kind, data) => {
     if (kind === "nodes") nodes = data.nodes;
@@ -38,14 +34,13 @@ export default function live(main, { query, signal }) {
     ends.push([Date.now() / 1000, data.done, data.failed]);
     while (ends[0][0] < ends.at(-1)[0] - WINDOW) ends.shift();
     for (const run of data.runs) runs.set(run.run, run.flow ? { ...run, steps: [] } : run); // a flow occupies no worker
-    failed = [...data.runs.filter((run) => phaseOf(run) === "failed" && !run.expected), ...failed.filter((run) => !data.runs.some((each) => each.run === run.run))].slice(0, FAILURES);
     for (const [id, run] of runs) if (lastActive(run) < clock() - WINDOW - 5) runs.delete(id);
   }, signal);
 
   /** Render only when the data has changed: this page stays open for days. */
   function update(place, data, view) {
     const text = JSON.stringify(data);
-    if (drawn.get(place) === text || place.querySelector("table:hover a")) return;
+    if (drawn.get(place) === text) return;
     drawn.set(place, text);
     render(place, view(data));
   }
@@ -72,7 +67,6 @@ export default function live(main, { query, signal }) {
     canvas.setAttribute("aria-label", `Steps of the last ${WINDOW} seconds on ${workers.size} workers`);
     update(legend, [...colours, ...(operators.size > colours.size ? [["others", OTHER]] : [])],
       (entries) => entries.map(([name, colour]) => h("span", {}, h("i", { style: `background: ${colour}` }), name)));
-    update(failures, failed, failureTable);
     update(problems, nodes, schedulerNotes);
     update(cluster, nodes, nodeTables);
   }
@@ -88,6 +82,21 @@ export default function live(main, { query, signal }) {
 function lastActive(run) {
   const step = run.steps.at(-1);
   return Math.max(run.start + run.ms / 1000, step ? step[1] + step[2] / 1000 : 0);
+}
+
+/** The latest failures. The server lists runs by their start, so those that the stream has just reported come first. */
+function recentFailures(signal) {
+  let reported = [];
+  watch((kind, data) => {
+    if (kind === "deleted") reported = [];
+    if (kind !== "runs") return;
+    const earlier = data.gap ? [] : reported.filter((run) => !data.runs.some((each) => each.run === run.run));
+    reported = [...data.runs.filter((run) => phaseOf(run) === "failed" && !run.expected), ...earlier].slice(0, FAILURES);
+  }, signal);
+  return polled(signal, 2000, async () => {
+    const { runs } = await get(`v1/runs?phase=failed&expected=false&limit=${FAILURES}`, signal);
+    return failureTable([...new Map([...reported, ...runs].map((run) => [run.run, run])).values()].slice(0, FAILURES));
+  }, { steady: true });
 }
 
 const failureTable = (runs) => [

@@ -33,5 +33,12 @@ export function masked(text = "") {
   return shown + text.slice(copied);
 }
 
-/** An argument or a result of a run, as a page shows it. */
-export const shownOf = (run, text) => (run.sensitive ? HIDDEN : masked(text));
+let isRevealing = false;
+
+/** Whether the user has asked to see the secrets on the present page. */
+export const areRevealed = () => isRevealing;
+export const reveal = (yes) => { isRevealing = yes; };
+export const unlessRevealed = (text = "") => (isRevealing ? text : masked(text));
+
+/** An argument or a result of a run, as its page shows it. */
+export const shownOf = (run, text) => (run.sensitive ? HIDDEN : unlessRevealed(text));

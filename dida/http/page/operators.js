@@ -1,6 +1,6 @@
 // Operators and deployments, with their recent rate, errors and latency.
 import { action, button, confirmed, needs } from "./actions.js";
-import { ROOT, get, path, post } from "./api.js";
+import { ROOT, get, path, set } from "./api.js";
 import { h } from "./dom.js";
 import { count, plural, rounded, time, took } from "./format.js";
 import { polled, refresh } from "./poll.js";
@@ -47,6 +47,6 @@ function figures(stats) {
 
 async function activate(version) {
   if (!(await confirmed(`Make ${version} current?`, "New runs will use this version. Runs in progress keep theirs.", "Deploy"))) return "";
-  const staying = Object.values((await post("v1/deployments", { version })).other_flows ?? {}).reduce((sum, each) => sum + each, 0);
+  const staying = Object.values((await set("v1/deployments", { version })).other_flows ?? {}).reduce((sum, each) => sum + each, 0);
   return `Deployed ${version}.${staying ? ` Still on other code: ${plural(staying, "open flow")}. Use “Upgrade open flows…” to move them. That keeps their results: if a task's were wrong, follow the version's link and redo it instead.` : ""}`;
 }

@@ -1,11 +1,11 @@
 // The button that pauses or resumes a queue or a schedule.
 import { action } from "./actions.js";
-import { path, post } from "./api.js";
+import { path, set } from "./api.js";
 
 export function pauseButton(kind, { name, paused }) {
   const verb = paused ? "Resume" : "Pause";
   return action(verb, "admin", async () => {
-    await post(path`v1/${kind}s/${name}/${verb.toLowerCase()}`);
+    await set(path`v1/${kind}s/${name}/${verb.toLowerCase()}`);
     return `${verb}d ${kind} ${name}.`;
   }, { "aria-label": `${verb} ${name}`, "data-key": "pause" });
 }

@@ -1,7 +1,7 @@
 // Queues: their scheduled, due and running runs, and their limits.
 import { action, confirmed, roleHint } from "./actions.js";
-import { get, path, post } from "./api.js";
-import { count, plural, rounded, took } from "./format.js";
+import { get, path, set } from "./api.js";
+import { count, plural, took } from "./format.js";
 import { pauseButton } from "./pause.js";
 import { polled } from "./poll.js";
 import { runsLink, state, table } from "./ui.js";
@@ -13,7 +13,12 @@ export default function queues(main, { signal }) {
   ]));
 }
 
-const pace = (rate) => (rate < 1 ? `${rounded(60 * rate)}/min` : `${count(rate)}/s`);
+/** A rate as the command prints it: in the shortest unit that makes it a whole number. */
+function pace(perSecond) {
+  const rates = Object.entries({ s: 1, m: 60, h: 3600, d: 86400 }).map(([unit, size]) => [Number((perSecond * size).toFixed(9)), unit]);
+  const [number, unit] = rates.find(([each]) => Number.isInteger(each)) ?? rates[0];
+  return `${Number(number.toPrecision(6))}/${unit}`;
+}
 
 function row(queue) {
   const { name, concurrency, rate, per_key: perKey, per_key_rate: perKeyRate } = queue;
@@ -28,6 +33,6 @@ function row(queue) {
 async function purge({ name, queued }) {
   if (!(await confirmed(`Purge ${name}?`, `This cancels all runs that have not started, currently ${count(queued)}.`, "Purge"))) return "";
   let total = 0;
-  for (let reply = { more: true }; reply.more; total += reply.purged) reply = await post(path`v1/queues/${name}/purge`);
+  for (let reply = { more: true }; reply.more; total += reply.purged) reply = await set(path`v1/queues/${name}/purge`);
   return `Cancelled ${plural(total, "run")}.`;
 }

@@ -1,7 +1,15 @@
 // The records, and for one of them its versions with the runs that wrote them.
 import { get } from "./api.js";
 import { h } from "./dom.js";
-import { keyLink, problem, remember, runLink, table } from "./ui.js";
+import { exact, keyLink, note, problem, remember, runLink, table } from "./ui.js";
+
+const MAX_CHARACTERS = 200;
+const MAX_LINES = 3;
+
+function beginningOf(text) {
+  const shown = text.slice(0, MAX_CHARACTERS).split("\n", MAX_LINES).join("\n");
+  return shown === text ? text : `${shown}…`;
+}
 
 export function records(main, { query }) {
   const input = h("input", { type: "search", size: 30, value: query.get("prefix") ?? "" });
@@ -17,7 +25,7 @@ export function records(main, { query }) {
       if (turn !== asked) return;
       rows = [...(cursor ? rows : []), ...page.records];
       found.replaceChildren(table(["record:text", "value:text", "version"],
-        rows.map((each) => [keyLink(each.key), each.value, h("span", { className: "code" }, each.version)]), "No record begins with that."));
+        rows.map((each) => [keyLink(each.key), exact(beginningOf(each.value)), h("span", { className: "code" }, each.version)]), "No record begins with that."));
       next.hidden = !page.cursor;
       next.onclick = () => load(page.cursor);
     } catch (caught) {
@@ -43,7 +51,7 @@ export function record(main, { name: key }) {
       versions.map((each) => {
         const run = writers.get(each.version);
         const who = run ? [runLink(run.run), ` ${run.operators.join(" → ")}`] : h("span", { className: "quiet" }, "a client, or a run that is not kept any more");
-        return [h("span", { className: "code" }, each.version), each.value ?? h("span", { className: "quiet" }, "deleted"), who];
-      }), "No version is kept."));
+        return [h("span", { className: "code" }, each.version), typeof each.value === "string" ? exact(each.value) : h("span", { className: "quiet" }, "deleted"), who];
+      }), "No version is kept."), note("Older versions are not shown: the store keeps only the newest, 10 by default, and none from before a deletion."));
   })().catch((caught) => found.replaceChildren(problem(caught)));
 }

@@ -7,7 +7,6 @@ import { asText } from "./run-live.js";
 import { code, navigate } from "./ui.js";
 
 const CONCURRENCY = 4;
-const MANY = 10;
 const MAX_REPLY = 1000; // characters that are shown
 
 export const canCancel = (run) => run.state === "going on";
@@ -24,7 +23,7 @@ async function applyToAll(runs, verb, body) {
   await Promise.all(Array.from({ length: CONCURRENCY }, async () => {
     for (const [at, run] of pending) {
       if (at && at % 50 === 0) notify(`Sent ${count(at)} of ${count(runs.length)}. Keep this tab open.`);
-      const message = await post(path`v1/runs/${run.run}/${verb}`, body).then((reply) => reply.cancelled === false && `run ${run.run} had already ended`, (caught) => caught.message);
+      const message = await post(path`v1/runs/${run.run}/${verb}`, body, `${run.phase} ${run.state === "failed" && run.ms}`).then((reply) => reply.cancelled === false && `run ${run.run} had already ended`, (caught) => caught.message);
       if (message) refused.push({ run, message });
     }
   }));
@@ -39,11 +38,10 @@ function report(verb, runs, refused) {
 
 const cancelRuns = async (runs) => report("Cancelled", runs, await applyToAll(runs, "cancel"));
 
-/** Ask first about a large selection, and about flows, whose compensations cannot be taken back. */
 export async function cancelSelection(runs) {
-  const risky = runs.length > MANY || runs.some((run) => run.flow);
-  if (risky && !(await confirmed(`Cancel ${plural(runs.length, "run")}?`, "What they have written stays. Flows run their compensations.", "Cancel runs"))) return "";
-  return cancelRuns(runs);
+  const flows = runs.filter((run) => run.flow).length;
+  const consequence = `What they have written stays.${flows ? ` They include ${plural(flows, "flow")}, whose calls are cancelled too, and whose compensations run.` : ""}`;
+  return (await confirmed(`Cancel ${plural(runs.length, "run")}?`, consequence, "Cancel runs")) && cancelRuns(runs);
 }
 
 const suggestsFresh = (text) => text?.includes("--fresh");
@@ -67,33 +65,51 @@ export async function retryRuns(runs) {
   return report("Retried", runs, refused);
 }
 
-/** Retry the chosen runs. Those with an expected error are left out, unless the user includes them. */
-export async function retrySelection(runs) {
-  const others = runs.filter((run) => !run.expected);
-  if (others.length === runs.length) return retryRuns(runs);
-  const include = h("input", { type: "checkbox" });
-  const why = h("p", {}, `${plural(runs.length - others.length, "run")} failed with an expected error. A retry may do what was refused.`);
-  if (!(await dialog("Retry the chosen runs?", "Retry", [why, h("label", {}, "Include expected errors", include)]))) return "";
-  return retryRuns(include.checked ? runs : others);
+/** The runs that were stopped or refused on purpose: a test, what happened to them, and the label of their choice. */
+const DELIBERATE = [
+  [(run) => run.phase === "cancelled", "had been cancelled. A retry does what was called off.", "Include cancelled runs"],
+  [(run) => run.expected && run.phase !== "cancelled", "failed with an expected error. A retry may do what was refused.", "Include expected errors"],
+];
+
+/** Ask about the chosen runs, and return those to go on with. Deliberate endings are left out, unless the user includes them. */
+async function confirmSelection(runs, title, verb, consequence, ...fields) {
+  const groups = DELIBERATE.map(([applies, why, label]) => ({ runs: runs.filter(applies), why, label, box: h("input", { type: "checkbox" }) })).filter((group) => group.runs.length);
+  const choices = groups.map((group) => [h("p", {}, `${plural(group.runs.length, "run")} ${group.why}`), h("label", { className: "inline" }, group.box, group.label)]);
+  const included = () => {
+    const leftOut = new Set(groups.flatMap((group) => (group.box.checked ? [] : group.runs)));
+    return runs.filter((run) => !leftOut.has(run));
+  };
+  const total = h("p", { role: "status" }, consequence(included().length));
+  for (const { box } of groups) box.onchange = () => { total.textContent = consequence(included().length); };
+  if (!(await dialog(title, verb, total, choices, fields))) return [];
+  if (!included().length) throw new Error("Nothing was done, because all of the runs were left out.");
+  return included();
+}
+
+export async function retrySelection(chosen) {
+  const runs = await confirmSelection(chosen, "Retry the chosen runs?", "Retry", (number) => `This retries ${plural(number, "run")}.`);
+  return runs.length ? retryRuns(runs) : "";
 }
 
 const callsIn = (calls, total) => [...new Set(calls.map((call) => call.operator))].join(", ") + ` (${plural(total, "call")})`;
 
 /** Ask which tasks had wrong results, show what a dry run of the first flow has found, and then redo all. */
-export async function redoRuns(runs) {
+export async function redoRuns(chosen) {
   const tasks = h("input", { required: true });
   const choices = { "": "Refuse if there are any", drop: "Drop them, and wait for new ones", keep: "Keep them, although they were meant for the old result" };
   const signals = h("select", {}, Object.entries(choices).map(([value, text]) => h("option", { value }, text)));
   const fields = [
-    h("p", {}, "The flow calls these tasks again, on the current code. What they have already done is not undone."),
     h("label", {}, "Tasks to redo, separated by spaces", tasks),
     h("label", {}, "Signals that have arrived since", signals),
   ];
-  if (!(await dialog(`Redo calls of ${plural(runs.length, "flow")}`, "Check", fields))) return "";
+  const consequence = (number) => `This makes ${plural(number, "flow")} call these tasks again, on the current code. What they have already done is not undone.`;
+  const runs = await confirmSelection(chosen, "Redo calls", "Check", consequence, fields);
+  if (!runs.length) return "";
 
   const body = { redo: tasks.value.split(/[\s,]+/).filter(Boolean), signals: signals.value || null };
   if (!body.redo.length) throw new Error("Name a task to redo.");
   const refused = await applyToAll(runs, "retry", { ...body, dry_run: true });
+  for (const each of refused) each.message = each.message.replace(/: add --signals drop.*/s, ": choose whether to drop or keep them");
   const accepted = runs.filter((run) => !refused.some((each) => each.run === run));
   if (!accepted.length) throw new Error(refused[0].message);
   const plan = await post(path`v1/runs/${accepted[0].run}/retry`, { ...body, dry_run: true });
@@ -105,14 +121,15 @@ export async function redoRuns(runs) {
     refused.length > 0 && h("p", {}, `${plural(refused.length, "flow")} cannot be redone, for example: `, h("bdi", {}, refused[0].message)),
   ];
   if (!(await dialog(`Redo ${plural(accepted.length, "flow")}?`, "Redo", findings))) return "";
-  return report("Redid", accepted, await applyToAll(accepted, "retry", body));
+  return report("Redid", runs, [...refused, ...(await applyToAll(accepted, "retry", body))]);
 }
 
 export function toolbar(run) {
   const cancel = async () => (await confirmed("Cancel this run?", run.flow ? "Its calls are cancelled too, and its compensations run." : "What it has already written stays.", "Cancel run")) && cancelRuns([run]);
   const fresh = async () => (await confirmFresh([run])) && report("Retried", [run], await applyToAll([run], "retry", { fresh: true }));
+  const retry = async () => (run.phase !== "cancelled" || (await confirmed("Retry this cancelled run?", "A retry does what was called off.", "Retry run"))) && retryRuns([run]);
   return h("div", { className: "tools", "data-key": "toolbar" },
-    canRetry(run) && action(awaitsAttempt(run) ? "Retry now" : "Retry", "runner", () => retryRuns([run]), { className: "primary" }),
+    canRetry(run) && action(awaitsAttempt(run) ? "Retry now" : "Retry", "runner", retry, { className: "primary" }),
     canRetry(run) && suggestsFresh(run.reason) && action("Retry afresh", "runner", fresh),
     canRedo(run) && action("Redo calls…", "runner", () => redoRuns([run])),
     canCancel(run) && action("Cancel", "runner", cancel),
@@ -163,14 +180,13 @@ export async function upgradeFlows(route) {
 
 const whyStaying = (flows) => `${plural(flows.length, "flow")} cannot move. Run ${flows[0].run} stays on its code: ${flows[0].reason}`;
 
-/** A form for each signal or request that a flow is waiting for. Release 0.3 has recorded requests as signals. */
+/** A form for each signal or request that a flow is waiting for. */
 export function signalForms(run) {
   return (run.signals ?? []).map(({ name, type, request }) => {
     const properties = { name: "value", ...needs("runner") };
     const input = type === "bool" ? h("select", properties, h("option", {}, "true"), h("option", {}, "false"))
       : h("input", { ...properties, size: 36, autocomplete: "off", placeholder: type === "str" ? "text" : "JSON" });
-    return h("form", { "data-key": name, onsubmit: performing((form, submitter) => (request || submitter?.value === "request" ? sendRequest : sendSignal)(run, name, form.elements.value.value)) },
-      h("label", {}, h("span", {}, "Value of ", code(name), type && ` (${type})`), input), h("button", { className: "primary", ...needs("runner") }, request ? "Send request" : "Send signal"),
-      !request && h("button", { value: "request", ...needs("runner") }, "Send request"));
+    return h("form", { "data-key": name, onsubmit: performing((form) => (request ? sendRequest : sendSignal)(run, name, form.elements.value.value)) },
+      h("label", {}, h("span", {}, "Value of ", code(name), type && ` (${type})`), input), h("button", { className: "primary", ...needs("runner") }, request ? "Send request" : "Send signal"));
   });
 }

@@ -2,7 +2,7 @@
 import { Refusal, exactly, get, path, request, search } from "./api.js";
 import { h, render } from "./dom.js";
 import { count, plural, time } from "./format.js";
-import { events } from "./stream.js";
+import { events, workerNamed } from "./stream.js";
 import { withoutColours } from "./text.js";
 import { block, code, note, problem, section, table, value } from "./ui.js";
 
@@ -131,10 +131,30 @@ function printed(run, log) {
     h("details", { open: found.length < 3 }, h("summary", {}, `Step ${step.position}: ${step.operator}`), block(withoutColours(step.printed)))));
 }
 
+/** True for the notice that a worker does not answer, once it answers again. */
+const isOutdated = (line) => line.level === "GAP" && line.text.includes(" does not answer") && workerNamed(line.worker)?.state === "ready";
+
+/** The lines that begin an attempt of a step that has had several. Numbers start again after each of the `retries` by hand. */
+function attemptStarts(lines, retries) {
+  const steps = new Map();
+  for (const line of lines.filter((each) => each.attempt)) {
+    const step = `${line.run} ${line.position}`;
+    const attempt = `${retries.filter((at) => at + 0.001 < line.time).length} ${line.attempt}`;
+    if (!steps.has(step)) steps.set(step, new Map());
+    if (!steps.get(step).has(attempt)) steps.get(step).set(attempt, line);
+  }
+  return new Set([...steps.values()].flatMap((starts) => [...starts.values()].filter((line) => starts.size > 1 || line.attempt > 1)));
+}
+
 export function logView(name, signal) {
   const tones = { GAP: "waiting", WARNING: "waiting", ERROR: "failed", CRITICAL: "failed" };
-  const list = tail("Log", "line", `dida logs ${name}`, (lines) => lines.map((line) => row(line.number,
-    `${time(line.time)} ${line.level} ${line.operator}`, h("bdi", {}, line.text), tones[line.level])));
+  let retries = [];
+  const list = tail("Log", "line", `dida logs ${name}`, (lines) => {
+    const starts = attemptStarts(lines, retries);
+    return lines.filter((line) => !isOutdated(line)).map((line) => [
+      starts.has(line) && h("div", { className: "attempt", "data-key": `attempt ${line.number}` }, `Attempt ${line.attempt} of ${line.operator}`),
+      row(line.number, `${time(line.time)} ${line.level} ${line.operator}`, h("bdi", {}, line.text), tones[line.level])]);
+  });
   const stored = h("div");
   let [cursor, number, busy, stage, traceback] = ["", 0, false, null, undefined];
 
@@ -160,8 +180,10 @@ export function logView(name, signal) {
   return {
     element: h("div", {}, list.element, stored),
     async update(run) {
-      const now = `${run.state} ${run.began} ${run.ms}`;
+      const now = `${run.state} ${run.began} ${run.ms} ${list.rows.filter(isOutdated).length}`;
       if (busy || now === stage) return;
+      retries = run.failed_attempts?.filter((each) => each.retried).map((each) => each.time) ?? [];
+      if (list.rows.some((line) => line.level === "GAP")) list.redraw();
       busy = true;
       const ended = run.archived || (await read(run));
       stage = ended ? now : null;

@@ -2,7 +2,7 @@
 import { get, path } from "./api.js";
 import { h } from "./dom.js";
 import { writersOf } from "./records.js";
-import { keyLink, runLink, section, table } from "./ui.js";
+import { keyLink, runLink, section, table, value } from "./ui.js";
 
 const MAX_KEYS = 50;
 
@@ -14,9 +14,9 @@ export default async function runRecords(run, signal) {
     values.set(key, (await get(path`v1/records/${key}/versions`, signal).catch(() => ({ versions: [] }))).versions);
     if (run.state !== "going on") writers.set(key, await writersOf(key, signal));
   }));
-  for (const [key, version, value] of run.values ?? []) {
+  for (const [key, version, text] of run.values ?? []) {
     const kept = values.get(key) ?? [];
-    if (!kept.some((each) => each.version === version)) values.set(key, [...kept, { version, value }].sort((a, b) => parseInt(b.version) - parseInt(a.version)));
+    if (!kept.some((each) => each.version === version)) values.set(key, [...kept, { version, value: text }].sort((a, b) => parseInt(b.version) - parseInt(a.version)));
   }
   return () => touches.length > 0 && section("Records", table(["step", "record:text", "how", "version", "before:text", "value:text", "written by"],
     touches.map(([touch, at]) => [...touched(touch, at, values.get(touch.key) ?? []), author(writers.get(touch.key)?.get(touch.version), run)])));
@@ -26,7 +26,8 @@ const author = (writer, run) => (!writer ? "" : writer.run === run.run ? h("span
 
 function touched(touch, at, versions) {
   const place = versions.findIndex((each) => each.version === touch.version);
-  const value = place < 0 ? h("span", { className: "quiet" }, "not kept any more") : versions[place].value ?? h("span", { className: "quiet" }, "deleted");
+  const shown = (text, absent) => (typeof text === "string" ? value(text) : absent && h("span", { className: "quiet" }, absent));
   const changed = !["read", "refused", "stale"].includes(touch.how);
-  return [String(at), keyLink(touch.key), touch.how, h("span", { className: "code" }, touch.version), changed && place >= 0 ? versions[place + 1]?.value ?? "" : "", value];
+  return [String(at), keyLink(touch.key), touch.how, h("span", { className: "code" }, touch.version), changed && place >= 0 && shown(versions[place + 1]?.value),
+    shown(versions[place]?.value, place < 0 ? "not kept any more" : "deleted")];
 }

@@ -60,7 +60,7 @@ export function runRows(shown, chosen, choose) {
 
   /** A reusable row: new elements for hundreds of runs a second would pile up in memory. */
   function line() {
-    let run;
+    let run, phase;
     const box = h("input", { type: "checkbox", onchange: () => choose([run], box.checked) });
     const link = runLink(" ");
     const cell = (child) => h("span", { role: "cell" }, child);
@@ -69,7 +69,7 @@ export function runRows(shown, chosen, choose) {
     const call = cell([h("b", {}, name), args]);
     const made = h("div", { className: "row", role: "row" }, cell(box), mark, cell(link), call, texts);
     const show = (next, top, isDetailed) => {
-      if (!run || phaseOf(run) !== phaseOf(next)) render(mark, state(phaseOf(next)));
+      if (phase !== phaseOf(next)) render(mark, state((phase = phaseOf(next))));
       run = next;
       made.dataset.run = link.title = link.firstChild.data = run.run;
       made.style.top = `${top}px`;

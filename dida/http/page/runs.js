@@ -7,7 +7,8 @@ import { polled } from "./poll.js";
 import { canCancel, canRedo, canRetry, cancelSelection, redoRuns, retrySelection } from "./run-actions.js";
 import { runRows, selectable } from "./run-rows.js";
 import { containsText, runSearch, tryListing } from "./run-search.js";
-import { watch } from "./stream.js";
+import { staleNote, watch } from "./stream.js";
+import { TAG_HINT, tagsIn } from "./tags.js";
 import { problem, remember } from "./ui.js";
 
 const KEPT = 10000;
@@ -46,11 +47,9 @@ function filterForm(query, oninput) {
 /** True for a run that has only sent the task of a beat entry, and has succeeded. */
 const isBeatSending = (run) => run.state === "done" && run.operators[0]?.startsWith(PERIODIC_SENDER);
 
-/** The complete tags in a text such as "customer=7, city=New York". */
-const tagsIn = (text) => text.trim().split(/[\s,]+(?=[\w.:-]+=)/).filter((each) => /^[\w.:-]+=/.test(each));
-
 function matcher({ state, operator, queue, application, text, since, tag, key, cause, expected, sent_by, version }) {
   const tags = tagsIn(tag);
+  if (!tags) return () => false;
   const from = since && !cause ? now() - since : 0; // with a cause, the server selects by the time of the failure
   const part = text.trim().toLowerCase();
   return (run) => (!state || [run.state === "going on" && run.state, run.phase, phaseOf(run)].includes(state)) && run.start >= from
@@ -67,6 +66,7 @@ function matcher({ state, operator, queue, application, text, since, tag, key, c
 /** Yield the pages to show. The server finds older runs and the calls of flows, but matches whole operator names only. */
 async function* pages({ state, operator, queue, application, since, tag, key, cause, expected, sent_by, version, text }, find, signal) {
   const filter = { [state === "going on" ? "state" : "phase"]: state === "scheduled" ? "queued" : state, queue, application, key, cause, expected, sent_by, version, tag: tagsIn(tag), since: since && now() - since };
+  if (!filter.tag) return;
   if (text.trim() && !key) yield* find(text.trim(), filter, signal);
   if (operator) yield* tryListing({ ...filter, operator }, KEPT, signal);
   yield* listRuns(filter, KEPT, signal);
@@ -96,12 +96,17 @@ export default function runs(main, { query, signal }) {
   const more = button("", () => { rows.element.scrollTop = 0; arrange(); }, { hidden: true });
   const bulk = [["Retry", canRetry, retrySelection], ["Redo", canRedo, redoRuns], ["Cancel", canCancel, cancelSelection]].map(([verb, applies, apply]) => {
     const targets = () => [...chosen].map((id) => known.get(id)).filter((run) => run && applies(run));
-    const perform = () => { const found = targets(); choose(found, false); return apply(found); };
+    const perform = async () => {
+      const found = targets();
+      const outcome = await apply(found);
+      if (outcome) choose(found, false);
+      return outcome;
+    };
     return { verb, targets, element: action(`${verb} chosen runs`, "runner", perform, { disabled: true }) };
   });
   const error = h("div");
   const rows = runRows(shown, chosen, choose);
-  main.append(filter, error, h("div", { className: "tools" }, bulk.map((each) => each.element), total, beatChoice, more, behind), rows.element, polled(signal, 3000, refreshVisible));
+  main.append(filter, staleNote(signal), error, h("div", { className: "tools" }, bulk.map((each) => each.element), total, beatChoice, more, behind), rows.element, polled(signal, 3000, refreshVisible));
 
   function choose(some, yes) {
     for (const run of some) if (!yes) chosen.delete(run.run); else if (selectable(run)) chosen.add(run.run);
@@ -119,12 +124,14 @@ export default function runs(main, { query, signal }) {
     rows.draw();
   }
 
+  const isListed = (run) => beatChoice.hidden || beat.checked || !isBeatSending(run);
+
   function arrange() {
     const { text, operator, application, key } = settings();
     const found = [...known.values()].filter(matcher(settings()));
     beatChoice.hidden = Boolean(text.trim() || operator || application || key) || !found.some(isBeatSending); // a search hides nothing
     shown.length = held = 0;
-    for (const run of found) if (beatChoice.hidden || beat.checked || !isBeatSending(run)) shown.push(run);
+    for (const run of found) if (isListed(run)) shown.push(run);
     shown.sort(SORTS[settings().sort]);
     rows.fit();
     render(total, totalText());
@@ -135,6 +142,7 @@ export default function runs(main, { query, signal }) {
   const scope = () => matcher({ ...settings(), text: "", operator: "" });
 
   function totalText() {
+    if (!tagsIn(settings().tag)) return `No run matches. ${TAG_HINT}`;
     const searched = plural([...known.values()].filter(scope()).length, "run");
     const advice = extent === "partial" ? ". Narrow the filters to see older ones." : "";
     return `${count(shown.length)} of ${extent === "whole" ? "" : "at least "}${searched}${advice}`;
@@ -145,6 +153,8 @@ export default function runs(main, { query, signal }) {
     renewal = null;
     if (!rows.element.matches(":hover, :focus-within") && !rows.element.scrollTop) { arrange(); return; }
     shown.forEach((run, at) => { shown[at] = known.get(run.run) ?? run; });
+    const listed = new Set(shown.map((run) => run.run));
+    held = [...known.values()].filter((run) => !listed.has(run.run) && isListed(run)).filter(matcher(settings())).length;
     draw();
   }
 
@@ -153,7 +163,6 @@ export default function runs(main, { query, signal }) {
     const before = known.size;
     for (const { steps, ...run } of some) if (!(known.get(run.run)?.asOf > asOf)) known.set(run.run, { ...run, asOf });
     const added = known.size - before;
-    held += added;
     if (known.size > 1.2 * KEPT) {
       const matches = matcher(settings());
       const surplus = [...known.values()].sort((a, b) => matches(b) - matches(a) || b.start - a.start).slice(KEPT);
@@ -197,8 +206,8 @@ export default function runs(main, { query, signal }) {
   async function refreshVisible() {
     for (const run of rows.draw().filter((each) => (each.parent && each.state === "going on") || each.phase === "queued" || each.stage)) {
       const asOf = performance.now();
-      const { state, phase, stage, began, ms, reason, waiting_for, last_error } = await get(path`v1/runs/${run.run}`, signal).catch(() => run);
-      learn([{ ...run, state, phase, stage, began, ms, reason, waiting_for, last_error }], asOf);
+      const { state, phase, stage, began, ms, reason, waiting_for, last_error, next_attempt } = await get(path`v1/runs/${run.run}`, signal).catch(() => run);
+      learn([{ ...run, state, phase, stage, began, ms, reason, waiting_for, last_error, next_attempt }], asOf);
     }
     if (shown.length) renew();
   }
@@ -206,6 +215,11 @@ export default function runs(main, { query, signal }) {
   loadIn(0, arrange);
   addEventListener("resize", rows.draw, { signal });
   watch((kind, data) => {
+    if (kind === "deleted") {
+      const matches = matcher(settings());
+      for (const run of known.values()) if (!matches(run)) known.delete(run.run);
+      loadIn(0, arrange);
+    }
     if (kind !== "runs") return;
     if (data.gap && following && data.runs.some((run) => known.get(run.run)?.phase !== run.phase)) {
       behind.hidden = false; // the stream has left runs out: get them when the rush is over

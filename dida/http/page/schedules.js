@@ -32,7 +32,7 @@ function runButton(it) {
   const { name } = it;
   return action("Run now", "admin", async () => {
     if (!(await confirmed(`Run schedule ${name} now?`, ["This starts ", code(callOf(it)), "."], "Start run"))) return "";
-    const { run } = await post(path`v1/schedules/${name}/run`);
+    const { run } = await post(path`v1/schedules/${name}/run`, {}, it.last_run);
     return ["Started run ", runLink(run), ` of schedule ${name}.`];
   }, { "aria-label": `Run now: ${name}` });
 }
@@ -58,6 +58,6 @@ function lastRun(it) {
   return [
     it.last_kept ?? it.last_phase ? runLink(it.last_run) : "no longer retained",
     it.last_phase && note(state(it.last_phase), ` ${relative(it.last_start)}`),
-    it.last_outcome && it.last_outcome_run !== it.last_run && note("before: ", state(it.last_outcome), ` ${relative(it.last_end)}`),
+    it.last_outcome && it.last_outcome_run !== it.last_run && note(["done", "failed", "cancelled"].includes(it.last_phase) ? "last to end: " : "before: ", state(it.last_outcome), ` ${relative(it.last_end)}`),
   ];
 }

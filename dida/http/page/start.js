@@ -1,12 +1,15 @@
 // Starting a run. `?operator=NAME` preselects an operator, and `?like=RUN` copies an earlier run.
-import { needs, performing, roleHint } from "./actions.js";
+import { needs, notify, performing, roleHint } from "./actions.js";
 import { get, path, post } from "./api.js";
 import { messageArguments } from "./calls.js";
 import { h, render } from "./dom.js";
 import { masked } from "./masking.js";
-import { inputField } from "./schema-form.js";
+import { fill, inputField, rawField } from "./schema-form.js";
+import { TAG_HINT, tagsIn } from "./tags.js";
 import { block, code, navigate, note, remember, runPath } from "./ui.js";
 
+const OWN_TAGS = ["task_id", "map"]; // they say which message or map a run belongs to
+const NO_ARGUMENTS = ["named", "[0]"]; // the form of an empty input that is no empty text
 const CUT = /… \[cut from [\d,]+ characters\]$/; // as in chains/archived.py
 
 /** What the form takes from an earlier run: the `text` to edit, and a task's `args` as its sender wants them shown. */
@@ -32,7 +35,7 @@ export default async function start(main, { query, signal }) {
 
   const operator = h("select", { required: true, onchange: () => { remember({ operator: operator.value }); same.checked = false; rebuild(); } },
     options("Choose…", operators.filter((each) => !each.problem && (!each.built_in || each.operator === first)).map((each) => each.operator), first));
-  const raw = h("input", { type: "checkbox", checked: Boolean(like), onchange: () => rebuild() });
+  const raw = h("input", { type: "checkbox", checked: Boolean(like), onchange: switchView });
   const copy = copyOf(like);
   const same = h("input", { type: "checkbox", checked: Boolean(copy.args), onchange: () => rebuild() });
   const rawChoice = h("label", { className: "inline" }, raw, "Edit as raw text");
@@ -43,24 +46,45 @@ export default async function start(main, { query, signal }) {
   const priority = h("input", { type: "number", value: like?.priority, placeholder: "0" });
   const delay = h("input", { placeholder: "such as 10m" });
   const durable = h("input", { type: "checkbox", checked: like?.durable });
-  let input;
-  let typed = {}; // the schema's fields, which keep their values while the raw text is shown
+  const copiedTags = Object.entries(like?.tags ?? {}).filter(([name]) => !OWN_TAGS.includes(name));
+  const copiedText = copiedTags.map((pair) => pair.join("=")).join(", ");
+  const tags = h("input", { placeholder: "customer=7", value: copiedText, oninput: () => tags.setCustomValidity(tagsIn(tags.value) ? "" : TAG_HINT) });
+  const rawInput = rawField();
+  let typed = {}; // the schema's fields
+  let filled = {}; // their value when they were filled from the raw text, and that text, which stands until they change
+  let isRawUnset = like?.input === "" && like.input_form?.[0] === NO_ARGUMENTS[0];
 
-  function rebuild(text = input.read()) {
+  const typedText = () => (typed.read() === filled.value ? filled.text : typed.read());
+
+  function switchView() {
+    if (raw.checked) {
+      rawInput.write(typedText());
+      isRawUnset = Boolean(typed.isUnset?.());
+    } else if (fill(typed, rawInput.read(), isRawUnset)) {
+      filled = rawInput.read() ? { value: typed.read(), text: rawInput.read() } : {};
+    } else {
+      raw.checked = true;
+      notify("The fields cannot show this input. Edit it as raw text, or clear it first.", true);
+    }
+    rebuild();
+  }
+
+  function rebuild() {
     const { schema, signature = "", summary } = operators.find((each) => each.operator === operator.value) ?? {};
     const required = Boolean(schema?.input.properties) || !signature.includes(" = ");
-    if (typed.operator !== operator.value) typed = { operator: operator.value, ...inputField(schema?.input, { required }) };
-    input = raw.checked ? inputField({}, { text }) : typed;
+    if (typed.operator !== operator.value) [typed, filled] = [{ operator: operator.value, ...inputField(schema?.input, required) }, {}];
     render(about, code(signature), note(summary));
-    place.replaceChildren(same.checked ? block(copy.args) : input.element);
+    place.replaceChildren(same.checked ? block(copy.args) : (raw.checked ? rawInput : typed).element);
     rawChoice.hidden = same.checked;
   }
 
   async function submit() {
-    const text = same.checked ? like.input : input.read();
+    const text = same.checked ? like.input : raw.checked ? rawInput.read() : typedText();
+    const isUnset = !text && (raw.checked ? isRawUnset : typed.isUnset?.());
     const isSameCall = like?.input_form && text === like.input && operator.value === first && !CUT.test(like.input_form[1]);
     const { run, warning } = await post("v1/runs", {
-      ...(isSameCall ? { input_form: like.input_form } : {}),
+      input_form: isUnset ? NO_ARGUMENTS : isSameCall && (text || like.input_form[0] !== NO_ARGUMENTS[0]) ? like.input_form : undefined,
+      tags: Object.fromEntries(tags.value === copiedText ? copiedTags : tagsIn(tags.value).map((each) => each.split(/=(.*)/s))),
       input: text, operators: [operator.value, ...chain.value.split(/[\s,]+/).filter(Boolean)],
       durable: durable.checked || null, queue: queue.value || null, queue_key: key.value || null, priority: Number(priority.value), delay: delay.value || 0,
     });
@@ -68,7 +92,8 @@ export default async function start(main, { query, signal }) {
     return warning;
   }
 
-  rebuild(copy.text);
+  rawInput.write(copy.text);
+  rebuild();
   main.append(h("form", { className: "stacked", onsubmit: performing(submit) },
     h("label", {}, "Task", operator), about,
     copy.isLost && h("p", { className: "message warning" }, `${like.sensitive ? "That run's input is hidden" : "The archive has only the beginning of that run's input"}. Enter the input again.`),
@@ -77,7 +102,7 @@ export default async function start(main, { query, signal }) {
       : "That run's input has unset fields. If you edit it, remove those too, or they arrive as set."),
     copy.args && h("label", { className: "inline" }, same, "Use the same arguments"), place, rawChoice,
     h("details", { open: Boolean(like) }, h("summary", {}, "Options"), h("div", { className: "stacked" },
-      Object.entries({ "Further steps": chain, Queue: queue, "Queue key": key, Priority: priority, Delay: delay }).map((each) => h("label", {}, each)),
+      Object.entries({ "Further steps": chain, Queue: queue, "Queue key": key, Priority: priority, Delay: delay, Tags: tags }).map((each) => h("label", {}, each)),
       h("label", { className: "inline" }, durable, "Durable (implied by a queue, a delay or a flow)"))),
     h("div", { className: "tools" }, h("button", { className: "primary", ...needs("runner") }, "Start run"), roleHint("runner", "Starting a run"))));
 }

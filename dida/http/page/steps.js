@@ -1,7 +1,7 @@
 // The steps of a run on a timeline: finished, current or failed, and remaining.
 import { now } from "./api.js";
 import { h } from "./dom.js";
-import { count, phaseOf, plural, time, took } from "./format.js";
+import { count, isPausing, phaseOf, plural, time, took } from "./format.js";
 import { shownOf } from "./masking.js";
 import { stalled } from "./stream.js";
 import { withoutColours } from "./text.js";
@@ -24,6 +24,7 @@ export default function steps(run) {
   const running = all.find((step) => step.phase === (run.stage === "waiting" ? "waiting" : "running"));
   const stall = running && !run.flow && stalled(running.worker, run.waiting_for);
   if (stall) Object.assign(running, { phase: "waiting", stall, progress: null });
+  if (run.current && isPausing(run)) Object.assign(all.at(-1), { stall: `until ${time(run.next_attempt)}`, progress: null });
   all.push(...later.map((operator) => ({ operator, phase: run.state === "going on" ? "pending" : "not run" })));
   if (run.flow && all.length === 1) return null; // the tree says it all
 

@@ -1,21 +1,40 @@
 // The stream of changes to runs and nodes, which all pages share.
 import { ROOT, Refusal, request } from "./api.js";
-import { h } from "./dom.js";
+import { h, render } from "./dom.js";
+import { refresh } from "./poll.js";
+import { problem } from "./ui.js";
+
+const SILENCE = 20000; // milliseconds without an event after which the connection counts as lost
 
 const listeners = new Set();
 const last = {};
 
-/** Call `listener(kind, data)` for each event, and at once with the newest of each kind, until `signal` aborts. */
+/**
+ * Call `listener(kind, data)` for each event, and at once with the newest of each kind, until `signal` aborts.
+ * Besides the gateway's events, `link` says whether the stream works, and `deleted` that runs may be gone.
+ */
 export function watch(listener, signal) {
   listeners.add(listener);
   for (const [kind, data] of Object.entries(last)) listener(kind, kind === "runs" ? { ...data, gap: true, runs: [...kept.values()].reverse() } : data);
   signal?.addEventListener("abort", () => listeners.delete(listener));
 }
 
+/** A warning for a page that relies on the stream. It shows while the stream is down. */
+export function staleNote(signal) {
+  const element = h("div");
+  watch((kind, data) => {
+    if (kind === "link") render(element, !data.isUp && problem({ message: "Not up to date: the gateway sends no changes." }));
+  }, signal);
+  return element;
+}
+
+/** The latest status of a worker, or undefined. */
+export const workerNamed = (id) => last.nodes?.nodes.find((each) => each.role === "worker" && each.id === id);
+
 /** What a step that counts as running is waiting for instead; empty if its worker is executing it. */
 export function stalled(worker, waitingFor) {
   if (waitingFor) return `for ${waitingFor}`;
-  const node = last.nodes?.nodes.find((each) => each.role === "worker" && each.id === worker);
+  const node = workerNamed(worker);
   return ["silent", "dead"].includes(node?.state) ? `for ${worker}, which is ${node.state}` : "";
 }
 
@@ -34,17 +53,35 @@ function showVerdict(verdict, reasons) {
   place.replaceChildren(h("a", { href: `${ROOT}nodes` }, verdict), rest);
 }
 
+addEventListener("signedout", () => {
+  say("", false);
+  document.getElementById("verdict").replaceChildren();
+});
+
 /** Read the stream of changes for ever; connect again when it ends. */
 export async function follow() {
   for (let pause = 500; ; pause = Math.min(2 * pause, 5000)) {
+    const silence = new AbortController();
+    let timer = setTimeout(() => silence.abort(), SILENCE);
+    let refusal;
     try {
-      const response = await request("v1/events");
+      const response = await request("v1/events", { signal: silence.signal });
       say("live", false);
       pause = 500;
-      for await (const [kind, data] of events(response)) deliver(kind, JSON.parse(data));
-    } catch (problem) {
-      if (problem instanceof Refusal && [401, 403].includes(problem.status)) return say(problem.message, true);
+      if (last.link) forgetRuns(); // some may have been deleted meanwhile
+      deliver("link", { isUp: true });
+      for await (const [kind, data] of events(response)) {
+        clearTimeout(timer);
+        timer = setTimeout(() => silence.abort(), SILENCE);
+        deliver(kind, JSON.parse(data));
+      }
+    } catch (caught) {
+      if (caught instanceof Refusal && [401, 403].includes(caught.status)) refusal = caught;
     }
+    clearTimeout(timer);
+    deliver("link", { isUp: false });
+    if (last.nodes) deliver("nodes", { nodes: last.nodes.nodes.map(({ id, role, url, insecure_network }) => ({ id, role, url, insecure_network, state: "unknown" })) });
+    if (refusal) return say(refusal.status === 401 ? "" : refusal.message, true);
     say("no connection: trying again", true);
     showVerdict("unknown", ["this gateway does not answer"]);
     await new Promise((resume) => setTimeout(resume, pause));
@@ -67,6 +104,7 @@ export async function* events(response) {
 }
 
 function deliver(kind, found) {
+  if (kind === "runs" && last.runs && last.runs.deletions !== found.deletions) forgetRuns();
   if (kind === "runs") keep(found.runs);
   if (found.verdict) showVerdict(found.verdict, found.reasons);
   last[kind] = found;
@@ -77,4 +115,10 @@ const kept = new Map(); // the newest runs, the newest one last
 function keep(runs) {
   for (let at = runs.length - 1; at >= 0; at -= 1) { kept.delete(runs[at].run); kept.set(runs[at].run, runs[at]); }
   while (kept.size > 1000) kept.delete(kept.keys().next().value);
+}
+
+function forgetRuns() {
+  kept.clear();
+  for (const listener of [...listeners]) listener("deleted", {});
+  refresh();
 }

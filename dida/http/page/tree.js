@@ -3,7 +3,7 @@ import { button } from "./actions.js";
 import { get, now, path, search } from "./api.js";
 import { h } from "./dom.js";
 import { awaited, count, exceptionFirst, plural, relative, time, took } from "./format.js";
-import { masked } from "./masking.js";
+import { unlessRevealed } from "./masking.js";
 import { refresh } from "./poll.js";
 import { stalled } from "./stream.js";
 import { code, link, note, problem, remember, section, state, stateClass, table, tag, timeline } from "./ui.js";
@@ -64,8 +64,8 @@ export default function flowTree(root, query, signal) {
       const [below, place] = [item.level, [...numbers, item.number + 1]];
       const toggle = item.flow && button("", () => show(item.run, below ? null : {}), { className: "toggle", "aria-expanded": Boolean(below), "aria-label": `Calls of ${item.name} ${place.join(".")}` });
       const name = h("div", { className: "branch", style: `--depth: ${numbers.length}` }, toggle, h("span", { className: "quiet small" }, `${place.join(".")} `),
-        item.run ? link(path`runs/${item.run}`, item.name) : h("bdi", {}, item.name), item.kind !== "call" && tag(item.request ? "request" : item.kind), item.inline && tag("inline"), item.before_retry && tag("before the retry"), " ", code(masked(item.input)));
-      const header = below && (below.error ? problem(below.error) : below.total > PAGE && controls(below));
+        item.run ? link(path`runs/${item.run}`, item.name) : h("bdi", {}, item.name), item.kind !== "call" && tag(item.request ? "request" : item.kind), item.inline && tag("inline"), item.before_retry && tag("before the retry"), " ", code(unlessRevealed(item.input)));
+      const header = below && (below.error ? problem(below.error) : (below.total > PAGE || below.unread) && [below.total > PAGE && controls(below), unreadSignals(below)]);
       return [[name, ...cells(item, axis)], ...(header ? [h("tr", { "data-key": item.run }, h("td", { colSpan: COLUMNS.length, className: "text" }, header))] : []), ...(below ? rows(below, axis, place) : [])];
     });
   }
@@ -78,9 +78,14 @@ export default function flowTree(root, query, signal) {
       // While the flow goes on, the number of its calls is not known, and the bar would pass for its progress.
       run.state !== "going on" && h("div", { className: "shares", "aria-hidden": "true" }, PHASES.toReversed().flatMap((phase) => statesOf(level, phase)).map(([name, size]) => size > 0 && h("span", { className: stateClass(name), style: `flex-grow: ${size}` }))),
       controls(level), table(COLUMNS, rows(level, axis), level.total ? "No calls match." : "No calls are recorded."),
+      unreadSignals(level),
       h("p", { className: "quiet small" }, timed.length > 0 && `The timeline spans ${took(1000 * (axis[1] - axis[0]))} from ${time(axis[0])}. Dashes are time spent queued. `,
         run.state === "going on" && level.owed > 0 && `${plural(level.owed, "compensation")} will run if the flow fails or is cancelled.`));
   };
+}
+
+function unreadSignals({ unread = [], unread_total: total }) {
+  return [unread.map((name) => h("p", { className: "waiting" }, "Signal ", code(name), " received, not read")), total > unread.length && note(`and ${count(total - unread.length)} more`)];
 }
 
 function cells(item, axis) {
@@ -92,5 +97,5 @@ function cells(item, axis) {
   let phase = stall ? "waiting" : item.phase;
   if (hasTimedOut(item)) phase = TIMED_OUT;
   return [[state(phase), stall && note(stall)], item.start && timeline(axis, { queued: item.start, start, end, phase }, `${time(item.start)}, ${duration}`), duration,
-    (phase !== TIMED_OUT && exceptionFirst(item.reason, item.reason_parts)) || deadline || (item.phase === "waiting" && item.waiting_for && note(`for ${awaited(item)}`)) || (item.output && code(masked(item.output)))];
+    (phase !== TIMED_OUT && exceptionFirst(item.reason, item.reason_parts)) || deadline || (item.phase === "waiting" && item.waiting_for && note(`for ${awaited(item)}`)) || (item.output && code(unlessRevealed(item.output)))];
 }

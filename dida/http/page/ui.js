@@ -2,17 +2,24 @@
 import { ROOT, path, search } from "./api.js";
 import { h } from "./dom.js";
 
-const SHAPES = { done: "✓", ready: "✓", active: "✓", failed: "✕", silent: "✕", dead: "✕", running: "●", starting: "●", waiting: "◆", parked: "▲", compensating: "↺", cancelled: "⊘", paused: "‖", "timed out": "◷" };
+const SHAPES = { done: "✓", ready: "✓", active: "✓", failed: "✕", silent: "✕", dead: "✕", running: "●", starting: "●", waiting: "◆", parked: "▲", compensating: "↺", cancelled: "⊘", paused: "‖", draining: "↘", "timed out": "◷" };
 
 export const stateClass = (name) => (name === "timed out" ? "timed-out" : name);
 /** A state, told apart by shape and word as well as by colour. */
 export const state = (name) => h("span", { className: `state ${stateClass(name)}` }, h("span", { "aria-hidden": "true" }, `${SHAPES[name] ?? "○"} `), name);
+/** A node's state, with the time that a draining worker has left. */
+export function nodeState(node) {
+  if (!node.draining || node.state !== "ready") return state(node.state);
+  return [state("draining"), typeof node.drain_left === "number" && note(`${node.drain_left} s left`)];
+}
 export const tag = (text) => [" ", h("span", { className: "tag" }, text)];
 export const nodeName = (node, name = node.id) => [name, node.leader && tag(node.leading ? "leader" : "standby")];
 export const code = (text) => h("span", { className: "code" }, text);
 export const note = (...text) => h("div", { className: "quiet small" }, text);
 export const block = (text) => h("div", { className: "sheet" }, h("pre", { tabIndex: 0 }, text));
-export const value = (text = "") => (text.length > 300 ? h("details", {}, h("summary", {}, code(`${text.slice(0, 120)}…`)), block(text)) : code(text));
+export const value = (text = "") => (text.length > 300 ? h("details", {}, h("summary", {}, code(`${text.slice(0, 120)}…`)), block(text)) : h("span", { className: "code exact" }, text));
+/** A text with its line breaks and blanks. */
+export const exact = (text) => h("pre", { className: "exact", tabIndex: text.length > 300 ? 0 : null }, text);
 export const problem = (caught) => h("p", { className: "message", role: "alert" }, caught.message);
 export const section = (title, ...content) => h("section", { "data-key": title }, h("h2", {}, title), content);
 

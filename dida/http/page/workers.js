@@ -2,10 +2,11 @@
 import { get } from "./api.js";
 import { count, shortId } from "./format.js";
 import { polled } from "./poll.js";
-import { section, state, table } from "./ui.js";
+import { workerNamed } from "./stream.js";
+import { nodeState, section, table } from "./ui.js";
 
 const slots = (counts) => (counts ? `${counts.used} used, ${counts.free} free` : "–");
-const row = (worker) => [shortId(worker.id), state(worker.leaving ? "leaving" : worker.reachable ? "ready" : "silent"), worker.active,
+const row = (worker) => [shortId(worker.id), nodeState(workerNamed(worker.id) ?? { state: worker.reachable || worker.leaving ? "ready" : "silent", draining: worker.leaving }), worker.active,
   slots(worker.processes), slots(worker.threads), worker.memory ? `${count(Math.round(worker.memory / 2 ** 20))} MiB` : "–"];
 
 export default function workers(signal) {
