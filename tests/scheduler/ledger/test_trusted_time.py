@@ -96,3 +96,16 @@ def test_a_full_storage_is_freed_while_the_clock_is_doubted():
     it.jobs.tick()
     assert run not in it.jobs.all
     assert it.submit(id="key", retry=True) == run
+
+
+def test_believing_a_stop_does_not_hide_that_the_clock_was_just_behind():
+    """Blobs that were written meanwhile have times that are too early."""
+    it = Machine()
+    it.restart(after=3 * DAY)
+    it.run(20 * HOUR)
+    it.wall -= 7 * DAY
+    it.run(HOUR)
+    it.wall += 7 * DAY
+    it.run(10 * HOUR)
+    assert it.clock.earliest() == it.wall
+    assert it.clock.was_behind_within(DAY)

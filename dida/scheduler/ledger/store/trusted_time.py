@@ -134,7 +134,7 @@ class TrustedTime:
         if not self._has_resumed:
             self.resume(stored)
         now = self._leader_seen_at = self._now()
-        self._offset = stored.time - now
+        self._move(stored.time - now)
         self._leads = [each for each in self._leads if each.offset > self._offset]
         if stored.behind_at > self._behind_at:
             self._behind_at = stored.behind_at
@@ -183,7 +183,13 @@ class TrustedTime:
             leads.append(_Lead(offset, self._due(now), gain > noted_seconds))
 
         while leads and self._has_held(now, leads[0].due):
-            self._offset = min(leads.pop(0).offset, offset)
+            self._move(min(leads.pop(0).offset, offset))
+
+    def _move(self, offset: float) -> None:
+        """Set trusted time. A leap ahead adds nothing to the time since a clock was behind."""
+        if self._behind_at and offset > self._offset + TOLERANCE_SECONDS:
+            self._behind_at += offset - self._offset
+        self._offset = offset
 
     def _due(self, now: float) -> float:
         """Return the monotonic time from which a lead that appears now is believed."""
