@@ -6,7 +6,9 @@ from dida.scheduler.ledger.store import trusted_time
 from tools.clock_sweep import play
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in (1, 2, 27, 39, 5137))])
+@pytest.mark.parametrize(
+    "seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in (1, 2, 27, 39, 5137, 7171, 8140))]
+)
 def test_a_seed_passes(seed):
     assert play(seed) == ""
 

@@ -120,7 +120,7 @@ class TrustedTime:
         leads = (_Lead(offset + lead, now + wait, is_noted) for lead, wait, is_noted in stored.leads)
         self._leads = [each for each in leads if each.offset > self._offset]
         self._behind_since = now - stored.behind_for if stored.behind_for else None
-        self._behind_at = max(self._behind_at, stored.behind_at)
+        self._behind_at = min(max(self._behind_at, stored.behind_at), now + self._offset)
         self._read(NOTED_STOP_SECONDS)
 
     def resume_after(self, newest: float) -> None:
@@ -186,8 +186,8 @@ class TrustedTime:
             self._move(min(leads.pop(0).offset, offset))
 
     def _move(self, offset: float) -> None:
-        """Set trusted time. A leap ahead adds nothing to the time since a clock was behind."""
-        if self._behind_at and offset > self._offset + TOLERANCE_SECONDS:
+        """Set trusted time. A leap does not change the time since a clock was behind."""
+        if self._behind_at and abs(offset - self._offset) > TOLERANCE_SECONDS:
             self._behind_at += offset - self._offset
         self._offset = offset
 
