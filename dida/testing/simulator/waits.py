@@ -76,7 +76,9 @@ class WaitingClients:
             assert job.queue != NESTED_QUEUE or job.id not in text, f"{job.id} can end, but the status says: {text}"
         is_rest_done = all(job.queue in (DEADLOCKED, STALLED) for job in open_runs)
         # A step gives up its slot while it has no worker. If its child has run meanwhile, it holds nothing up.
-        blockers = [job for job in open_runs if job.began and not self._has_ended(f"{job.client_id}.child")]
+        # A child that has begun and lost its worker is held up in turn.
+        parents = [job for job in open_runs if job.client_id in (DEADLOCKED, STALLED)]
+        blockers = [job for job in parents if job.began and not self._has_ended(f"{job.client_id}.child")]
         self._is_freed = is_rest_done and all(job.id in text for job in blockers) and self._world.calm
         if not self._is_freed:
             self._world.cluster.at(2 * REPORT_INTERVAL, self._watch)
