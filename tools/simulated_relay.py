@@ -162,7 +162,8 @@ async def _answer(leader: Scheduler, request: RelayRuns | KeptRuns) -> Ok:
     jobs = leader.machine.election.ledger().jobs.all
     if isinstance(request, KeptRuns):
         return Ok((), {"runs": [run for run in request.runs if run in jobs]})
-    return await accept_batch(request, partial(_admit, leader), None, leader.election.environment.clock.time())
+    time = leader.machine.election.environment.clock.time()
+    return await accept_batch(request, partial(_admit, leader), None, time)
 
 
 def _admit(leader: Scheduler, run: Run) -> Ok | Deferred[Ok]:
