@@ -71,3 +71,8 @@ def test_a_group_that_stops_during_a_one_way_link_serves_again_after_its_drain()
 @pytest.mark.slow
 def test_a_shutdown_of_all_nodes_may_outlast_the_faults():
     assert Simulation(4569404880087).run() == []
+
+
+@pytest.mark.slow
+def test_a_member_behind_a_one_way_link_stays_heard_although_slow_disks_space_out_its_heartbeats():
+    assert Simulation(83600031).run() == []
