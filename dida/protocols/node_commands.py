@@ -88,6 +88,8 @@ class NodeCommands:
     vocabulary: Mapping[str, type[Request]] = vocabulary(*NODE)
     reads = 0
     """How many times data has been received on the node's port."""
+    last_connection = 0
+    """A number that identifies the connection whose lines are being served, or were served last."""
     recorder: RequestRecorder | None = None
     """The handler of `monitor` and `caller` requests, or None if the node does not have those verbs."""
     about_port: Callable[[], Mapping[str, object]] = staticmethod(lambda: {"release": "unknown"})
@@ -101,7 +103,7 @@ class NodeCommands:
         raise AssertionError(f"{request} is not in the vocabulary of this node")
 
     def fast_reply(self, line: bytes) -> bytes | LateReply | None:
-        """Return the reply to an untagged line that can be executed without decoding, else None."""
+        """Return the reply to a line that can be executed without the general decoder, else None."""
         return None
 
     def fast_counts(self) -> Mapping[str, int]:

@@ -98,14 +98,14 @@ def test_write_and_read(node: Netcat, key: str) -> None:
 
 @pytest.mark.parametrize("value", ["1", "two words", "é", "{", "", "#", '"'])
 def test_a_plain_read_is_like_any_other(node: Netcat, key: str, value: str) -> None:
-    """The short way of `read KEY` and the long one give the same, before and after each write."""
+    """The fast path and the general one, which a second blank asks for, give the same, before and after each write."""
     plain, absent = of_group(re.sub(r"[\W_]", "", key)), of_group("Unwritten")
     for _ in range(2):
         assert node.ask(f"write {plain} {quote(value)}").startswith("ok ")
-        short, long = node.ask(f"read {plain}"), node.ask(f"read {plain} {{}}")
+        short, long = node.ask(f"read {plain}"), node.ask(f"read  {plain}")
         assert short.partition(' {"after"')[0] == long.partition(' {"after"')[0] != ""  # gossip of others may come
         assert object_of(short).keys() == object_of(long).keys() == {"after"}
-    assert node.ask(f"read {absent}") == node.ask(f"read {absent} {{}}") == f"error no-such-record {absent}"
+    assert node.ask(f"read {absent}") == node.ask(f"read  {absent}") == f"error no-such-record {absent}"
 
 
 def test_updateif(node: Netcat, key: str) -> None:

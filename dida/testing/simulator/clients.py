@@ -288,7 +288,7 @@ class Clients:
         delay = 0.0005 + self.rng.random() * 0.002
         if not self.calm and not self.stopping and self.rng.random() < self.plan.stray:
             delay += self.rng.uniform(0, 2 * deadline)
-        url, plain = session.node, session.plain
+        url, plain = session.node, self.plan.plain > 0
         cluster.at(delay, lambda: self._arrive(session, url, request, token, plain))
         cluster.at(deadline + 0.3, lambda: self._on_no_reply(session, token))
 

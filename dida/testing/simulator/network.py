@@ -309,7 +309,7 @@ class Cluster(Events):
     def ask(self, url: str, request: Request, token: Any, plain: bool = False) -> None:
         """Deliver a client's request to a node. The reply, if any, goes to `on_reply`.
 
-        `plain` marks a bare `read KEY` or `write KEY VALUE`, which takes the fast path if possible.
+        With `plain`, a read or a write takes the fast path if possible.
         """
         if isinstance(request, Fence):
             self._fences[token] = request
@@ -326,15 +326,16 @@ class Cluster(Events):
         """Serve a plain read or write by a real node's fast path. Return the outputs, or None if it does not apply."""
         outputs: list[Output] = []
         if isinstance(request, Read):
-            found = replica.requests.plain_read(request.key, now)
+            found = replica.requests.plain_read(request, now)
             if found is None:
                 return None
             entry, after = found
             assert entry.value is not None
             reply = answered((entry.value, str(entry.version)), after)
+        elif not isinstance(request, Write):
+            return None
         else:
-            assert isinstance(request, Write)
-            done = replica.plain_write(request.key, request.value, now, token, request.deadline)
+            done = replica.plain_write(request, now, token)
             if done is None:
                 return None
             record, outputs = done

@@ -1,127 +1,86 @@
-"""Plain lines at a storage node with a disk: what waits for a sync, and what does not."""
+"""The fast path serves the lines of real clients, and its replies are those of the general path."""
 
-from __future__ import annotations
-
-from typing import Any, cast
+import json
+from random import Random
 
 import pytest
 from twisted.internet.task import Clock
-from twisted.internet.testing import StringTransport
 
-from dida.protocols.lines import LineServerFactory
+from dida.errors import DidaError
 from dida.protocols.replication.views import Member
+from dida.protocols.wire import grammar
+from dida.protocols.wire.messages import Epoch, Fence, Forget, Read, Write
 from dida.storage.replication.base.config import Config
-from dida.storage.replication.base.outputs import Persist
-from dida.storage.replication.state.recovery import Recovery
-from dida.storage.server.disk_log import DiskLog
 from dida.storage.server.node import StorageNode
 
 
-class _Disk:
-    """A disk log that syncs when the test wants it."""
-
-    mark = 0
-    on_synced: Any = None
-
-    def __init__(self) -> None:
-        self.clock = Clock()
-
-    def start(self) -> None:
-        pass
-
-    def last_discarded_at(self) -> float:
-        return float("-inf")
-
-    def write(self, persist: Persist) -> None:
-        self.mark = persist.mark
-
-    def sync(self) -> None:
-        self.on_synced(self.mark, True)
-        self.clock.advance(0.1)
-
-
-class _Connection:
-    def __init__(self, factory: LineServerFactory) -> None:
-        self.transport = StringTransport()
-        self._server = factory.buildProtocol(None)
-        self._server.makeConnection(self.transport)
-
-    def send(self, *lines: str) -> list[str]:
-        """Send lines; return the replies, without timestamps, that have come since the last call."""
-        self._server.dataReceived("".join(f"{line}\n" for line in lines).encode())
-        return self.replies()
-
-    def replies(self) -> list[str]:
-        replies = self.transport.value().decode().splitlines()
-        self.transport.clear()
-        return [reply.partition(" {")[0] for reply in replies]
-
-
-@pytest.fixture
-def disk() -> _Disk:
-    return _Disk()
-
-
-@pytest.fixture
-def port(disk: _Disk) -> LineServerFactory:
-    """A group of one node, which serves."""
-    clock = disk.clock
-    me = Member("1:life", 1, "s1", "http://localhost:1", "folder")
-    recovered = Recovery(Config(), me, clock.seconds()).recovered
-    node = StorageNode(clock, me, Config(), (), disk=(cast(DiskLog, disk), recovered))
+def serving():
+    clock = Clock()
+    node = StorageNode(clock, Member("1:a", 1, "s1", "127.0.0.1:1"), Config(), ())
     node.start()
-    while not node.replica.context.serving:
-        disk.sync()
-    return LineServerFactory(node, clock)
+    clock.pump([0.25] * 20)
+    return node
 
 
-def test_a_write_is_answered_when_it_is_synced(port: LineServerFactory, disk: _Disk) -> None:
-    """So are the lines behind it on its connection, each in its turn; other connections read what is synced."""
-    one, other = _Connection(port), _Connection(port)
-    assert one.send("write key old") == []
-    disk.sync()
-    assert one.replies() == ["ok 1.1"]
-    assert one.send("write key new", "ping", "read key") == []
-    assert other.send("ping", "read nothing", "write another value") == ["ok", "error no-such-record nothing"]
-    disk.sync()
-    assert one.replies() == ["ok 2.1", "ok", "ok new 2.1"]
-    assert other.replies() == ["ok 1.1"]
+def general_reply(node, line):
+    ignored = []
+    try:
+        tag, request = grammar.decode(line, node.vocabulary, ignored)
+        reply = node.cmd_read(request)
+    except DidaError as problem:
+        return problem.code.encode()
+    return grammar.encode_reply(grammar.with_ignored(reply, ignored), tag) if hasattr(reply, "words") else b"parked"
 
 
-def test_a_client_that_is_gone_leaves_nothing_behind(port: LineServerFactory, disk: _Disk) -> None:
-    """Its write counts, and the next client is served."""
-    gone = _Connection(port)
-    gone.send("write key value")
-    gone._server.connectionLost()
-    disk.sync()
-    assert _Connection(port).send("read key") == ["ok value 1.1"]
+@pytest.mark.parametrize("tag", [None, "17"])
+@pytest.mark.parametrize(("key", "value"), [("user:1/name", '{"a": "b c"}'), ("two words", "v")])
+def test_the_lines_of_clients_and_workers_take_the_fast_path(tag, key, value):
+    node = serving()
+    assert node.fast_reply(b"write first v")
+    fields = {"deadline": 9.0, "after": {"1:a": 1}}
+    write = Write(key, value, id="c:1", retry=False, lowest=1, early=True, **fields)
+    for request, words in ((write, ("1.1",)), (Read(key, **fields), (value, "1.1"))):
+        replied_tag, reply = grammar.decode_reply(node.fast_reply(grammar.encode(request, tag)))
+        assert (replied_tag, reply.words, reply.object) == (tag, words, {"after": {"1:a": 2}})
 
 
-@pytest.mark.parametrize("line", ["forget session", "watch-key key", "write key value", "updateif key a b"])
-def test_a_disk_that_takes_too_long(port: LineServerFactory, disk: _Disk, line: str) -> None:
-    """Whatever waits for it has a reply soon after its deadline, and so has the line behind it."""
-    one = _Connection(port)
-    one.send("write key a")
-    disk.sync()
-    one.replies()
-    deadline = 30 if line.startswith("write") else 1
-    one.send(line if deadline == 30 else f'{line} {{"deadline": 1}}', "ping")
-    for _ in range(50 * (deadline + 2)):
-        disk.clock.advance(0.02)
-    *_, first, behind = one.replies()
-    assert first.startswith("ok" if line.startswith("watch-key") else "error unknown-outcome")
-    assert behind == "ok"
+def random_line(dice):
+    word = dice.choice(["k", "k", '"k"', "a:b", '"\\u0001k"', '"\\u0000"', '"é"', '"\\ud800"', '""', '"a\tb"', "#"])
+    number = dice.randrange(1, 30)
+    choices = {
+        "after": [{"1:a": 1}, {"1:a": 10**6}, {"1:dead": 3}, {"1:dead": 0}, {"1:a!": 1}, {"1:a": -1}],
+        "deadline": [9.0, 0, "9", -1],
+        "id": [f"c:{number}", f"closed:{number}", f"fenced:{number}", "single", ""],
+        "retry": [False, True],
+        "lowest": [number - 5, 1],
+        "concern": [1, 2, "all"],
+        "journal": [[epoch, "w", 1, 1, verb] for epoch in (0, 9) for verb in "wn"],
+        "latest": [True, False],
+        "version": ["1.1"],
+        "key": ["other"],
+        "unknown": [1],
+    }
+    is_read = dice.random() < 0.4
+    usual = ("after", "deadline") if is_read else ("after", "deadline", "id", "retry", "lowest")
+    fields = {
+        name: dice.choice(each) for name, each in choices.items() if dice.random() < (0.4 if name in usual else 0.07)
+    }
+    request = f"read {word}" if is_read else f"write {word} {dice.choice([word, str(number)])}"
+    return f"{dice.choice(['', '#7 '])}{request} {json.dumps(fields)}".encode()
 
 
-def test_who_watches_a_record_may_stop_sending(port: LineServerFactory, disk: _Disk) -> None:
-    """As `nc` does when its input is over: it hears at its deadline that there was no change."""
-    disk.sync()
-    one = _Connection(port)
-    assert one.send('watch-key key {"deadline": 2}') == []
-    one._server.readConnectionLost()
-    for _ in range(95):
-        disk.clock.advance(0.02)
-    assert one.replies() == []
-    for _ in range(5):
-        disk.clock.advance(0.02)
-    assert one.replies() == ["ok"]
+@pytest.mark.parametrize("seed", range(5))
+def test_both_paths_give_the_same_replies_and_records(seed):
+    dice, fast, general = Random(seed), serving(), serving()
+    for node in (fast, general):
+        node.cmd_forget(Forget(("closed",)))
+        node.cmd_read(Fence("fenced", Epoch(5, "s")))
+
+    served = 0
+    for _ in range(600):
+        line = random_line(dice)
+        reply = fast.fast_reply(line)
+        served += reply is not None
+        assert (reply or general_reply(fast, line)) == general_reply(general, line), line
+    assert served > 50
+    assert general_reply(fast, b"list") == general_reply(general, b"list")

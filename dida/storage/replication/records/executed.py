@@ -158,6 +158,10 @@ class ReplyCache:
         known = self._sessions.get(session)
         return session in self._expired or (known is not None and number < known.lowest)
 
+    def accepts(self, id: str, epoch: Epoch) -> bool:
+        """Return True if an update has no reply yet, and is neither expired nor superseded."""
+        return self.answer(id) is None and not self.expired(id) and self.superseded(id, epoch) is None
+
     def has_expired(self, session: str) -> bool:
         """Return True if the session has expired here."""
         return session in self._expired

@@ -48,15 +48,15 @@ def test_clients_go_elsewhere() -> None:
     key = hand.key_at(1)
     hand.answer(1, Write(key, "a"))
     hand.answer(1, Read(key))
-    assert hand.replicas[1].requests.plain_read(key, hand.now) is not None
+    assert hand.replicas[1].requests.plain_read(Read(key), hand.now) is not None
     asked = hand.ask(1, UpdateIf(key, "a", "b"))
     hand.stop(1)
     for request in (Read(key), Write(key, "c"), UpdateIf(key, "b", "c")):
         reply = hand.answer(1, request)
         assert isinstance(reply, Error)
         assert reply.code == "unavailable"
-    assert hand.replicas[1].plain_write(key, "d", hand.now) is None
-    assert hand.replicas[1].requests.plain_read(key, hand.now) is None
+    assert hand.replicas[1].plain_write(Write(key, "d"), hand.now) is None
+    assert hand.replicas[1].requests.plain_read(Read(key), hand.now) is None
     assert hand.run(5.0, lambda: 1 in hand.left)
     assert isinstance(hand.replies[asked], Ok)
     assert [hand.stored(n, key) for n in (2, 3)] == [["b", "a"]] * 2
