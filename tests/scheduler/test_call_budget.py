@@ -7,7 +7,7 @@ from dida.protocols.clock import time_of_day
 
 BUDGETS = {
     SATURATED: Cost(leader=719, storage=119, commits=0.03),
-    ONE_AT_A_TIME: Cost(leader=1150, storage=693, commits=2.01),
+    ONE_AT_A_TIME: Cost(leader=1155, storage=693, commits=2.01),
 }
 """One per cent above what was measured. Lower them when a change saves calls."""
 CHECKED = Cost._fields if sys.version_info[:2] == (3, 11) else ("commits",)

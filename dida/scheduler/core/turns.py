@@ -59,4 +59,4 @@ class TurnSender:
         self._context.tasks.notify(("turn", turn.run))
         self._context.tasks.notify(("answers", turn.run))  # it may have rejected a request
         self.send()
-        self._election.wake()
+        self._election.hurry()

@@ -310,7 +310,7 @@ class SimulatedRuns:
         if machine.election.active:
             machine.election.ledger()
         if isinstance(request, Run):
-            return machine.submit(request)
+            return machine.submit(request, sender=len(request.input) % 3)
         if isinstance(request, GetResults):
             return machine.results.get(request)
         if isinstance(request, PutResult):
