@@ -10,7 +10,7 @@ import pytest
 
 import dida
 from dida.client.sending.tasks import METHODS
-from dida.functions.definition import definition_in, definition_of, registered
+from dida.functions.definition import definition_of, definitions_in, registered
 from dida.worker.runner.code.decorated import roughly
 from dida.worker.runner.code.loading import OperatorFolder
 from dida.worker.runner.code.mistakes import direct_calls_in
@@ -129,7 +129,7 @@ def test_an_application_finds_its_tasks():
     finally:
         registered.reset(token)
     assert found == [definition_of(function)]
-    assert definition_in(inspect.getmodule(add), "Later") is definition_of(later)
+    assert definitions_in(inspect.getmodule(add))["Later"] is definition_of(later)
 
 
 def test_a_folder_finds_its_tasks_without_running_the_file(tmp_path):

@@ -11,9 +11,11 @@ from threading import Event, Lock, Thread
 from time import sleep
 from types import CodeType, ModuleType
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
+from dida.worker.runner.code import loading
 from dida.worker.runner.code.loading import (
     AmbiguousOperator,
     BrokenFile,
@@ -534,3 +536,12 @@ def test_describing_all_operators_looks_at_each_file_a_few_times(tmp_path, monke
     details = folder.details(folder.operators())
     assert [each["signature"] for each in details.values()] == ["(n: int) -> int"] * count
     assert len(looked) < 20 * count
+
+
+def test_a_file_is_searched_for_its_tasks_once(tmp_path, monkeypatch):
+    names = [f"task_{number}" for number in range(20)]
+    put(tmp_path, "many.py", "import dida\n" + "".join(f"@dida.task\ndef {name}(): pass\n" for name in names))
+    searched = Mock(wraps=loading.definitions_in)
+    monkeypatch.setattr(loading, "definitions_in", searched)
+    assert [loading.load(str(tmp_path), ("many",), name)[0].name for name in names] == names
+    assert searched.call_count == 1

@@ -18,7 +18,7 @@ import traceback
 from collections.abc import Iterable, Iterator, Mapping
 from importlib import import_module
 from itertools import islice
-from types import FunctionType, MappingProxyType
+from types import FunctionType, MappingProxyType, ModuleType
 from typing import Any
 
 from attrs import define, field
@@ -29,7 +29,7 @@ from dida.errors import DidaError, UserError
 from dida.functions.definition import (
     Definition,
     Target,
-    definition_in,
+    definitions_in,
 )
 from dida.functions.middleware import MARKS
 from dida.functions.signature import signature_of
@@ -418,17 +418,23 @@ def load(folder: str, module: Parts, name: str) -> tuple[Target, Loader]:
         raise BrokenFile(_where(problem, folder, path)) from None
     loader = packages.loader_of(found)
     assert loader is not None
-    functions = [each for each in list(vars(found).values()) if type(each) is FunctionType]
-    for mark, decorator in MARKS.items():
-        if any(mark in vars(each) for each in functions):
-            raise BrokenFile(f"{loader.path} has a {decorator}, which needs {APP} in dida.toml: {USE_APP}")
-    definition = definition_in(found, name)
+    if loader.indexed_names != len(vars(found)):  # once for each import, unless the module adds names later
+        _refuse_marks(found, loader)
+        loader.definitions, loader.indexed_names = definitions_in(found), len(vars(found))
+    definition = loader.definitions.get(name)
     if definition is not None:
         try:
             return definition.checked(), loader
         except UserError as problem:
             raise NoOperator(f"{loader.path}: {problem}") from None
     return checked(getattr(found, name, None), name, loader.path), loader
+
+
+def _refuse_marks(module: ModuleType, loader: Loader) -> None:
+    functions = [each for each in list(vars(module).values()) if type(each) is FunctionType]
+    for mark, decorator in MARKS.items():
+        if any(mark in vars(each) for each in functions):
+            raise BrokenFile(f"{loader.path} has a {decorator}, which needs {APP} in dida.toml: {USE_APP}")
 
 
 def _where(problem: BaseException, folder: str, path: str) -> str:

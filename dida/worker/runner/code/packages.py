@@ -19,6 +19,7 @@ from importlib.abc import MetaPathFinder
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from types import CodeType, ModuleType
 
+from dida.functions.definition import Definition
 from dida.worker.runner.code.sources import Parts, Stamp, Text, Unreadable, compiled, neighbourly, stamp_of
 
 ROOT = "dida.worker.loaded"
@@ -73,6 +74,10 @@ class Loader(SourceFileLoader):
         super().__init__(name, path)
         self.module = module
         self.stamp: Stamp = ()
+        self.definitions: dict[str, Definition] = {}
+        """The module's decorated functions, by operator name."""
+        self.indexed_names = 0
+        """How many names the module had when `definitions` was built."""
         self._folder = folder
         self._package = package
         self._needs: frozenset[str] = frozenset()
