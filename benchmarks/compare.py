@@ -7,6 +7,8 @@ The row `leader` has Celery's tasks at saturation with simulated workers, and co
 The row `packing` is the same with the default retention, once the leader is packing the tasks that have ended.
 AGE in the environment sets the number of tasks that come before its turns.
 The row `map` is `task.map` with one storage node, where the other durable rows have three. It counts the sender too.
+So do the rows `senders`, `lone-send`, `random-sends` and `workflow`. The rate of the last three is 1 / p50, and
+`slow-senders` has 2 ms more for each sync.
 A ratio is new by old: the median over the pairs of turns.
 """
 
@@ -20,6 +22,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
+from importlib import import_module
 from pathlib import Path
 from statistics import median, quantiles
 from subprocess import PIPE
@@ -29,6 +32,7 @@ REQUESTS = {
     "read": (1, 1, "read key%d"),
     "read-pipelined": (1, 16, "read key%d"),
     "write": (4, 1, "write key%d v"),
+    "write-pipelined": (1, 16, "write key%d v"),
     "updateif": (4, 1, "updateif key%d v v"),
 }
 """Rows of requests: storage nodes, requests in flight on each of 50 connections, line."""
@@ -40,6 +44,15 @@ CHAINS = {
 """Rows of chains of three: storage nodes, operator, number of runs for each second of `--seconds`."""
 DURABLE = {"jobs": 2000, "flows": 400, "celery": 300, "leader": 2000, "packing": 2000, "map": 2000}
 """Rows of durable runs, each with its number of runs for each second of `--seconds`."""
+NATIVE = {
+    "senders": ("rate", 2000),
+    "slow-senders": ("rate", 1200),
+    "lone-send": ("lone_send", 600),
+    "random-sends": ("random_send", 400),
+    "workflow": ("workflow", 200),
+}
+"""Rows of the load in `native_load.py`, each with its measurement, and its runs for each second of `--seconds`."""
+DURABLE |= {row: runs for row, (_, runs) in NATIVE.items()}
 ROWS = (*REQUESTS, *CHAINS, *DURABLE, "calls")
 CELERY_SENDERS = 4
 TASKS_BEFORE_PACKING = int(os.environ.get("AGE", "3000"))
@@ -118,6 +131,19 @@ def durably_loaded(row: str, runs: int) -> Iterator[Callable[[], Turn]]:
 
         with native.running("dida") as running:
             yield partial(measure, partial(running.measure, "fan_out", runs), [os.getpid()])
+    elif row in NATIVE:
+        from benchmarks import native
+
+        name, _ = NATIVE[row]
+        native.APPLICATION = HERE / "benchmarks" / "celery_app" / "native_load.py"
+        with native.running("dida", has_slow_syncs=row == "slow-senders") as running:
+
+            def rate() -> float:
+                if name == "rate":
+                    return running.measure(name, max(1, runs // CELERY_SENDERS))
+                return 1000 / running.measure(name, runs)
+
+            yield partial(measure, rate, [os.getpid()])
     elif row == "celery":
         with celery_systems.on_dida(celery_systems.Setup(slots=4), "--storage-nodes", "3") as project:
             each = max(1, runs // CELERY_SENDERS)
@@ -130,6 +156,15 @@ def durably_loaded(row: str, runs: int) -> Iterator[Callable[[], Turn]]:
                 "flows": partial(pipelined, system.port, flows, ledger.AT_ONCE, b"#r ok done"),
             }
             yield partial(measure, loads[row], [node.pid for node in system.nodes.values()])
+
+
+def use_own_load() -> None:
+    """Let the clone that this process runs in use the load generator of this file's clone, so that both send alike."""
+    import benchmarks
+
+    benchmarks.__path__.insert(0, str(HERE / "benchmarks"))
+    import_module("benchmarks.load")
+    del benchmarks.__path__[0]
 
 
 def serve(row: str, seconds: float) -> None:
@@ -201,6 +236,7 @@ def main(words: Sequence[str]) -> int:
     given = options.parse_args(words)
     if given.serve:
         sys.path.insert(0, os.getcwd())
+        use_own_load()
         serve(given.rows[0], given.seconds)
         return 0
     if given.starts < 1 or given.turns < 2:

@@ -2,25 +2,30 @@
 
 Python is for what C can't do here (many different lines, chains), and for machines without a compiler; a client in
 Python takes about as much of the machine as a bare server does, so it does not measure the last few percent.
+
+A line for a storage node is sent with the JSON object that DIDA's clients and workers add to it.
 """
 
 from __future__ import annotations
 
+import json
 import re
+import secrets
 import shutil
 import statistics
 import subprocess
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import cached_property
 from itertools import islice
 from pathlib import Path
 
 from attrs import frozen
 
 from tools.harness.netcat import Netcat
-from tools.harness.nodes import ROOT
 
-BUILD = ROOT / "build"
+BUILD = Path(__file__).resolve().parent.parent / "build"
+UPDATES = ("write ", "updateif ")
 _PRINTED = re.compile(r"(\d+) req/s p50 (\d+) us p99 (\d+) us errors (\d+)(?: last: (.*))?")
 
 
@@ -39,6 +44,38 @@ class Load:
     rate: float
     p50: float
     p99: float
+
+
+class Session:
+    """Adds a client's JSON object to the lines for a storage node. Other lines stay as they are."""
+
+    def __init__(self, port: int) -> None:
+        self.name = secrets.token_hex(8)
+        self._port = port
+
+    @cached_property
+    def _seen(self) -> str:
+        """The fields of a client that has seen all of the node's updates."""
+        with Netcat(self._port) as node:
+            node.ask("write benchmark v")
+            _, brace, fields = node.ask("read benchmark").partition("{")
+        return seen_fields(json.loads(brace + fields).get("after", {}) if brace else {})
+
+    def line(self, line: str, number: int | str = 1, lowest: int | str = 1) -> str:
+        """Return a line as a client sends it. `lowest` is the lowest `number` of its updates without a reply."""
+        if line.startswith(UPDATES):
+            return f"{line} {{{self._seen},{update_fields(self.name, number, lowest)}}}"
+        return f"{line} {{{self._seen}}}" if line.startswith("read ") else line
+
+
+def seen_fields(after: Mapping[str, int]) -> str:
+    """Return the JSON fields that a client adds to each request, given the timestamp of what it has seen."""
+    return f'"deadline":9.0,"after":{json.dumps(after, separators=(",", ":"))}'
+
+
+def update_fields(session: str, number: int | str, lowest: int | str) -> str:
+    """Return the further JSON fields of a client's update."""
+    return f'"id":"{session}:{number}","retry":false,"lowest":{lowest}'
 
 
 def lineload() -> Path:
@@ -60,6 +97,9 @@ def compiled(name: str, *options: str) -> Path:
 
 def closed_loop(port: int, connections: int, in_flight: int, seconds: float, line: str) -> Load:
     """Keep so many requests in flight on each connection; `%d` in the line is a running number up to 999."""
+    session = Session(port)
+    session.name += "-%c"
+    line = session.line(line, "%n", "%l")
     words = [str(lineload()), "127.0.0.1", str(port), str(connections), str(in_flight), str(seconds), line]
     done = subprocess.run(words, check=False, capture_output=True, text=True, timeout=seconds + 30)
     found = _PRINTED.match(done.stdout)
@@ -72,7 +112,8 @@ def closed_loop(port: int, connections: int, in_flight: int, seconds: float, lin
 
 def pipelined(port: int, lines: Iterable[str], window: int, expected: bytes = b"ok") -> float:
     """Return requests a second of these lines over one connection, at most `window` of them unanswered."""
-    done = 0
+    done, session = 0, Session(port)
+    lines = (session.line(line, number, max(1, number - window)) for number, line in enumerate(lines, 1))
     with Netcat(port, timeout=60) as node:
         begun = time.monotonic()
         for reply in _answers(node, iter(lines), window):
@@ -102,11 +143,12 @@ def _answers(node: Netcat, lines: Iterator[str], window: int) -> Iterator[bytes]
 
 def one_by_one(port: int, line: str, count: int, expected: str = "ok") -> Load:
     """The same line again and again over one connection, each after the answer to the one before."""
-    taken = []
+    taken, session = [], Session(port)
     with Netcat(port) as node:
-        for _ in range(count):
+        for number in range(1, count + 1):
+            whole = session.line(line, number, number)
             begun = time.perf_counter()
-            reply = node.ask(line)
+            reply = node.ask(whole)
             taken.append(time.perf_counter() - begun)
             if not reply.startswith(expected):
                 raise LoadFailed(reply)

@@ -16,7 +16,7 @@ from pathlib import Path
 from statistics import median
 
 from benchmarks.bench import Bench
-from benchmarks.load import LoadFailed, timed
+from benchmarks.load import LoadFailed, seen_fields, timed
 from benchmarks.nodes import OPERATORS, resident
 from benchmarks.report import Beside, Figure, Row
 from dida.client.sync import Client, connect
@@ -57,7 +57,8 @@ class _Client:
             plain = socket.create_connection(("localhost", port), 10)
             plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             self._sockets.append(plain if context is None else context.wrap_socket(plain, server_hostname="localhost"))
-        self.ask("write key value")
+        after = json.loads(self.ask("write key value").split(" ", 2)[2])["after"]
+        self._read = f"read key {{{seen_fields(after)}}}"
 
     def ask(self, line: str) -> str:
         self._sockets[0].sendall(line.encode() + b"\n")
@@ -66,11 +67,12 @@ class _Client:
     def load(self, seconds: float) -> float:
         """Return how many reads a second are answered."""
         taken, begun = [], {}
+        line = f"{self._read}\n".encode()
         with selectors.DefaultSelector() as ready:
             for each in self._sockets:
                 ready.register(each, selectors.EVENT_READ, each)
                 begun[each] = time.perf_counter()
-                each.sendall(b"read key\n")
+                each.sendall(line)
             end = time.perf_counter() + seconds
             while time.perf_counter() < end:
                 for key, _ in ready.select(1):
@@ -79,7 +81,7 @@ class _Client:
                         now = time.perf_counter()
                         taken.append(now - begun[found])
                         begun[found] = now
-                        found.sendall(b"read key\n")
+                        found.sendall(line)
         for each in self._sockets:
             each.recv(2**16)
         return CONNECTIONS * timed(taken).rate
@@ -89,7 +91,7 @@ class _Client:
         taken = []
         while goes_on():
             begun = time.perf_counter()
-            self.ask("read key")
+            self.ask(self._read)
             taken.append(time.perf_counter() - begun)
             time.sleep(0.002)
         return timed(taken).p99

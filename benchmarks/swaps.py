@@ -7,18 +7,19 @@ generator that yields the bytes to send, or DONE after each transaction, and is 
 from __future__ import annotations
 
 import base64
+import secrets
 import selectors
 import socket
 import struct
 import time
-from collections.abc import Callable, Generator, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from itertools import count, cycle
 
 import msgspec
 from attrs import evolve
 
-from benchmarks.load import Load, LoadFailed, timed
+from benchmarks.load import Load, LoadFailed, seen_fields, timed, update_fields
 from benchmarks.nodes import KEYS
 
 CLIENTS = 50
@@ -33,25 +34,37 @@ END_HEADERS = 4
 def commits(keys: Sequence[str], size: int = 1) -> Client:
     """DIDA's `commit` of `size` keys."""
     batches = [dict.fromkeys(keys[first : first + size]) for first in range(0, len(keys), size)]
-    for checks in cycle(batches):
-        reply = yield b"commit %s\n" % msgspec.json.encode({"checks": checks, "writes": dict.fromkeys(checks, "v")})
+    session = secrets.token_hex(8)
+    after: dict[str, int] = {}
+    for number, checks in enumerate(cycle(batches), 1):
+        changes = msgspec.json.encode({"checks": checks, "writes": dict.fromkeys(checks, "v")})
+        reply = yield b"commit {%s,%s\n" % (_client_fields(session, number, after), changes[1:])
         while not reply.endswith(b"\n"):
             reply += yield b""
         if not reply.startswith(b"ok "):
             raise LoadFailed(reply.decode())
-        checks.update(msgspec.json.decode(reply[3:])["versions"])
+        fields = msgspec.json.decode(reply[3:])
+        checks.update(fields["versions"])
+        after |= fields["after"]
         yield DONE
 
 
 def writes(keys: Sequence[str]) -> Client:
     """DIDA's plain `write`."""
-    for key in cycle(keys):
-        reply = yield b"write %s v\n" % key.encode()
+    session = secrets.token_hex(8)
+    after: dict[str, int] = {}
+    for number, key in enumerate(cycle(keys), 1):
+        reply = yield b"write %s v {%s}\n" % (key.encode(), _client_fields(session, number, after))
         while not reply.endswith(b"\n"):
             reply += yield b""
         if not reply.startswith(b"ok "):
             raise LoadFailed(reply.decode())
+        after |= msgspec.json.decode(reply[reply.index(b"{") :])["after"]
         yield DONE
+
+
+def _client_fields(session: str, number: int, after: Mapping[str, int]) -> bytes:
+    return f"{seen_fields(after)},{update_fields(session, number, number)}".encode()
 
 
 def etcd_json(keys: Sequence[str]) -> Client:

@@ -3,6 +3,7 @@
 import json
 import multiprocessing
 import os
+import random
 import resource
 import statistics
 import subprocess
@@ -11,6 +12,7 @@ import time
 from contextlib import ExitStack, nullcontext
 
 SENDERS = 4
+RANDOM_SENDERS, MEAN_PAUSE = 8, 0.03
 TIMEOUT = 120
 LIBRARY, URL = os.environ["BENCH_LIBRARY"], os.environ.get("BENCH_BROKER", "")
 
@@ -25,6 +27,12 @@ if LIBRARY == "dida":
 
     echo = dida.task(echo)
     send = echo.enqueue
+
+    @dida.flow
+    async def echoing(flow: dida.Flow, number: int) -> int:
+        """Call the task."""
+        return await flow.call(echo, number)
+
 elif LIBRARY == "celery":
     from celery import Celery, group
 
@@ -74,6 +82,41 @@ def latency(count):
     for _ in range(count):
         began = time.perf_counter()
         send_all(1)
+        times.append(time.perf_counter() - began)
+    return 1000 * statistics.median(times)
+
+
+def timed_sends(count, mean_pause=0.0):
+    """Return the milliseconds that each send has taken. The pauses between them are random."""
+    dice, times = random.Random(), []
+    for number in range(count):
+        time.sleep(dice.expovariate(1 / mean_pause) if mean_pause else 0)
+        began = time.perf_counter()
+        sent = send(number)
+        times.append(1000 * (time.perf_counter() - began))
+    result_of(sent)
+    return times
+
+
+def lone_send(count):
+    """Return the median of the milliseconds that a send takes, with one sender that never pauses."""
+    return statistics.median(timed_sends(count))
+
+
+def random_send(count):
+    """Return the same for senders that arrive at random, as web requests do."""
+    with multiprocessing.get_context("fork").Pool(RANDOM_SENDERS) as pool:
+        pool.map(send_all, [3] * RANDOM_SENDERS, 1)
+        times = pool.starmap(timed_sends, [(1 + count // RANDOM_SENDERS, MEAN_PAUSE)] * RANDOM_SENDERS, 1)
+    return statistics.median(each for sender in times for each in sender)
+
+
+def workflow(count):
+    """Return the median of the milliseconds from the start of a workflow of one call to its result."""
+    times = []
+    for number in range(count):
+        began = time.perf_counter()
+        assert result_of(echoing.enqueue(number)) == number
         times.append(time.perf_counter() - began)
     return 1000 * statistics.median(times)
 
