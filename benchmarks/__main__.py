@@ -9,10 +9,11 @@ from pathlib import Path
 
 from attrs import evolve
 
-from benchmarks import report, rows
-from benchmarks.load import LoadFailed, NoCompiler
-from benchmarks.nodes import end_what_was_started
-from benchmarks.report import Row
+from benchmarks import rows
+from benchmarks.common import report
+from benchmarks.common.load import LoadFailed, NoCompiler
+from benchmarks.common.nodes import end_what_was_started
+from benchmarks.common.report import Row
 from tools.harness.nodes import ROOT
 
 FULL = {"seconds": 3.0, "turns": 5}

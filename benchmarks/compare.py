@@ -22,7 +22,6 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
-from importlib import import_module
 from pathlib import Path
 from statistics import median, quantiles
 from subprocess import PIPE
@@ -58,6 +57,7 @@ CELERY_SENDERS = 4
 TASKS_BEFORE_PACKING = int(os.environ.get("AGE", "3000"))
 """Well beyond the newest thousand, which stay unpacked. From 100,000 on, a release without packs deletes rows too."""
 HERE = Path(__file__).resolve().parent.parent
+IN_CLONE = str(HERE / "benchmarks" / "in_clone.py")
 
 
 class Turn(NamedTuple):
@@ -76,8 +76,8 @@ def nodes_cpu() -> float:
 @contextmanager
 def loaded(row: str, seconds: float) -> Iterator[Callable[[], tuple[float, float]]]:
     """Start a row's nodes from the clone that this process runs in. Yield its load, which returns requests and rate."""
-    from benchmarks.load import closed_loop
-    from benchmarks.nodes import chains, populate, storage
+    from benchmarks.common.load import closed_loop
+    from benchmarks.common.nodes import chains, populate, storage
 
     def requests(port: int, in_flight: int, line: str) -> tuple[float, float]:
         rate = closed_loop(port, 50, in_flight, seconds, line).rate
@@ -100,13 +100,12 @@ def loaded(row: str, seconds: float) -> Iterator[Callable[[], tuple[float, float
 @contextmanager
 def durably_loaded(row: str, runs: int) -> Iterator[Callable[[], Turn]]:
     """Do the same for a row of durable runs, and yield its measurement. Runners and log writers count too."""
-    import benchmarks
-
-    benchmarks.__path__.append(str(HERE / "benchmarks"))  # an older clone gets the modules that it lacks
-    from benchmarks import celery_systems, leader, ledger
-    from benchmarks.load import pipelined
-    from benchmarks.nodes import RUN_DEADLINE, chains, cpu_seconds
-    from benchmarks.stand_ins import QUEUE, crowd
+    from benchmarks.common.load import pipelined
+    from benchmarks.common.nodes import RUN_DEADLINE, chains, cpu_seconds
+    from benchmarks.flows import ledger
+    from benchmarks.scheduler import leader
+    from benchmarks.scheduler.stand_ins import QUEUE, crowd
+    from benchmarks.tasks import celery_systems
 
     def measure(load: Callable[[], float], pids: Sequence[int]) -> Turn:
         before = sum(map(cpu_seconds, pids))
@@ -127,15 +126,15 @@ def durably_loaded(row: str, runs: int) -> Iterator[Callable[[], Turn]]:
                 simulated.cost(min(10_000, TASKS_BEFORE_PACKING - sent))
             yield lambda: Turn((cost := simulated.cost(runs)).rate, 100 * cost.leader)
     elif row == "map":
-        from benchmarks import native
+        from benchmarks.tasks import native
 
         with native.running("dida") as running:
             yield partial(measure, partial(running.measure, "fan_out", runs), [os.getpid()])
     elif row in NATIVE:
-        from benchmarks import native
+        from benchmarks.tasks import native
 
         name, _ = NATIVE[row]
-        native.APPLICATION = HERE / "benchmarks" / "celery_app" / "native_load.py"
+        native.APPLICATION = HERE / "benchmarks" / "tasks" / "celery_app" / "native_load.py"
         with native.running("dida", has_slow_syncs=row == "slow-senders") as running:
 
             def rate() -> float:
@@ -158,15 +157,6 @@ def durably_loaded(row: str, runs: int) -> Iterator[Callable[[], Turn]]:
             yield partial(measure, loads[row], [node.pid for node in system.nodes.values()])
 
 
-def use_own_load() -> None:
-    """Let the clone that this process runs in use the load generator of this file's clone, so that both send alike."""
-    import benchmarks
-
-    benchmarks.__path__.insert(0, str(HERE / "benchmarks"))
-    import_module("benchmarks.load")
-    del benchmarks.__path__[0]
-
-
 def serve(row: str, seconds: float) -> None:
     """For each line of input, run the load once and print its rate and its CPU seconds per 100,000 requests."""
     if row in DURABLE:
@@ -184,7 +174,7 @@ def serve(row: str, seconds: float) -> None:
 @contextmanager
 def side(clone: Path, python: str, row: str, seconds: float) -> Iterator[Callable[[], Turn]]:
     """Start a row in a clone, with its own code. Yield a function that measures one turn."""
-    words = [python, "-P", __file__, "--serve", "--seconds", str(seconds), "--rows", row]
+    words = [python, "-P", IN_CLONE, __file__, "--serve", "--seconds", str(seconds), "--rows", row]
     environment = os.environ | {"PYTHONPATH": str(clone)}
     with subprocess.Popen(words, cwd=clone, env=environment, stdin=PIPE, stdout=PIPE, text=True) as process:
 
@@ -214,7 +204,7 @@ def pairs_of(row: str, given: argparse.Namespace) -> Iterator[tuple[Turn, Turn]]
 
 def calls_in(clone: Path, python: str) -> dict[str, int]:
     """Return the Python calls that a flow and a job take in a clone of release 0.3 or later."""
-    words = [python, "-P", str(HERE / "benchmarks" / "calls.py")]
+    words = [python, "-P", IN_CLONE, str(HERE / "benchmarks" / "scheduler" / "calls.py")]
     environment = os.environ | {"PYTHONPATH": str(clone)}
     ended = subprocess.run(words, cwd=clone, env=environment, stdout=PIPE, text=True, timeout=600, check=False)
     if ended.returncode:
@@ -235,8 +225,6 @@ def main(words: Sequence[str]) -> int:
     options.add_argument("--serve", action="store_true", help=argparse.SUPPRESS)
     given = options.parse_args(words)
     if given.serve:
-        sys.path.insert(0, os.getcwd())
-        use_own_load()
         serve(given.rows[0], given.seconds)
         return 0
     if given.starts < 1 or given.turns < 2:

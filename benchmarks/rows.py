@@ -9,46 +9,49 @@ from __future__ import annotations
 import statistics
 from collections.abc import Callable, Iterator, Sequence
 
-from benchmarks import crashes, ledger, peers, scripts
-from benchmarks.active_flows import active_flows, large_flows
-from benchmarks.aged import aged, aged_flows, celery_backlog
-from benchmarks.backup import backup
-from benchmarks.bench import Bench
-from benchmarks.blobs import blobs
-from benchmarks.browser import pages, streams, watched
-from benchmarks.busy import busy_queues, cancel
-from benchmarks.calls import calls
-from benchmarks.celery_cost import cost
-from benchmarks.celery_rows import celery
-from benchmarks.checkpoint import checkpoint
-from benchmarks.cluster import resize, slow_server
-from benchmarks.contention import contention
-from benchmarks.delays import delays
-from benchmarks.durable import durable
-from benchmarks.engines import engines
-from benchmarks.entry import command, http, metrics
-from benchmarks.failover import failover
-from benchmarks.fan_out import fan_out
-from benchmarks.groups import groups
-from benchmarks.history import history, on_call
-from benchmarks.keys import keys
-from benchmarks.leader import scale
-from benchmarks.live import live
-from benchmarks.load import Load, closed_loop, one_by_one, pipelined
-from benchmarks.monitor import monitor
-from benchmarks.native import native
-from benchmarks.nodes import KEYS, bare, bare_start, chains, populate, resident, storage
-from benchmarks.own_cost import own_cost
-from benchmarks.report import Beside, Figure, Row, Target
-from benchmarks.runners import pool, runners
-from benchmarks.secured import tls
-from benchmarks.sender import sender
-from benchmarks.sql import sql
-from benchmarks.steps import steps
-from benchmarks.tasks import task
-from benchmarks.transactions import transactions, write_concern
-from benchmarks.values import values
-from benchmarks.watchers import watchers
+from benchmarks.chains.blobs import blobs
+from benchmarks.chains.engines import engines
+from benchmarks.chains.runners import pool, runners
+from benchmarks.chains.steps import steps
+from benchmarks.common import peers
+from benchmarks.common.bench import Bench
+from benchmarks.common.load import Load, closed_loop, one_by_one, pipelined
+from benchmarks.common.nodes import KEYS, bare, bare_start, chains, populate, storage
+from benchmarks.common.report import Beside, Figure, Row, Target
+from benchmarks.evaluation import crashes, scripts
+from benchmarks.evaluation.delays import delays
+from benchmarks.flows import ledger
+from benchmarks.flows.active_flows import active_flows, large_flows
+from benchmarks.flows.contention import contention
+from benchmarks.flows.live import live
+from benchmarks.operations.backup import backup
+from benchmarks.operations.browser import pages, streams, watched
+from benchmarks.operations.cluster import resize, slow_server
+from benchmarks.operations.entry import command, http, metrics
+from benchmarks.operations.failover import failover
+from benchmarks.operations.monitor import monitor
+from benchmarks.operations.own_cost import own_cost
+from benchmarks.operations.secured import tls
+from benchmarks.scheduler.busy import busy_queues, cancel
+from benchmarks.scheduler.calls import calls
+from benchmarks.scheduler.history import history, on_call
+from benchmarks.scheduler.keys import keys
+from benchmarks.scheduler.leader import scale
+from benchmarks.storage.checkpoint import checkpoint
+from benchmarks.storage.durable import durable
+from benchmarks.storage.groups import groups
+from benchmarks.storage.transactions import transactions, write_concern
+from benchmarks.storage.watchers import watchers
+from benchmarks.tasks.aged import aged, aged_flows, celery_backlog
+from benchmarks.tasks.celery_cost import cost
+from benchmarks.tasks.celery_rows import celery
+from benchmarks.tasks.enqueue import task
+from benchmarks.tasks.fan_out import fan_out
+from benchmarks.tasks.native import native
+from benchmarks.tasks.sender import sender
+from benchmarks.tasks.sql import sql
+from benchmarks.tasks.values import values
+from tools.harness.memory import resident
 from tools.harness.netcat import Netcat
 from tools.harness.nodes import until
 

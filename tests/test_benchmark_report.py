@@ -2,7 +2,7 @@
 
 import pytest
 
-from benchmarks.report import Beside, Figure, Row, Target
+from benchmarks.common.report import Beside, Figure, Row, Target
 
 
 @pytest.mark.parametrize(

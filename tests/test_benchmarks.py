@@ -15,12 +15,17 @@ from pathlib import Path
 import pytest
 
 from benchmarks import __main__ as bench
-from benchmarks import aged, browser, compare, leader, load, nodes, peers, report, rows, scale, scripts
-from benchmarks.celery_systems import Project
-from benchmarks.evaluate import PARTS, where
-from benchmarks.load import Load, LoadFailed, pipelined
-from benchmarks.nodes import KEYS, bare, chains, populate, storage
-from benchmarks.report import Beside, Figure, Row, Target
+from benchmarks import compare, rows
+from benchmarks.common import load, nodes, peers, report
+from benchmarks.common.load import Load, LoadFailed, pipelined
+from benchmarks.common.nodes import KEYS, bare, chains, populate, storage
+from benchmarks.common.report import Beside, Figure, Row, Target
+from benchmarks.evaluation import scale, scripts
+from benchmarks.evaluation.evaluate import PARTS, where
+from benchmarks.operations import browser
+from benchmarks.scheduler import leader
+from benchmarks.tasks import aged
+from benchmarks.tasks.celery_systems import Project
 from tools.harness import nodes as processes
 from tools.harness.netcat import Netcat
 

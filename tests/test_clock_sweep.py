@@ -3,7 +3,7 @@
 import pytest
 
 from dida.scheduler.ledger.store import trusted_time
-from tools.clock_sweep import play
+from tools.sweeps.clock_jumps import play
 
 
 @pytest.mark.parametrize(

@@ -4,8 +4,8 @@ import re
 
 import pytest
 
-from tools.doc_figures import FIGURE, with_figures
-from tools.doc_tables import DOCS
+from tools.manual.figures import FIGURE, with_figures
+from tools.manual.tables import DOCS
 
 LIMITS = (DOCS / "reference" / "limits.md").read_text()
 

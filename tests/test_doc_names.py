@@ -10,7 +10,7 @@ from dida.client.admin.declared import Declared
 from dida.machine.project.config import Project, load
 from dida.supervisor.node_options import node_options
 from tests.support.readers import all_blocks
-from tools.doc_tables import DOCS, ENVIRONMENT, README
+from tools.manual.tables import DOCS, ENVIRONMENT, README
 
 PAGES = [README, *sorted(DOCS.glob("guide/*.md")), *sorted(DOCS.glob("reference/*.md"))]
 COMMAND = re.compile(r"(?:^|\$ +|&& )dida (\w[^|&;#>\n]*)", re.MULTILINE)

@@ -224,7 +224,8 @@ def test_a_check_under_nohup_outlives_its_terminal(project, signals):
             "README.md docs/guide/sql.md docs/images/run.jpg examples/pi/README.md newsfragments/+a.md",
         ),
         (Part.TESTS, "tests/cli/test_check.py tests/compat/format7/README.md"),
-        (Part.SYSTEM_TESTS, "tests/conftest.py tests/support/machines.py tests/system/test_aged.py"),
+        (Part.SYSTEM_TESTS, "tests/conftest.py tests/support/whole.py tests/system/test_aged.py"),
+        (Part.CODE, "tools/sweeps/simulator/plan.py tools/scenarios/scenarios.mk"),
         (Part.CODE, "Makefile docs/conf.py dida/stock/README.md examples/pi/pi.py requirements/dev.lock .ci/run"),
     ],
 )

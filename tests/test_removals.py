@@ -25,7 +25,7 @@ def test_a_removal_that_adds_lines_has_the_indentation_of_its_file():
 
 def test_a_change_selects_the_simulators_bugs_that_it_could_hide():
     (bug,) = [each for each in BUGS if each.name == "ledger: a postponed step takes a new journal"]
-    changes = ["dida/scheduler/ledger/life/setbacks.py", "dida/testing/simulator/verdict.py", "dida/cli/main.py"]
+    changes = ["dida/scheduler/ledger/life/setbacks.py", "tools/sweeps/simulator/verdict.py", "dida/cli/main.py"]
     assert [is_affected(bug, [name]) for name in changes] == [True, True, False]
 
 

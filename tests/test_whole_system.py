@@ -7,8 +7,8 @@ import pytest
 from dida.base.permissions import Permission
 from dida.scheduler.server.node import SchedulerNode
 from dida.storage.server.node import StorageNode
-from tools.whole_system.seeds import play
-from tools.whole_system.users import USERS, WITHOUT_USER
+from tools.sweeps.whole_system.seeds import play
+from tools.sweeps.whole_system.users import USERS, WITHOUT_USER
 
 JUDGED = {verb for user in USERS.values() for verb in user.verbs}
 

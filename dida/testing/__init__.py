@@ -2,8 +2,7 @@
 
     from dida.testing import every_crash, local_client
 
-`debugging` runs steps in the same way for `dida debug`. `simulator` is for DIDA's own tests, and runs whole clusters in
-virtual time. Read `client` first.
+`debugging` runs steps in the same way for `dida debug`. Read `client` first.
 """
 
 from importlib import import_module
@@ -34,7 +33,7 @@ else:
 
 
 def __getattr__(name: str) -> Any:
-    """Import a public name on first use, so that importing the simulator does not load these modules."""
+    """Import a public name on first use."""
     if name not in _MODULES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return getattr(import_module(f"{__name__}.{_MODULES[name]}"), name)

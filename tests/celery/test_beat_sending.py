@@ -20,7 +20,7 @@ from dida.errors import Forbidden, Unavailable, UnknownOutcome
 from dida.functions.definition import is_final
 from tests.celery.test_beat import sender_for
 from tests.celery.test_settings import application
-from tests.support.specs import change_spec
+from tools.harness.specs import change_spec
 
 
 @pytest.fixture(autouse=True)

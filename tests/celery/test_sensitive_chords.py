@@ -10,7 +10,7 @@ from dida.client.lowlevel import ask_leader
 from dida.protocols.wire.results import GetResults
 from tests.celery import test_control
 from tests.functions.test_sensitive_errors import MARKER, shown
-from tests.support.specs import change_spec
+from tools.harness.specs import change_spec
 
 app, d = test_control.app, test_control.d
 

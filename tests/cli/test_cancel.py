@@ -15,8 +15,8 @@ from dida.errors import NoSuchRun
 from dida.protocols.wire.runs import EPILOGUE, CallInfo, Cancel
 from dida.scheduler.ledger.leading.views import Views
 from dida.scheduler.runs.run_view import summary
-from tests.support.ledgers import StoredLedger
 from tests.support.release_daemons import Daemons
+from tools.harness.ledgers import StoredLedger
 from tools.harness.nodes import ROOT, until
 
 TAGS = {"batch": "b"}

@@ -27,9 +27,9 @@ from dida.storage.replication.base.entries import Noted
 from dida.storage.replication.records.store import Entry, Store
 from dida.storage.server.node import StorageNode
 from tests.scheduler.ledger.test_packed_runs import Aged
-from tests.support.ledgers import StoredLedger
 from tests.support.lives import ME, lives, records_of, write
 from tools.harness.history import fill
+from tools.harness.ledgers import StoredLedger
 
 
 def dida(*words: object, input: str | None = None) -> Result:

@@ -13,7 +13,7 @@ from dida.scheduler.ledger.store.rows import Job, Pack
 from dida.scheduler.ledger.store.table import Table
 from dida.storage.disk.archive import settled
 from tests.compat.test_format4 import run_on_sample, unpack
-from tests.support.ledgers import StoredLedger
+from tools.harness.ledgers import StoredLedger
 
 DATA = Path(__file__).with_name("format7")
 FINISH = """

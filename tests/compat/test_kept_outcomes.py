@@ -1,8 +1,8 @@
 """When the room for outcomes is full, this code keeps about as many as each earlier release did.
 
-`kept_outcomes/` has the counts of those releases for the workloads of `tools.retention`. Its file `accepted.csv` lists
-the workloads that keep clearly fewer successes, with what they must still keep. In most of them, 0.9.0 took more than a
-quarter of a small disk.
+`kept_outcomes/` has the counts of those releases for the workloads of `tools.sweeps.retention`. Its file `accepted.csv`
+lists the workloads that keep clearly fewer successes, with what they must still keep. In most of them, 0.9.0 took more
+than a quarter of a small disk.
 """
 
 import csv
@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from tools.retention.leader import ROOM
-from tools.retention.sweep import Kept, play
-from tools.retention.workloads import CHOSEN, SEEDS, workload
+from tools.sweeps.retention.leader import ROOM
+from tools.sweeps.retention.sweep import Kept, play
+from tools.sweeps.retention.workloads import CHOSEN, SEEDS, workload
 
 COUNTS = Path(__file__).with_name("kept_outcomes")
 SAMPLE = {*range(15), 33, 68, 97, 116, 139, *CHOSEN}

@@ -8,7 +8,7 @@ import pytest
 
 import dida
 from dida.protocols.wire.live import LEDGER_FORMAT
-from tests.support.machines import Machine
+from tools.harness.machines import Machine
 from tools.harness.nodes import free_port, until
 
 pytestmark = pytest.mark.system

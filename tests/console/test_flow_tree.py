@@ -12,8 +12,8 @@ from dida.protocols.wire.records import Step
 from dida.scheduler.ledger.leading.views import Views
 from dida.scheduler.runs.run_index import RunIndex
 from dida.scheduler.runs.run_view import outcome
-from tests.support.ledgers import StoredLedger
-from tests.support.specs import list_code
+from tools.harness.ledgers import StoredLedger
+from tools.harness.specs import list_code
 
 
 class Approval:

@@ -23,7 +23,7 @@ from dida.scheduler.runs import endings, placement, recovery, reported
 from dida.scheduler.runs.kept_run import kept, restored
 from dida.scheduler.runs.run_view import RunView, summary
 from dida.worker.core.reports import RESERVED_LINE_BYTES, Outcomes
-from tests.support.leaders import LeadingScheduler
+from tools.harness.leaders import LeadingScheduler
 
 REASONS = [
     (

@@ -27,10 +27,10 @@ from dida.storage.replication.views import first_view
 from dida.storage.replication.views.first_view import FirstView
 from dida.storage.replication.views.membership import Membership
 from dida.storage.replication.views.view_change import ViewChange
-from dida.testing.simulator.network import Cluster, Network
-from dida.testing.simulator.verdict import answers
 from tests.support.examples import examples
 from tools.bugs.deliberate import around
+from tools.sweeps.simulator.network import Cluster, Network
+from tools.sweeps.simulator.verdict import answers
 
 SERVES_WITHIN = 6.0
 TWO_VIEWS = "two views serve"

@@ -1,8 +1,8 @@
-"""A task may not come to cost more Python calls unnoticed. `python -m benchmarks.replay DIR` shows where they go."""
+"""A task may not cost more Python calls unnoticed. `python -m benchmarks.scheduler.replay DIR` shows where they go."""
 
 import sys
 
-from benchmarks.replay import ONE_AT_A_TIME, SATURATED, Cost, replaying
+from benchmarks.scheduler.replay import ONE_AT_A_TIME, SATURATED, Cost, replaying
 from dida.protocols.clock import time_of_day
 
 BUDGETS = {

@@ -9,7 +9,7 @@ from contextlib import closing
 
 import pytest
 
-from tests.support.machines import Machine
+from tools.harness.machines import Machine
 from tools.harness.nodes import free_port, until
 
 pytestmark = [pytest.mark.system, pytest.mark.long]

@@ -11,7 +11,7 @@ import sortedcontainers
 from twisted.internet.defer import execute
 
 import dida.scheduler
-from benchmarks import replay, stand_ins
+from benchmarks.scheduler import replay, stand_ins
 from dida.base.addresses import Address, NodeAddress, StorageAddress
 from dida.blobs.references import PREFIX
 from dida.protocols.lines import LineServerFactory

@@ -15,8 +15,8 @@ from dida.protocols.wire.chains import Ended, Execute, Failed, Postponement
 from dida.protocols.wire.messages import Ok
 from dida.protocols.wire.runs import Continuation, Run
 from dida.scheduler.core import effects
-from tests.support.leaders import LeadingScheduler
-from tests.support.specs import add_pool, list_code
+from tools.harness.leaders import LeadingScheduler
+from tools.harness.specs import add_pool, list_code
 
 PLACES = 4
 """The threads or processes of each worker."""

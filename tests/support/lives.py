@@ -12,7 +12,7 @@ from dida.storage.disk.log import Log, read
 from dida.storage.replication.base.config import Config
 from dida.storage.replication.base.entries import Entry
 from dida.storage.replication.state.recovery import Recovered
-from dida.testing.simulator.scenario import Simulation, plan_of
+from tools.sweeps.simulator.scenario import Simulation, plan_of
 
 ME = Member("1:x", 1, "s1", "http://127.0.0.1:1")
 

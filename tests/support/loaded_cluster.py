@@ -16,7 +16,7 @@ from dida.client.connections.sockets import Connection
 from dida.protocols.security.client import Access
 from dida.protocols.security.server_secret import VARIABLE, ServerSecret
 from tests.support.apps import write
-from tests.support.machines import DIDA, Machine
+from tools.harness.machines import DIDA, Machine
 from tools.harness.nodes import until
 
 SERVERS = (1, 2, 3)

@@ -11,8 +11,8 @@ from contextlib import ExitStack
 import pytest
 
 from tests.support.apps import write
-from tools.bank import check_out
 from tools.harness.nodes import ROOT, NodeProcess, environment, free_port, until
+from tools.scenarios.bank import check_out
 
 RELEASES = {"0.8.0": "3f2452b8", "0.9.0": "4cc3a09e", "0.10.0": "b201ddc5"}
 SMALLER_LIMITS = """

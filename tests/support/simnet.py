@@ -1,6 +1,6 @@
 """Storage replicas for plain calls: the test delivers their messages, when and in which order it likes.
 
-For what takes time and chance there is `dida.testing.simulator`; here nothing happens unless the test asks for it.
+For what takes time and chance there is `tools.sweeps.simulator`; here nothing happens unless the test asks for it.
 """
 
 from __future__ import annotations

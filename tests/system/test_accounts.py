@@ -14,7 +14,7 @@ import pytest
 
 from dida.machine.project.locate import read_state
 from tests.support.apps import write
-from tests.support.machines import Machine
+from tools.harness.machines import Machine
 from tools.harness.nodes import free_port
 from tools.harness.secured import SECURED
 

@@ -59,8 +59,8 @@ FILES = {
 }
 AGEING = """
 import sys
-from benchmarks.load import pipelined
-from benchmarks.stand_ins import QUEUE, TASK, crowd, submission
+from benchmarks.common.load import pipelined
+from benchmarks.scheduler.stand_ins import QUEUE, TASK, crowd, submission
 from dida.machine.project.locate import read_state
 from pathlib import Path
 

@@ -6,7 +6,7 @@ from contextlib import contextmanager, suppress
 
 import pytest
 
-from tests.support.machines import DIDA, Machine
+from tools.harness.machines import DIDA, Machine
 from tools.harness.nodes import free_port, until
 
 pytestmark = [pytest.mark.system, pytest.mark.long, pytest.mark.usefixtures("fresh_interpreters")]

@@ -11,9 +11,9 @@ from itertools import combinations, pairwise
 import pytest
 
 from dida.base.addresses import Address
-from tests.support.hosts import Hosts, Unmakeable
 from tests.support.loaded_cluster import ACTIONS, PATIENCE, SERVERS, LoadedCluster
 from tests.support.loaded_daemons import STORAGE_PORT, LoadedDaemons
+from tools.harness.hosts import Hosts, Unmakeable
 from tools.harness.netcat import object_of
 from tools.harness.nodes import until
 

@@ -18,7 +18,7 @@ import pytest
 from celery import VERSION
 
 from tests.support.collector import Collector
-from tests.support.machines import Machine
+from tools.harness.machines import Machine
 from tools.harness.nodes import ROOT, free_port
 
 pytestmark = pytest.mark.long

@@ -16,10 +16,10 @@ import pytest
 
 from dida.interfaces import Access
 from dida.protocols.wire.grammar import structure
-from dida.testing.simulator import checkers
 from tools.harness.clusters import StorageCluster
 from tools.harness.netcat import Netcat, object_of
 from tools.harness.nodes import NodeProcess, free_port, until
+from tools.sweeps.simulator import checkers
 
 pytestmark = [pytest.mark.long, pytest.mark.system, pytest.mark.timeout(900)]
 

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.clocks import HOUR, Clocks
+from tools.harness.clocks import HOUR, Clocks
 from tools.harness.clusters import StorageCluster
 from tools.harness.nodes import ROOT, TWISTD, environment, free_port, until
-from tools.stepping import Stepping
+from tools.scenarios.stepping import Stepping
 
 pytestmark = pytest.mark.smoke
 

@@ -16,7 +16,7 @@ from dida.client.connections.sockets import Connection
 from dida.errors import DidaError
 from dida.machine.cluster.folder import MachineFolder
 from dida.protocols.security.client import Access
-from tests.support.machines import Machine
+from tools.harness.machines import Machine
 from tools.harness.nodes import free_port, until
 
 pytestmark = pytest.mark.system

@@ -20,8 +20,8 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
 
 from dida.protocols.clock import utc
-from tests.support.hosts import Hosts, Unmakeable
-from tests.support.machines import machines_on
+from tools.harness.hosts import Hosts, Unmakeable
+from tools.harness.machines import machines_on
 from tools.harness.nodes import ROOT, until
 
 pytestmark = [pytest.mark.system, pytest.mark.long]

@@ -8,7 +8,7 @@ from contextlib import ExitStack
 import pytest
 
 from tests.support.bundles import release
-from tests.support.hosts import Hosts, Unmakeable
+from tools.harness.hosts import Hosts, Unmakeable
 from tools.harness.nodes import TWISTD, environment, until
 
 pytestmark = [pytest.mark.system, pytest.mark.long]

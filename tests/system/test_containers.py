@@ -19,10 +19,10 @@ from attrs import evolve
 from tests.support.containers.compose import Compose
 from tests.support.containers.kubernetes import Kubernetes
 from tests.support.containers.runtime import Image, Runtime, stop
-from tests.support.hosts import Unmakeable
-from tests.support.machines import DIDA
-from tools.bank import check_out
+from tools.harness.hosts import Unmakeable
+from tools.harness.machines import DIDA
 from tools.harness.nodes import ROOT, environment, until
+from tools.scenarios.bank import check_out
 
 SERVERS = ("host1", "host2", "host3")
 PLACE_ORDER = 'from shop.tasks import place_order; print(place_order(["tea", "cup"]).get(timeout=60))'

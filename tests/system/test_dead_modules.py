@@ -4,7 +4,8 @@ import subprocess
 
 import pytest
 
-from tests.system.test_up import DIDA, environment
+from tests.system.test_up import DIDA
+from tools.harness.nodes import environment
 
 FILES = {
     "dida.toml": '[app]\ndjango = "settings"\n',

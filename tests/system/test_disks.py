@@ -16,13 +16,13 @@ from dida.base.versions import Version
 from dida.storage.disk import archive
 from dida.storage.disk.log import path_of, read, segments
 from dida.storage.disk.writer import FAILED
-from dida.testing.simulator import checkers
-from dida.testing.simulator.history import FOREVER, OK, UNKNOWN
 from tests.cli.test_data import dida
 from tools.harness.clusters import StorageCluster
 from tools.harness.nodes import ROOT, until
-from tools.stop_orders import Plan, results
-from tools.torture import Torture, stored_at
+from tools.scenarios.stop_orders import Plan, results
+from tools.scenarios.torture import Torture, stored_at
+from tools.sweeps.simulator import checkers
+from tools.sweeps.simulator.history import FOREVER, OK, UNKNOWN
 
 pytestmark = pytest.mark.smoke
 
@@ -206,7 +206,7 @@ def test_promises_are_kept_though_all_are_killed_at_once(tmp_path: Path) -> None
 @pytest.mark.release
 def test_hosts_are_stopped_and_started_in_other_orders() -> None:
     """Nothing that was confirmed is lost, and nobody begins without the others that need not: the short form of
-    `python -m tools.stop_orders`."""
+    `python -m tools.scenarios.stop_orders`."""
     plans = [
         Plan("available", at_once=False, started=(3, 1, 2), gap=4, deadline=3),
         Plan("majority", at_once=False, started=(2, 1, 3), gap=0, deadline=3),

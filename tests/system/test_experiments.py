@@ -11,10 +11,10 @@ from click.testing import CliRunner
 from dida.cli.main import main
 from tests.system.test_monitor import labels
 from tests.system.test_scripts import SCRIPTS, console  # noqa: F401 - a fixture
-from tools.doc_tables import DOCS
 from tools.harness.netcat import ask
 from tools.harness.nodes import NodeProcess, free_port, until
 from tools.harness.secured import SECURED
+from tools.manual.tables import DOCS
 
 
 def play(console, name, *options):

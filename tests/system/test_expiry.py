@@ -15,9 +15,9 @@ from dida.protocols.clock import utc
 from dida.protocols.security import authority, tokens
 from dida.protocols.security.client import Access
 from dida.protocols.security.files import write
-from tests.support.machines import DIDA, Machine
 from tests.support.mortal_ca import give_an_end
 from tests.support.releases import PREVIOUS_COMMIT, install_package
+from tools.harness.machines import DIDA, Machine
 from tools.harness.nodes import free_port, until
 
 pytestmark = pytest.mark.system

@@ -17,10 +17,10 @@ import pytest
 
 import dida
 from dida.protocols.wire.runs import ListRuns
-from tools import payments
 from tools.harness.clusters import StorageCluster
 from tools.harness.netcat import object_of
 from tools.harness.nodes import NodeProcess, free_port, until
+from tools.scenarios import payments
 
 pytestmark = pytest.mark.system
 RUNS = int(os.environ.get("DURABLE_RUNS", "150"))

@@ -6,8 +6,8 @@ import stat
 import pytest
 
 from tests.support.apps import System, write
-from tests.support.machines import Machine
 from tools.harness.daemons import Daemon, end
+from tools.harness.machines import Machine
 from tools.harness.nodes import free_port, until
 from tools.harness.secured import SECURED
 

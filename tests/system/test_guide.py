@@ -12,9 +12,9 @@ from dida.testing import local_client
 from tests.support.apps import write
 from tests.support.readers import Reader, all_blocks
 from tests.test_docs import Place, alike, blocks, commands_of
-from tools.doc_tables import DOCS, README
 from tools.harness.nodes import ROOT
 from tools.harness.secured import SECURED
+from tools.manual.tables import DOCS, README
 
 GUIDE = DOCS / "guide"
 TUTORIAL = GUIDE / "tutorial.md"

@@ -11,8 +11,8 @@ from playwright.sync_api import expect
 
 from dida.machine.project.locate import read_state
 from tests.support.apps import is_alive
-from tests.support.machines import Machine
 from tools.harness.chromium import chromium
+from tools.harness.machines import Machine
 from tools.harness.netcat import Netcat
 from tools.harness.nodes import free_port, until
 

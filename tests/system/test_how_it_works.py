@@ -7,9 +7,9 @@ from contextlib import contextmanager, nullcontext
 
 from tests.support.monitored import TIME
 from tests.test_docs import Place, alike, blocks
-from tools.doc_tables import DOCS
 from tools.harness.netcat import Netcat
 from tools.harness.nodes import ROOT, until
+from tools.manual.tables import DOCS
 
 PAGE = DOCS / "daemons" / "how-it-works.md"
 

@@ -3,7 +3,7 @@
 import pytest
 from click.testing import CliRunner
 
-from benchmarks.nodes import chains
+from benchmarks.common.nodes import chains
 from dida.cli.main import main
 
 pytestmark = pytest.mark.system
@@ -11,7 +11,7 @@ pytestmark = pytest.mark.system
 
 def test_runs_are_cancelled_although_their_rows_together_exceed_a_line():
     low = ("--max-line", "65536")
-    code = ("--modules", "benchmarks.batch_app.counted_flows")
+    code = ("--modules", "benchmarks.flows.batch_app.counted_flows")
     with chains(3, workers=1, storage_options=(*low, "--membership", "majority"), code=code) as system:
         for _ in range(30):
             reply = system.nodes["sc1"].ask(f'run {"1" * 4000} step {{"durable": true, "delay": 3600}}')

@@ -1,4 +1,4 @@
-"""The policies on real workers: see tools/makespan.py. The short form is tests/scheduler/runs/test_scheduling.py."""
+"""The policies on real workers: see `make makespan`. The short form is tests/scheduler/runs/test_scheduling.py."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tools.makespan import measured
+from tools.scenarios.makespan import measured
 
 pytestmark = [pytest.mark.long, pytest.mark.system]
 

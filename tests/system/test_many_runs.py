@@ -1,4 +1,4 @@
-"""Many runs leave nothing behind: see tools/many_runs.py."""
+"""Many runs leave nothing behind: see tools/scenarios/many_runs.py."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 
 from tools.harness.netcat import object_of
 from tools.harness.nodes import until
-from tools.many_runs import KEPT, ManyRuns
+from tools.scenarios.many_runs import KEPT, ManyRuns
 
 pytestmark = pytest.mark.system
 

@@ -8,7 +8,7 @@ import subprocess
 import pytest
 
 from tests.support.apps import is_alive
-from tests.support.machines import DIDA, Machine
+from tools.harness.machines import DIDA, Machine
 from tools.harness.nodes import free_port, until
 
 pytestmark = [pytest.mark.release, pytest.mark.system]

@@ -7,8 +7,8 @@ import pytest
 import dida
 from dida.protocols.wire.live import LEDGER_FORMAT
 from tests.support.apps import write
-from tests.support.machines import Machine
 from tests.support.releases import PREVIOUS_COMMIT, REFUSED_COMMIT, Nodes, install_package
+from tools.harness.machines import Machine
 from tools.harness.nodes import free_port, until
 
 ADVICE = "stop all machines, upgrade them, then start them again"

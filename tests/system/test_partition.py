@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.hosts import Hosts, Unmakeable
+from tools.harness.hosts import Hosts, Unmakeable
 from tools.harness.netcat import Netcat
 from tools.harness.nodes import TWISTD, environment, until
 

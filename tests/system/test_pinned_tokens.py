@@ -25,7 +25,7 @@ from dida.protocols.security.server_secret import ServerSecret
 from dida.protocols.wire.cluster import ShowRoster
 from dida.protocols.wire.messages import Status, expect_ok
 from tests.support.fakes import the_reactor
-from tests.support.machines import Machine
+from tools.harness.machines import Machine
 from tools.harness.nodes import NodeProcess, free_port, until
 
 HOST = "127.0.69.1"

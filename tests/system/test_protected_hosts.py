@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.hosts import Hosts, Unmakeable
+from tools.harness.hosts import Hosts, Unmakeable
 from tools.harness.nodes import ROOT, TWISTD, environment, until
 
 pytestmark = [pytest.mark.system, pytest.mark.long]

@@ -8,7 +8,7 @@ import pytest
 
 import dida
 from tests.support.buckets import FakeS3
-from tests.support.machines import Machine
+from tools.harness.machines import Machine
 from tools.harness.nodes import free_port, until
 
 SECRET = {"DIDA_BACKUP_PASSPHRASE": "correct horse"}

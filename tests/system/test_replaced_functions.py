@@ -3,7 +3,7 @@
 import re
 
 from tests.support.apps import System, write
-from tools.doc_tables import DOCS
+from tools.manual.tables import DOCS
 
 APPLICATION = """
 import asyncio, functools, linecache, os, sys

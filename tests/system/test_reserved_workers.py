@@ -6,7 +6,7 @@ import sys
 import pytest
 
 from tests.support.apps import write
-from tests.support.machines import Machine
+from tools.harness.machines import Machine
 from tools.harness.nodes import free_port, until
 
 pytestmark = pytest.mark.system

@@ -16,8 +16,8 @@ import pytest
 
 from dida.machine.project.state import running_pid
 from tests.support.apps import write
-from tests.support.hosts import Hosts, Unmakeable
-from tests.support.machines import Machine, machines_on
+from tools.harness.hosts import Hosts, Unmakeable
+from tools.harness.machines import Machine, machines_on
 from tools.harness.nodes import free_port, until
 
 RESTARTS = int(os.environ.get("DIDA_RESTARTS", "3"))

@@ -12,7 +12,7 @@ from tools.harness.nodes import ROOT, environment
 
 def rolling(*words: str) -> None:
     done = subprocess.run(
-        [sys.executable, "-m", "tools.rolling", *words],
+        [sys.executable, "-m", "tools.scenarios.rolling", *words],
         cwd=ROOT,
         env=environment(),
         capture_output=True,

@@ -5,7 +5,7 @@ import pytest
 from dida.protocols.clock import time_of_day
 from dida.supervisor.backup.repository import Repository
 from tests.support.buckets import FakeS3
-from tests.support.machines import Machine
+from tools.harness.machines import Machine
 from tools.harness.nodes import free_port, until
 
 HOST = "127.0.59.21"

@@ -10,9 +10,9 @@ from contextlib import ExitStack, suppress
 import pytest
 
 from tests.support.apps import write
-from tests.support.hosts import Hosts, Unmakeable
-from tests.support.machines import machines_on
 from tests.system.test_restarts_under_load import FILES, SERVERS, Notes, servers  # noqa: F401
+from tools.harness.hosts import Hosts, Unmakeable
+from tools.harness.machines import machines_on
 from tools.harness.nodes import until
 
 pytestmark = [pytest.mark.system, pytest.mark.long, pytest.mark.timeout(900)]

@@ -14,7 +14,7 @@ from dida.base.addresses import Address
 from dida.protocols.clock import utc
 from dida.protocols.security import authority
 from dida.protocols.security.identity import Identity
-from tests.support.machines import Machine
+from tools.harness.machines import Machine
 from tools.harness.nodes import free_port
 
 HOST = "127.0.59.1"

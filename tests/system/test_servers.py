@@ -4,8 +4,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from tests.support.machines import Machine
 from tests.system.test_cluster_hosts import APP, Load
+from tools.harness.machines import Machine
 from tools.harness.nodes import free_port
 
 pytestmark = [pytest.mark.system, pytest.mark.long, pytest.mark.timeout(900)]

@@ -10,8 +10,8 @@ from http.client import HTTPConnection
 import pytest
 
 from tests.support.apps import write
-from tests.support.machines import Machine
 from tests.system.test_restarts_under_load import SERVERS, servers  # noqa: F401
+from tools.harness.machines import Machine
 from tools.harness.nodes import until
 
 pytestmark = [pytest.mark.system, pytest.mark.long, pytest.mark.timeout(600)]

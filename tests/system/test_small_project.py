@@ -11,7 +11,7 @@ import pytest
 from dida.base.timestamps import covers
 from dida.storage.disk import archive, shrinking
 from dida.storage.disk.folder import storage_folders
-from tests.support.machines import DIDA, Machine
+from tools.harness.machines import DIDA, Machine
 from tools.harness.nodes import free_port, until
 
 pytestmark = pytest.mark.release

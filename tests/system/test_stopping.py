@@ -7,7 +7,7 @@ import pytest
 
 from dida.machine.project.state import running_pid
 from tests.support.apps import write
-from tests.support.machines import DIDA, Machine
+from tools.harness.machines import DIDA, Machine
 from tools.harness.nodes import free_port, until
 
 pytestmark = pytest.mark.system

@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from tests.support.machines import Machine
+from tools.harness.machines import Machine
 from tools.harness.nodes import free_port
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files away")

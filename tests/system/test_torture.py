@@ -1,4 +1,4 @@
-"""The short form of the torture: see tools/torture.py."""
+"""The short form of the torture: see tools/scenarios/torture.py."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tools.torture import Torture
+from tools.scenarios.torture import Torture
 
 pytestmark = pytest.mark.smoke
 

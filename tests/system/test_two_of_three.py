@@ -14,8 +14,8 @@ from itertools import permutations, product
 import pytest
 
 from dida.protocols.clock import utc
-from tests.support.hosts import Hosts, Unmakeable
 from tests.support.loaded_cluster import PATIENCE, SERVERS, LoadedCluster
+from tools.harness.hosts import Hosts, Unmakeable
 from tools.harness.nodes import until
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs several loopback addresses")

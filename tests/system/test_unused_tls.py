@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.apps import write
-from tests.support.machines import Machine
+from tools.harness.machines import Machine
 
 pytestmark = pytest.mark.system
 

@@ -8,7 +8,7 @@ from http.client import HTTPConnection
 import pytest
 
 import dida
-from tests.support.machines import DIDA, Machine
+from tools.harness.machines import DIDA, Machine
 from tools.harness.nodes import free_port, until
 
 HOST = "127.0.0.1"

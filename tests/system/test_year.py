@@ -12,11 +12,11 @@ import pytest
 
 from dida.protocols.clock import time_of_day
 from tests.support.buckets import error
-from tests.support.hosts import Hosts, Unmakeable
-from tests.support.machines import DIDA, Machine
 from tests.support.programs import needs
 from tests.support.year import bank
 from tests.support.year.site import BACKUPS, NAMES, Load, Prometheus, Site, at_once, background, membership
+from tools.harness.hosts import Hosts, Unmakeable
+from tools.harness.machines import DIDA, Machine
 from tools.harness.nodes import until
 from tools.harness.slow_disks import slow_disk
 

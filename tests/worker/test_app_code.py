@@ -20,7 +20,7 @@ from dida.worker.runner.finding import find_target
 from dida.worker.runner.process.launch import manifest_of
 from dida.worker.server.listing import names_in_manifest
 from tests.support.apps import write
-from tests.support.specs import list_code
+from tools.harness.specs import list_code
 
 OPERATOR = "import dida\n@dida.operator\ndef {}(): ...\n"
 CLASS = "class {}:\n    def configure_storage(self, storage): ...\n    def process_record(self, m, i, p): ...\n"

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from dida.protocols.wire.flows import Command, Turn, Turned
 from dida.protocols.wire.live import NEW_RULES
 from dida.worker.core.run_ahead import run_ahead
-from tests.support.leaders import LeadingScheduler
+from tools.harness.leaders import LeadingScheduler
 
 
 @pytest.mark.parametrize("rules", [0, NEW_RULES])

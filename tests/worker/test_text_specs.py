@@ -3,7 +3,7 @@
 import pytest
 
 from dida.worker.runner.code.loading import OperatorFolder
-from tests.support.specs import specs_in
+from tools.harness.specs import specs_in
 
 
 def write_task(folder, options, kind="def", more=""):

@@ -9,7 +9,7 @@ from unittest import mock
 
 from attrs import field, frozen
 
-from dida.testing.simulator.scenario import Simulation
+from tools.sweeps.simulator.scenario import Simulation
 
 Patch = tuple[Any, str, Any]
 

@@ -23,8 +23,8 @@ from dida.storage.replication.views.leaving import Leaving
 from dida.storage.replication.views.membership import Membership
 from dida.storage.replication.views.next_view import NextView
 from dida.storage.replication.views.view_change import ViewChange
-from dida.testing.simulator import network
 from tools.bugs.deliberate import Bug
+from tools.sweeps.simulator import network
 
 BLACKOUTS = {"disks": "yes", "power": "0.7", "sync": "0.05", "lazy": "no", "partitions": "no", "runs": "0"}
 MAJORITY = BLACKOUTS | {"membership": "majority"}

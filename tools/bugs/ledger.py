@@ -33,9 +33,9 @@ from dida.scheduler.ledger.workflows.compensations import Compensations
 from dida.scheduler.ledger.workflows.history import History
 from dida.scheduler.runs.reservations import Reservations
 from dida.storage.replication.records.executed import ReplyCache
-from dida.testing.simulator.plan import OBSTACLES
 from tools.bugs.deliberate import QUIET, Bug, around
 from tools.bugs.transactions import BANK
+from tools.sweeps.simulator.plan import OBSTACLES
 
 FAILOVERS = BANK | {"tellers": "0", "durable": "30", "pause": "50"}
 """Schedulers and workers fail, and the storage hardly ever."""

@@ -1,4 +1,4 @@
-"""Deliberate bugs in the outbox's relay, each of which `tools.simulated_relay` must find."""
+"""Deliberate bugs in the outbox's relay, each of which `tools.sweeps.relay` must find."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from dida.sql.cleanup import Cleanup
 from dida.sql.envelope import Envelope
 from tools.bugs.deliberate import Bug, around
 from tools.bugs.ledger import TASKS
-from tools.simulated_relay import RelaySimulation
+from tools.sweeps.relay import RelaySimulation
 
 RELAY = TASKS | {"tasks": "0", "faults": "8"}
 

@@ -7,7 +7,6 @@ import sys
 from collections.abc import Collection, Iterator
 from concurrent.futures import ProcessPoolExecutor, as_completed
 
-from dida.testing.simulator.scenario import plan_of
 from tools.bugs.deliberate import Bug
 from tools.bugs.disks import DISK_BUGS
 from tools.bugs.ledger import LEDGER_BUGS
@@ -21,10 +20,11 @@ from tools.bugs.slowness import SLOWNESS_BUGS
 from tools.bugs.tasks import TASK_BUGS
 from tools.bugs.transactions import TRANSACTION_BUGS
 from tools.release.stages import git
+from tools.sweeps.simulator.scenario import plan_of
 
 MOST = 2000
 """Seeds within which each must be found."""
-CHECKERS = ("dida/testing/simulator/", "tools/simulated_relay.py")
+CHECKERS = ("tools/sweeps/simulator/", "tools/sweeps/relay.py")
 BUGS = (
     *PACK_BUGS,
     *RELAY_BUGS,

@@ -38,9 +38,9 @@ PROGRAMS = {
     "node": ["-m", "dida.machine.pcs.launch"],
     "dida": ["-m", "dida.cli.main"],
     "stub": ["-m", "tests.support.stub_node"],
-    "rolling": ["-m", "tools.rolling"],
+    "rolling": ["-m", "tools.scenarios.rolling"],
 }
-PARENTS = {"up", "play", "recover", "puppetmaster", "dida-pcs", "tools.rolling"}
+PARENTS = {"up", "play", "recover", "puppetmaster", "dida-pcs", "tools.scenarios.rolling"}
 """A program with one of these words starts nodes itself, and gets a template of its own."""
 ROLES = "storage", "worker", "scheduler", "pcs", "http", "puppetmaster"
 COMMANDS = "main", "local", "existing_project", "cluster", "deploy", "down", "nodes", "records", "runs", "tokens"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from dida.protocols.wire import foreign
-from tools.doc_tables import NODES
+from tools.manual.tables import NODES
 
 REQUESTS = [
     "GET / HTTP/1.1",

@@ -11,7 +11,7 @@ from dida.errors import BadRequest
 from dida.protocols.wire import grammar
 from dida.protocols.wire.messages import Error, No, Ok, Read, form_of, vocabulary
 from dida.protocols.wire.runs import ListRuns
-from tools.doc_tables import NODES
+from tools.manual.tables import NODES
 
 
 def ignored(line: str, node: str = "storage") -> list[str]:

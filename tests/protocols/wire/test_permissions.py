@@ -8,7 +8,7 @@ from dida.base.permissions import Permission
 from dida.protocols.replication.messages import PEER
 from dida.protocols.replication.peers import INTRODUCTIONS
 from dida.protocols.wire.messages import Request
-from tools.doc_tables import NODES
+from tools.manual.tables import NODES
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ from dida.protocols.wire.batches import StartRuns
 from dida.protocols.wire.chains import Execute
 from dida.protocols.wire.runs import CallInfo, Run
 from dida.scheduler.core.awaited_runs import ended_among
-from tests.support.leaders import LeadingScheduler
+from tools.harness.leaders import LeadingScheduler
 
 
 @pytest.fixture

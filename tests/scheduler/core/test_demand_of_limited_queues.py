@@ -6,7 +6,7 @@ import pytest
 
 from dida.protocols.wire.durable import ChangeQueue
 from dida.scheduler.core.demand import has_waiting_work
-from tests.support.ledgers import StoredLedger
+from tools.harness.ledgers import StoredLedger
 
 
 @pytest.mark.parametrize("limits", [{}, {"concurrency": 1}])

@@ -11,7 +11,7 @@ from dida.protocols.wire.messages import PORT_IS_CLOSED, Ok
 from dida.scheduler.core.effects import AskScheduler
 from dida.scheduler.core.election import NotLeading
 from dida.testing.memory import ADDRESS
-from tests.support.leaders import LeadingScheduler
+from tools.harness.leaders import LeadingScheduler
 
 
 @pytest.mark.parametrize(("later_terms", "ending"), [(0, StopIteration), (1, NotLeading)])

@@ -6,9 +6,9 @@ import pytest
 
 from dida.scheduler.ledger.leading.children import Children
 from dida.scheduler.ledger.life import jobs
-from tests.support.fairness.checker import Checker, unexpected
-from tests.support.fairness.workloads import Task, Workload, drawn
-from tests.support.fairness.world import STEP, World
+from tools.sweeps.fairness.checker import Checker, unexpected
+from tools.sweeps.fairness.workloads import Task, Workload, drawn
+from tools.sweeps.fairness.world import STEP, World
 
 
 def findings_after_starts(winner_key, pause):

@@ -5,7 +5,7 @@ import pytest
 from dida.protocols.wire.flows import Command, Output, Turn, Turned
 from dida.scheduler.core.effects import AskLedger
 from dida.scheduler.ledger.replay import turns
-from tests.support.leaders import LeadingScheduler
+from tools.harness.leaders import LeadingScheduler
 
 LARGE = "x" * 190_000
 CALLS = Turned([Command("call", "a", LARGE)])

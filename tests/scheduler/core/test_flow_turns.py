@@ -14,7 +14,7 @@ from dida.protocols.wire.runs import Cancel
 from dida.scheduler.core.effects import FenceRun
 from dida.scheduler.ledger.replay.turns import MAX_LOSSES, TURN_DEADLINE_SECONDS
 from dida.scheduler.ledger.steps.step_times import StepTimes
-from tests.support.leaders import LeadingScheduler
+from tools.harness.leaders import LeadingScheduler
 
 CALL_A, CALL_B = Command("call", "a"), Command("call", "b")
 

@@ -3,7 +3,7 @@
 from dida.protocols.wire.messages import LedgerCommit, Ok
 from dida.protocols.wire.runs import Run
 from dida.scheduler.core.effects import ConfirmUpdates
-from tests.support.leaders import LeadingScheduler
+from tools.harness.leaders import LeadingScheduler
 
 
 def test_the_commit_of_a_run_depends_on_the_updates_that_its_client_has_seen():

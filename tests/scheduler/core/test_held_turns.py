@@ -10,7 +10,7 @@ from dida.protocols.wire.runs import Run
 from dida.scheduler.core.effects import AskLedger
 from dida.scheduler.ledger.replay import turns
 from dida.storage.replication.state import room
-from tests.support.leaders import LeadingScheduler
+from tools.harness.leaders import LeadingScheduler
 
 FAN_OUT = Turned([Command("call", "a", "x" * 190_000)])
 WAIT = Command("wait", "go")

@@ -3,7 +3,7 @@
 import pytest
 
 from dida.protocols.wire.chains import Execute
-from tests.support.leaders import LeadingScheduler
+from tools.harness.leaders import LeadingScheduler
 
 
 def next_attempt(leader):

@@ -9,7 +9,7 @@ from dida.protocols.wire.messages import Ok
 from dida.protocols.wire.runs import Cancel
 from dida.scheduler.core import effects
 from dida.scheduler.ledger.store.rows import CANCELLED, FAILED, QUEUED, RUNNING
-from tests.support.leaders import LeadingScheduler, Workers, failure_of
+from tools.harness.leaders import LeadingScheduler, Workers, failure_of
 
 LIMITS = {
     "concurrency": ({"concurrency": 1}, {}),

@@ -5,7 +5,7 @@ from dida.protocols.wire.runs import Cancel, ListRuns
 from dida.scheduler.core.effects import AskLedger
 from dida.scheduler.core.ended import Ended
 from tests.support.job_indexes import NEWEST
-from tests.support.leaders import LeadingScheduler
+from tools.harness.leaders import LeadingScheduler
 
 
 def cancelled_in_memory():

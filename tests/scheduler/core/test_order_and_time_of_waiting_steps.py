@@ -2,7 +2,7 @@
 
 from tests.scheduler.core.test_slow_steps import inherited, phase, wait
 from tests.scheduler.ledger.test_record_lines import Contended
-from tests.support.leaders import LeadingScheduler
+from tools.harness.leaders import LeadingScheduler
 
 
 def test_the_oldest_step_gets_the_next_turn_although_it_was_the_last_to_join_the_line():

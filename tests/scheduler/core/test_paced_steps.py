@@ -9,8 +9,8 @@ from dida.protocols.wire.durable import ChangeQueue
 from dida.protocols.wire.flows import Turn
 from dida.protocols.wire.messages import FIRST
 from dida.scheduler.runs import reported
-from tests.support.leaders import LeadingScheduler
-from tests.support.specs import add_pool, list_code
+from tools.harness.leaders import LeadingScheduler
+from tools.harness.specs import add_pool, list_code
 
 
 def listing(leader, **more):

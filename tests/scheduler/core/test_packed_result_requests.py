@@ -8,7 +8,7 @@ from dida.protocols.wire.messages import LedgerCommit, Ok
 from dida.protocols.wire.results import PutResult
 from dida.scheduler.ledger.store import packs
 from dida.scheduler.ledger.store.rows import DONE
-from tests.support.leaders import LeadingScheduler
+from tools.harness.leaders import LeadingScheduler
 
 KEYS = "k0", "k2", "k4"
 """Each is in another pack."""

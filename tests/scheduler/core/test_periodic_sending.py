@@ -8,8 +8,8 @@ from dida.protocols.wire.durable import ChangeQueue, ChangeSchedule
 from dida.scheduler.core.demand import has_waiting_work
 from dida.scheduler.ledger.leading.problems import problems_of
 from dida.scheduler.ledger.life import jobs
-from tests.support.leaders import LeadingScheduler
-from tests.support.specs import add_pool, list_code, offer
+from tools.harness.leaders import LeadingScheduler
+from tools.harness.specs import add_pool, list_code, offer
 
 SENDER = PERIODIC_SENDER + "shop"
 

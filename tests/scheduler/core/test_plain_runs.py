@@ -8,8 +8,8 @@ from dida.protocols.wire.messages import FIRST, Error
 from dida.protocols.wire.runs import Run
 from dida.scheduler.core.effects import FenceRun, RunEnded, SaveRun
 from dida.scheduler.runs import kept_run, placement, recovery, reported
-from tests.support.leaders import LeadingScheduler
-from tests.support.specs import list_code
+from tools.harness.leaders import LeadingScheduler
+from tools.harness.specs import list_code
 
 
 @pytest.fixture

@@ -3,8 +3,8 @@
 import pytest
 
 from dida.protocols.wire.runs import Run
-from tests.support.leaders import LeadingScheduler
-from tests.support.specs import add_options
+from tools.harness.leaders import LeadingScheduler
+from tools.harness.specs import add_options
 
 
 @pytest.mark.parametrize("has_storage", [True, False])

@@ -9,7 +9,7 @@ from dida.protocols.wire.chains import Execute
 from dida.scheduler.core.effects import ReadVersion, WatchRecords
 from dida.scheduler.core.record_watch import MAX_CONCURRENT_READS
 from dida.scheduler.ledger.leading.leadership import POLL_SECONDS
-from tests.support.leaders import LeadingScheduler, failure_of
+from tools.harness.leaders import LeadingScheduler, failure_of
 
 AFTER = {"1:a": 1}
 

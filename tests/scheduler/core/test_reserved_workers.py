@@ -9,8 +9,8 @@ from dida.protocols.wire.flows import Turn
 from dida.protocols.wire.runs import CallInfo, Cancel, Run
 from dida.scheduler.ledger.leading.problems import problems_of
 from dida.scheduler.runs import placement
-from tests.support.leaders import LeadingScheduler
-from tests.support.specs import add_pool, offer
+from tools.harness.leaders import LeadingScheduler
+from tools.harness.specs import add_pool, offer
 
 
 @pytest.fixture

@@ -13,7 +13,7 @@ from dida.protocols.wire.runs import Cancel, Run
 from dida.scheduler.ledger.leading import leadership
 from dida.scheduler.ledger.replay.atomic import Proposal
 from dida.scheduler.ledger.store.job_index import SECTIONS
-from tests.support.leaders import START, LeadingScheduler
+from tools.harness.leaders import START, LeadingScheduler
 
 
 @pytest.fixture

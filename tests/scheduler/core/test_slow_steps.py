@@ -7,7 +7,7 @@ from dida.protocols.wire.chains import HOP_TIMEOUT, Adopt, Execute
 from dida.protocols.wire.messages import Error, Ok
 from dida.scheduler.core.effects import AskLedger, FenceRun, Introduce
 from dida.scheduler.ledger.queueing.rates import MAX_FAILOVER_PAUSE_SECONDS, Starts
-from tests.support.leaders import LeadingScheduler
+from tools.harness.leaders import LeadingScheduler
 
 
 @pytest.fixture
@@ -15,14 +15,14 @@ def leader():
     return LeadingScheduler()
 
 
-def running(leader, **options):
+def running_id(leader, **options):
     job = leader.submit("a", **options)
     return job.id, leader.reply(leader.asked(Execute)[-1])
 
 
 def inherited(leader, late=0.0):
     """Return a run whose step its worker has reported to a new leader, and the step's request."""
-    id, request = running(leader)
+    id, request = running_id(leader)
     leader.restart()
     leader.report(Adopt(request=request, late=late))
     return id, request
@@ -119,7 +119,7 @@ def test_an_outcome_outlasts_an_outage_of_the_storage_that_must_verify_it(leader
 
 
 def test_the_time_without_a_storage_does_not_count_against_the_default_deadline(leader):
-    id, request = running(leader)
+    id, request = running_id(leader)
     leader.delay(AskLedger)
     wait(leader, 200)
     leader.release()
@@ -130,7 +130,7 @@ def test_the_time_without_a_storage_does_not_count_against_the_default_deadline(
 
 @pytest.mark.parametrize(("deadline", "outcome"), [(None, "running"), (120, "failed")])
 def test_a_stall_of_the_scheduler_counts_only_against_a_deadline_that_the_user_has_set(leader, deadline, outcome):
-    id, _ = running(leader, run_deadline=deadline)
+    id, _ = running_id(leader, run_deadline=deadline)
     leader.clock.advance(200)
     leader.machine.on_stall(200)
     wait(leader, 2)
@@ -138,7 +138,7 @@ def test_a_stall_of_the_scheduler_counts_only_against_a_deadline_that_the_user_h
 
 
 def test_a_live_worker_may_be_late_with_an_outcome_but_not_for_ever(leader):
-    id, _ = running(leader)
+    id, _ = running_id(leader)
     wait(leader, 140)
     assert phase(leader, id) == "running"
     wait(leader, 15)
@@ -146,7 +146,7 @@ def test_a_live_worker_may_be_late_with_an_outcome_but_not_for_ever(leader):
 
 
 def test_a_step_whose_worker_was_lost_gets_its_whole_default_deadline_again(leader):
-    _, request = running(leader)
+    _, request = running_id(leader)
     wait(leader, 100)
     leader.workers.lost_at[request.assignment.worker] = leader.now()
     wait(leader, 1)
@@ -156,13 +156,13 @@ def test_a_step_whose_worker_was_lost_gets_its_whole_default_deadline_again(lead
 def test_a_new_leader_expects_as_many_workers_as_the_last_one_had_if_it_inherits_steps(leader):
     leader.restart()
     assert leader.performed(Introduce)[-1].expected == 0
-    running(leader)
+    running_id(leader)
     leader.restart()
     assert leader.performed(Introduce)[-1].expected == 2
 
 
 def test_a_worker_that_was_lost_just_before_a_long_stall_is_not_forgotten(leader):
-    _, request = running(leader)
+    _, request = running_id(leader)
     leader.workers.lost_at[request.assignment.worker] = leader.now()
     leader.clock.advance(200)
     leader.machine.on_stall(200)

@@ -9,8 +9,8 @@ from dida.protocols.wire.durable import ChangeQueue
 from dida.scheduler.ledger.steps.record_lines import TURN_MARGIN_SECONDS
 from tests.scheduler.core.test_running_ahead import run_ahead
 from tests.scheduler.core.test_slow_steps import executions, wait
-from tests.support.leaders import LeadingScheduler, failure_of
-from tests.support.specs import list_code
+from tools.harness.leaders import LeadingScheduler, failure_of
+from tools.harness.specs import list_code
 
 
 class Contended(LeadingScheduler):

@@ -6,7 +6,7 @@ from dida.protocols.wire.specs import TaskSpec
 from dida.scheduler.ledger.store.effects import Acknowledge, Changed, Launch, Release, ResultStored
 from dida.scheduler.ledger.store.rows import DONE, Job
 from dida.testing import local_client
-from tests.support.specs import offer
+from tools.harness.specs import offer
 
 POOLED = Job("r1", "", ("pooled",))
 

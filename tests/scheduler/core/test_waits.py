@@ -10,8 +10,8 @@ from dida.protocols.wire.flows import Command, Turn, Turned
 from dida.protocols.wire.runs import Cancel, Run
 from dida.scheduler.core.loans import MAX_DEPTH
 from dida.scheduler.runs.run_view import still_running
-from tests.support.leaders import LeadingScheduler
-from tests.support.specs import add_pool
+from tools.harness.leaders import LeadingScheduler
+from tools.harness.specs import add_pool
 
 SLOTS = 8
 

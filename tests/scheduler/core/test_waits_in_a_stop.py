@@ -6,7 +6,7 @@ from dida.protocols.wire.chains import HOPELESS, Execute, Holding, RunWait
 from dida.protocols.wire.flows import Turn
 from dida.protocols.wire.runs import CallInfo, Run
 from tests.scheduler.core.test_waits import Waiting
-from tests.support.specs import offer
+from tools.harness.specs import offer
 
 
 class Stopping(Waiting):

@@ -12,8 +12,8 @@ from dida.scheduler.ledger.store.effects import Launch
 from dida.scheduler.runs import endings
 from dida.scheduler.runs.runs import Runs
 from dida.scheduler.runs.scheduling import LeastActive
-from tests.support.ledgers import StoredLedger
-from tests.support.specs import list_code, offer
+from tools.harness.ledgers import StoredLedger
+from tools.harness.specs import list_code, offer
 
 WORKERS = {"w1": ("127.0.0.1", 1)}
 

@@ -4,7 +4,7 @@ import pytest
 
 from dida.scheduler.ledger.ended.retention import MAX_AGE
 from dida.scheduler.ledger.store.trusted_time import HOLD_SECONDS
-from tests.support.ledgers import StoredLedger
+from tools.harness.ledgers import StoredLedger
 
 YEAR = 365 * 86_400
 

@@ -2,7 +2,7 @@
 
 from dida.protocols.wire.live import Items
 from dida.scheduler.ledger.store.effects import Streamed
-from tests.support.ledgers import StoredLedger
+from tools.harness.ledgers import StoredLedger
 
 
 def emit(stored, run, value):

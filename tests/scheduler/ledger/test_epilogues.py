@@ -6,7 +6,7 @@ import dida
 from dida.errors import BadRequest
 from dida.testing import local_client
 from dida.worker.runner.code.loading import NoOperator, OperatorFolder
-from tests.support.specs import specs_in
+from tools.harness.specs import specs_in
 
 
 @pytest.fixture

@@ -9,8 +9,8 @@ from dida.protocols.wire.live import LEDGER_FORMAT
 from dida.protocols.wire.messages import LedgerCommit
 from dida.scheduler.ledger.store.rows import Format
 from dida.scheduler.ledger.store.table import LEADER
-from tests.support.leaders import LeadingScheduler
-from tests.support.ledgers import StoredLedger
+from tools.harness.leaders import LeadingScheduler
+from tools.harness.ledgers import StoredLedger
 
 
 def test_the_row_rises_once_all_schedulers_and_workers_know_the_format_and_never_falls():

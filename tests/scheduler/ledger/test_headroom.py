@@ -4,7 +4,7 @@ import pytest
 
 from dida.errors import Unavailable
 from dida.scheduler.ledger.queueing.capacity import REFUSAL_EXPIRY_SECONDS, Capacity
-from tests.support.ledgers import StoredLedger
+from tools.harness.ledgers import StoredLedger
 
 
 def with_sender():

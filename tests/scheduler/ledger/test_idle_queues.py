@@ -8,7 +8,7 @@ from dida.protocols.wire.durable import ChangeQueue
 from dida.protocols.wire.reasons import WaitKind
 from dida.scheduler.core.demand import due_runs
 from dida.scheduler.ledger.store.rows import QUEUED, RUNNING
-from tests.support.ledgers import StoredLedger
+from tools.harness.ledgers import StoredLedger
 
 
 @pytest.fixture

@@ -13,7 +13,7 @@ from dida.scheduler.ledger.store import job_index
 from dida.scheduler.ledger.store.rows import ENDED, FAILED, RUNNING, Failure
 from dida.scheduler.runs.run_index import RunIndex
 from tests.support.job_indexes import check_indexes
-from tests.support.ledgers import StoredLedger
+from tools.harness.ledgers import StoredLedger
 
 
 def submit(it, random):

@@ -11,7 +11,7 @@ from dida.scheduler.ledger.belongings import answers, streams
 from dida.scheduler.ledger.steps import attempts
 from dida.scheduler.ledger.store.rows import OnceRecord, Published
 from tests.support.examples import examples
-from tests.support.ledgers import StoredLedger
+from tools.harness.ledgers import StoredLedger
 
 
 def started(ledger):

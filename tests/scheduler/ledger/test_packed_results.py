@@ -15,7 +15,7 @@ from dida.scheduler.ledger.store import packs
 from dida.scheduler.ledger.store.effects import Acknowledge
 from dida.scheduler.ledger.store.rows import StoredResult
 from tests.support.examples import examples
-from tests.support.ledgers import StoredLedger
+from tools.harness.ledgers import StoredLedger
 
 
 class Stored(StoredLedger):

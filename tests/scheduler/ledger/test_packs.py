@@ -11,7 +11,7 @@ from dida.scheduler.ledger.store import packs
 from dida.scheduler.ledger.store.effects import LedgerEnvironment
 from dida.scheduler.ledger.store.slices import finish
 from dida.scheduler.ledger.store.table import Table
-from tests.support.ledgers import store
+from tools.harness.ledgers import store
 
 TWINS = "plumless", "buckeroo"
 """They have the same CRC-32."""

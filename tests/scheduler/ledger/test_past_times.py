@@ -8,7 +8,7 @@ import dida
 from dida.errors import BadRequest, Unavailable
 from dida.protocols.wire.durable import ChangeSchedule, RunPastTimes
 from tests.functions.support import accepted
-from tests.support.ledgers import StoredLedger
+from tools.harness.ledgers import StoredLedger
 
 DAY = 86_400
 NOON = datetime(2027, 3, 30, 12, tzinfo=UTC).timestamp()

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 from dida.protocols.wire.durable import ListQueues, Retry
 from dida.protocols.wire.reasons import WaitKind
 from dida.protocols.wire.runs import Cancel
-from tests.support.ledgers import StoredLedger
+from tools.harness.ledgers import StoredLedger
 
 
 def figures(stored, names="scheduled due executing late"):

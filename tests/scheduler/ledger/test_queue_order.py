@@ -11,7 +11,7 @@ from dida.protocols.wire.chains import Permit
 from dida.protocols.wire.durable import UNMET, ChangeQueue, ChangeQueueIf, ChangeSchedule
 from dida.protocols.wire.runs import Cancel
 from tests.support.examples import examples
-from tests.support.ledgers import StoredLedger
+from tools.harness.ledgers import StoredLedger
 
 
 def with_queue(**limits):

@@ -7,8 +7,8 @@ from dida.protocols.wire.durable import ChangeQueue
 from dida.scheduler.ledger.queueing.rates import INTERVAL_FACTOR
 from dida.scheduler.ledger.store.rows import Key
 from tests.scheduler.ledger.test_sharing import OPERATORS, Tenants
-from tests.support.leaders import LeadingScheduler
-from tests.support.specs import list_code
+from tools.harness.leaders import LeadingScheduler
+from tools.harness.specs import list_code
 
 HOUR, DAY = 3600, 86_400
 kinds = pytest.mark.parametrize("kind", ["rate", "per_key_rate", "operator"])

@@ -5,7 +5,7 @@ import pytest
 from dida.scheduler.ledger.ended import receipts
 from dida.scheduler.ledger.ended.receipts import receipt_id
 from dida.scheduler.ledger.store.rows import Key
-from tests.support.ledgers import StoredLedger
+from tools.harness.ledgers import StoredLedger
 
 HOUR, DAY = 3600, 86_400
 KEYED, GENERATED = receipt_id(False, "call"), receipt_id(True, "call")

@@ -8,8 +8,8 @@ from dida.protocols.wire.durable import ChangeQueue
 from dida.protocols.wire.runs import CallInfo, Cancel
 from dida.scheduler.ledger.life import jobs
 from dida.scheduler.ledger.queueing.queues import Backlog
-from tests.support.ledgers import StoredLedger
-from tests.support.specs import add_labels, add_options, add_pool, list_code
+from tools.harness.ledgers import StoredLedger
+from tools.harness.specs import add_labels, add_options, add_pool, list_code
 
 OPERATORS = ("plain", "pooled", "labelled", "rated")
 LIMITS = [{"concurrency": 1}, {"concurrency": 2}, {"concurrency": 0}, {"rate": 2.0}, {"rate": 0.0}, {"per_key": 1}]

@@ -13,7 +13,7 @@ from dida.scheduler.ledger.life import packing
 from dida.scheduler.ledger.store import packs
 from dida.scheduler.ledger.store.rows import DONE, FAILED, Chunk, Failure, Job, Key, Published, RateStart, RequestReply
 from dida.scheduler.ledger.store.table import record_of
-from tests.support.ledgers import StoredLedger
+from tools.harness.ledgers import StoredLedger
 
 BLOB = f"{PREFIX}text:{'a' * 64}:5"
 

@@ -17,7 +17,7 @@ from dida.scheduler.ledger.declared.deployments import MAX_HISTORY
 from dida.scheduler.ledger.leading.views import Views
 from dida.scheduler.runs import archived
 from dida.scheduler.runs.run_index import RunIndex
-from tests.support.ledgers import StoredLedger
+from tools.harness.ledgers import StoredLedger
 
 
 def deploy(it, number, **fields):

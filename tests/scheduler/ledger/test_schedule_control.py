@@ -7,7 +7,7 @@ from dida.protocols.wire import durable
 from dida.protocols.wire.durable import ChangeSchedule
 from dida.scheduler.ledger.store.rows import Schedule
 from tests.scheduler.ledger.test_periodic_outcomes import Beat
-from tests.support.ledgers import StoredLedger
+from tools.harness.ledgers import StoredLedger
 
 SET_AT = 1_000_000.0
 

@@ -12,7 +12,7 @@ from dida.protocols.wire import calendar
 from dida.protocols.wire.durable import ChangeSchedule, Retry
 from dida.scheduler.ledger.store.rows import Failure, Schedule
 from tests.support.examples import examples
-from tests.support.ledgers import StoredLedger
+from tools.harness.ledgers import StoredLedger
 
 START = 1_800_000_000
 """A full hour."""

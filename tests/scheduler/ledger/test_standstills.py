@@ -6,7 +6,7 @@ from dida.errors import Unavailable
 from dida.protocols.wire.runs import CallInfo
 from dida.scheduler.ledger.leading.problems import problems_of
 from dida.scheduler.ledger.queueing.capacity import MIN_HEADROOM
-from tests.support.ledgers import StoredLedger
+from tools.harness.ledgers import StoredLedger
 
 
 def test_only_running_tasks_get_headroom_and_beyond_it_they_are_named():

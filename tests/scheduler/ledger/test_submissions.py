@@ -1,6 +1,6 @@
 """The id and the due time that a submission gives to its run."""
 
-from tests.support.ledgers import StoredLedger
+from tools.harness.ledgers import StoredLedger
 
 
 def test_the_same_key_gets_another_run_in_each_host_of_tests():

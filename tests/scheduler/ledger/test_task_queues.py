@@ -13,8 +13,8 @@ from dida.protocols.wire.runs import Cancel
 from dida.protocols.wire.specs import TaskSpec
 from dida.scheduler.ledger import ledger
 from dida.scheduler.ledger.store.rows import Format, Queue
-from tests.support.ledgers import StoredLedger
-from tests.support.specs import list_code
+from tools.harness.ledgers import StoredLedger
+from tools.harness.specs import list_code
 
 
 @pytest.fixture

@@ -3,7 +3,7 @@
 import pytest
 
 from dida.scheduler.ledger.store.trusted_time import HOLD_SECONDS, MAX_LEADS, TrustedTime
-from tests.support.ledgers import StoredLedger
+from tools.harness.ledgers import StoredLedger
 
 HOUR, DAY = 3600, 86_400
 

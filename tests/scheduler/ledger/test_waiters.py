@@ -5,7 +5,7 @@ import pytest
 from dida.base.versions import Version
 from dida.protocols.wire.durable import ChangeQueue
 from dida.protocols.wire.runs import Cancel
-from tests.support.ledgers import StoredLedger
+from tools.harness.ledgers import StoredLedger
 
 V1, V2, V3 = (Version(number, 1) for number in (1, 2, 3))
 

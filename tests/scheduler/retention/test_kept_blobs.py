@@ -20,7 +20,7 @@ from dida.scheduler.ledger.store.rows import (
     Failure,
     Job,
 )
-from tests.support.leaders import LeadingScheduler
+from tools.harness.leaders import LeadingScheduler
 
 DIGEST = "a" * 64
 BLOB = f"{PREFIX}text:{DIGEST}:5"

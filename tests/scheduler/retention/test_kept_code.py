@@ -6,7 +6,7 @@ from dida.protocols.wire.bundles import version_of
 from dida.protocols.wire.deployments import Deploy
 from dida.scheduler.ledger.declared.deployments import MAX_HISTORY, MAX_REQUEST_IDS, MAX_UPLOADS, UPLOAD_TIMEOUT
 from dida.scheduler.ledger.store.rows import COMPENSATING, ENDED, PARKED, QUEUED, RUNNING, WAITING, Postponed
-from tests.support.ledgers import StoredLedger
+from tools.harness.ledgers import StoredLedger
 
 
 class Deploying(StoredLedger):

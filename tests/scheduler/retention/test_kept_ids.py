@@ -9,7 +9,7 @@ from dida.scheduler.core.repetitions import FirstReplies
 from dida.scheduler.ledger.store.rows import Marker
 from dida.scheduler.ledger.store.table import Table
 from dida.scheduler.ledger.workflows.history import REMEMBERED_SIGNALS, History
-from tests.support.leaders import LeadingScheduler
+from tools.harness.leaders import LeadingScheduler
 
 
 @pytest.mark.parametrize(("id", "lifetime"), [("0123456789abcdef:1", 3600), ("key", 86_400)], ids=["id", "key"])

@@ -5,7 +5,7 @@ import pytest
 from dida.protocols.wire.live import ITEM_BYTES, Items
 from dida.scheduler.ledger.belongings import answers, streams
 from dida.scheduler.ledger.store.rows import Chunk
-from tests.support.ledgers import StoredLedger
+from tools.harness.ledgers import StoredLedger
 
 ITEM = "1" * 1000
 CHUNK_BYTES = streams.CHUNK_OVERHEAD_BYTES + ITEM_BYTES + len(ITEM)

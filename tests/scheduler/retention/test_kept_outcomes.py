@@ -10,7 +10,7 @@ from dida.scheduler.ledger.ended import recent_ids, results, retention
 from dida.scheduler.ledger.ended.receipts import receipt_id
 from dida.scheduler.ledger.life import tasks
 from dida.scheduler.ledger.store.rows import Failure, Key
-from tests.support.ledgers import StoredLedger
+from tools.harness.ledgers import StoredLedger
 
 MINUTE, HOUR, DAY = 60, 3600, 86_400
 PAIRS = {"pack_rows": 2, "loose_rows": 0}

@@ -8,7 +8,7 @@ from dida.protocols.wire.runs import Run
 from dida.scheduler.ledger.ledger import check_plain_retry
 from dida.scheduler.runs import endings, epochs, kept_run
 from dida.scheduler.runs.run_view import RunView
-from tests.support.leaders import LeadingScheduler, failure_of
+from tools.harness.leaders import LeadingScheduler, failure_of
 
 
 def started():

@@ -10,7 +10,7 @@ from dida.scheduler.runs.catalog import Catalog
 from dida.scheduler.runs.fleet import MAX_ANSWERS, Fleet
 from dida.scheduler.runs.pools import Pools
 from dida.scheduler.runs.scheduling import POLICIES, LeastActive, RoundRobin
-from tests.support.specs import add_labels, add_pool, offer
+from tools.harness.specs import add_labels, add_pool, offer
 
 IDS = [f"w{number}" for number in range(12)]
 

@@ -2,7 +2,7 @@
 
 from dida.scheduler.runs.catalog import Catalog
 from dida.scheduler.runs.pools import Pools
-from tests.support.specs import add_pool, offer
+from tools.harness.specs import add_pool, offer
 
 
 def test_a_worker_and_its_stand_in_share_one_pool():

@@ -10,8 +10,8 @@ from dida.errors import BadRequest, Unavailable
 from dida.protocols.wire.durable import Retry
 from dida.protocols.wire.journal import MAX_CALLS
 from dida.protocols.wire.messages import FIRST, Fenced, Journal, Ok
-from tests.support.ledgers import StoredLedger
 from tests.support.schedulers import Silent
+from tools.harness.ledgers import StoredLedger
 
 
 class Busy(Silent):

@@ -7,7 +7,7 @@ import pytest
 from dida.scheduler.core.effects import AskLedger, Log
 from dida.scheduler.server.node import SchedulerNode
 from tests.scheduler.core.test_durable_steps import running
-from tests.support.leaders import LeadingScheduler
+from tools.harness.leaders import LeadingScheduler
 
 
 def leave(leader):

@@ -11,8 +11,8 @@ from dida.protocols.wire.grammar import unstructure
 from dida.protocols.wire.messages import Ok
 from dida.protocols.wire.specs import TaskSpec
 from dida.scheduler.server.late_inspections import LateInspections
-from tests.support.ledgers import StoredLedger
-from tests.support.specs import offer
+from tools.harness.ledgers import StoredLedger
+from tools.harness.specs import offer
 
 WORKERS = {"w1": ("127.0.0.1", 1)}
 UNREAD = TaskSpec(is_complete=False, label="gpu")

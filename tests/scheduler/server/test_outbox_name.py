@@ -7,7 +7,7 @@ from twisted.internet.defer import Deferred
 from dida.protocols.deadlines import Deadlines
 from dida.protocols.wire.outbox import ReportOutbox
 from dida.scheduler.server.outboxes import OutboxControl
-from tests.support.leaders import LeadingScheduler
+from tools.harness.leaders import LeadingScheduler
 
 
 def relay_of(leader):

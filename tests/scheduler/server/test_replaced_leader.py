@@ -16,7 +16,7 @@ from dida.scheduler.core.effects import AskLedger
 from dida.scheduler.core.election import NotLeading
 from dida.scheduler.ledger.store.table import LEADER
 from dida.scheduler.server.verbs import ClientVerbs
-from tests.support.leaders import LeadingScheduler
+from tools.harness.leaders import LeadingScheduler
 
 
 class Verbs(ClientVerbs):

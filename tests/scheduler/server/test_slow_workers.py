@@ -15,7 +15,7 @@ from dida.protocols.wire.specs import TaskSpec
 from dida.scheduler.runs.catalog import Catalog
 from dida.scheduler.runs.scheduling import LeastActive
 from dida.scheduler.server import workers as module
-from tests.support.specs import list_code
+from tools.harness.specs import list_code
 
 LEADING = ReportTo("sc1:1", term=1)
 NEVER = 1e6

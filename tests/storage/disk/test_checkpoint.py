@@ -26,11 +26,11 @@ from dida.storage.disk.log import Found, Log, Rot, path_of, read, segments
 from dida.storage.replication.base.config import Config
 from dida.storage.replication.base.entries import Began, Copied, Entered, Forgotten, Held, Logged, Promised, Truncated
 from dida.storage.replication.state.recovery import Recovered, replay
-from dida.testing.simulator.excuses import CHECKPOINT_EXCUSES
-from dida.testing.simulator.state_fields import copy_fields
 from tests.support.examples import examples
 from tests.support.lives import ME, lives, records_of, write
 from tests.support.simnet import Hand
+from tools.sweeps.simulator.excuses import CHECKPOINT_EXCUSES
+from tools.sweeps.simulator.state_fields import copy_fields
 
 pytestmark = pytest.mark.slow
 

@@ -14,7 +14,7 @@ from dida.scheduler.ledger.store.rows import Pack, StoredResult
 from dida.scheduler.ledger.store.table import STAGED, Table
 from dida.storage.server.snapshots import Snapshots
 from dida.supervisor.backup import restoring
-from tests.support.leaders import LeadingScheduler
+from tools.harness.leaders import LeadingScheduler
 
 KEYS = [f"key{number}" for number in range(9)]
 

@@ -18,7 +18,7 @@ from pathlib import Path
 
 from attrs import evolve, field, frozen
 
-from tests.support.hosts import Hosts
+from tools.harness.hosts import Hosts
 from tools.harness.nodes import ROOT, until
 
 SYSTEM_DIRECTORIES = ("/usr", "/bin", "/sbin", "/lib", "/lib64", "/etc")

@@ -6,7 +6,7 @@ from django.test import TestCase, override_settings
 from shop import tasks
 from shop.models import Order
 
-from tests.support.specs import list_code
+from tools.harness.specs import list_code
 
 
 @pytest.fixture(autouse=True)

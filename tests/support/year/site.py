@@ -16,8 +16,8 @@ import httpx
 from dida.machine.cluster.folder import MachineFolder
 from dida.protocols.clock import time_of_day
 from tests.support.buckets import FakeS3
-from tests.support.clocks import Clocks
-from tests.support.machines import machines_on
+from tools.harness.clocks import Clocks
+from tools.harness.machines import machines_on
 from tools.harness.nodes import ROOT, until
 
 NAMES = ("host1", "host2", "host3", "host4", "host5", "gpu1", "laptop", "spare", "outside")

@@ -6,7 +6,7 @@ from unittest.mock import MagicMock, Mock
 import pytest
 
 from dida.scheduler.ledger.store.rows import RUNNING, WAITING, Job
-from dida.testing.simulator.audit import CONCURRENCY, NARROW, Audit
+from tools.sweeps.simulator.audit import CONCURRENCY, NARROW, Audit
 
 
 @pytest.mark.parametrize("has_worker", [False, True])

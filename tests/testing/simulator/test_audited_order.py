@@ -7,7 +7,7 @@ import pytest
 
 from dida.scheduler.ledger.queueing.repeats import MAX_REPEATS_IN_PLACE
 from dida.scheduler.ledger.store.rows import RUNNING, Job
-from dida.testing.simulator.audit import Audit
+from tools.sweeps.simulator.audit import Audit
 
 
 @pytest.mark.parametrize(

@@ -15,8 +15,8 @@ from hypothesis import strategies as st
 
 from dida.base.versions import Version
 from dida.interfaces import Access
-from dida.testing.simulator import checkers
-from dida.testing.simulator.checkers import (
+from tools.sweeps.simulator import checkers
+from tools.sweeps.simulator.checkers import (
     beginning,
     chain,
     linearizable,
@@ -26,8 +26,8 @@ from dida.testing.simulator.checkers import (
     predecessors,
     real_time,
 )
-from dida.testing.simulator.checkers import sessions as keeps_sessions
-from dida.testing.simulator.history import FAILED, FOREVER, LOST, NO, OK, UNKNOWN, Event, History, Shown, by_key
+from tools.sweeps.simulator.checkers import sessions as keeps_sessions
+from tools.sweeps.simulator.history import FAILED, FOREVER, LOST, NO, OK, UNKNOWN, Event, History, Shown, by_key
 
 START = "a"
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from dida.testing.simulator.scenario import Simulation
+from tools.sweeps.simulator.scenario import Simulation
 
 
 @pytest.mark.parametrize("seed", [710837, 710989], ids=["a retry that is due", "a plain run that was adopted"])

@@ -1,7 +1,7 @@
 """Rare situations in which every promise is kept, so the simulator must not complain."""
 
-from dida.testing.simulator.scenario import Simulation, plan_of
 from tools.bugs.deliberate import QUIET
+from tools.sweeps.simulator.scenario import Simulation, plan_of
 
 
 def simulation_of(seed, **plan):

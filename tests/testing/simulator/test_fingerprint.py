@@ -6,8 +6,8 @@ from msgspec.structs import replace
 from dida.protocols.replication.pings import Heartbeat
 from dida.storage.replication.base.entries import Began
 from dida.storage.replication.base.outputs import Answer, Persist, Send
-from dida.testing.simulator.fingerprint import Fingerprint
-from dida.testing.simulator.scenario import Simulation, plan_of
+from tools.sweeps.simulator.fingerprint import Fingerprint
+from tools.sweeps.simulator.scenario import Simulation, plan_of
 
 
 def fingerprint(change):

@@ -2,7 +2,7 @@
 
 import pytest
 
-from dida.testing.simulator.scenario import Simulation
+from tools.sweeps.simulator.scenario import Simulation
 
 pytestmark = pytest.mark.slow
 

@@ -4,8 +4,8 @@ import pytest
 
 from dida.storage.replication.links.reach import Reach
 from dida.storage.replication.links.rule import LinkRule
-from dida.testing.simulator.links import ONE_WAY, TWO_WAY
-from dida.testing.simulator.scenario import Simulation, plan_of
+from tools.sweeps.simulator.links import ONE_WAY, TWO_WAY
+from tools.sweeps.simulator.scenario import Simulation, plan_of
 
 SEED = 0
 """Its broken link is between s2 and s3."""

@@ -2,10 +2,10 @@
 
 import pytest
 
-from dida.testing.simulator.__main__ import main
-from dida.testing.simulator.plan import RELEASES
-from dida.testing.simulator.scenario import Simulation, plan_of
 from tools.bugs.packs import DROPS, PACK_BUGS, PACKS, UPGRADES
+from tools.sweeps.simulator.__main__ import main
+from tools.sweeps.simulator.plan import RELEASES
+from tools.sweeps.simulator.scenario import Simulation, plan_of
 
 
 def simulation_of(seed, plan, trace=None):

@@ -2,9 +2,9 @@
 
 import pytest
 
-from dida.testing.simulator.plan import OBSTACLES
-from dida.testing.simulator.scenario import Simulation, plan_of
 from tools.bugs.ledger import LEDGER_BUGS
+from tools.sweeps.simulator.plan import OBSTACLES
+from tools.sweeps.simulator.scenario import Simulation, plan_of
 
 
 def test_ordinary_seeds_draw_every_obstacle():
@@ -13,7 +13,7 @@ def test_ordinary_seeds_draw_every_obstacle():
 
 @pytest.mark.parametrize("obstacle", OBSTACLES)
 def test_a_task_that_is_held_up_is_reported(obstacle, monkeypatch):
-    monkeypatch.setattr("dida.testing.simulator.scenario.END_WITHIN", 30.0)
+    monkeypatch.setattr("tools.sweeps.simulator.scenario.END_WITHIN", 30.0)
     (bug,) = [bug for bug in LEDGER_BUGS if bug.name == f"ledger: a {obstacle} queue holds up periodic tasks"]
     plan = plan_of(0, bug.plan | {"faults": "1", "replicas": "1"})
     assert Simulation(0, plan=plan).run() == []

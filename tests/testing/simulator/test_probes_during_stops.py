@@ -5,9 +5,9 @@ from unittest.mock import MagicMock, Mock
 
 import pytest
 
-from dida.testing.simulator.faults import DRAIN_TIMEOUT
-from dida.testing.simulator.lasting import MAX_PING_TIMEOUTS, LastingLinks
-from dida.testing.simulator.probes import ROUND
+from tools.sweeps.simulator.faults import DRAIN_TIMEOUT
+from tools.sweeps.simulator.lasting import MAX_PING_TIMEOUTS, LastingLinks
+from tools.sweeps.simulator.probes import ROUND
 
 ALLOWED_SECONDS = 10.0
 

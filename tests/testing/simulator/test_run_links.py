@@ -3,8 +3,8 @@
 import pytest
 
 from dida.scheduler.core.abdication import Abdication
-from dida.testing.simulator import scenario
-from dida.testing.simulator.scenario import Simulation, plan_of
+from tools.sweeps.simulator import scenario
+from tools.sweeps.simulator.scenario import Simulation, plan_of
 
 
 def play(seed):

@@ -10,12 +10,12 @@ import pytest
 
 from dida.protocols.replication.failpoints import FAILPOINTS
 from dida.storage.replication.state.replica_state import ReplicaState
-from dida.testing.simulator.__main__ import main
-from dida.testing.simulator.scenario import Simulation, plan_of
 from tools.bugs.deliberate import QUIET, Bug
 from tools.bugs.replication import LATE
 from tools.bugs.simulated import BUGS, BrokenPatch, seeds_needed
 from tools.harness.nodes import ROOT, environment
+from tools.sweeps.simulator.__main__ import main
+from tools.sweeps.simulator.scenario import Simulation, plan_of
 
 QUICK = (
     "timestamp table says what was sent",
@@ -39,7 +39,7 @@ QUICK = (
 @pytest.mark.timeout(300)
 def test_two_hundred_seeds() -> None:
     """Under all faults of 200 seeds every promise is kept; what fails is printed with its seed and plan."""
-    words = [sys.executable, "-m", "dida.testing.simulator", "--seeds", "0-199"]
+    words = [sys.executable, "-m", "tools.sweeps.simulator", "--seeds", "0-199"]
     done = subprocess.run(words, cwd=ROOT, env=environment(), capture_output=True, text=True, timeout=290, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     assert "200 in" in done.stdout
@@ -51,7 +51,7 @@ def test_one_seed_one_trace() -> None:
 
     @cache
     def printed(seed: int, hash_seed: str) -> str:
-        words = [sys.executable, "-m", "dida.testing.simulator", "--seed", str(seed), "--fingerprint"]
+        words = [sys.executable, "-m", "tools.sweeps.simulator", "--seed", str(seed), "--fingerprint"]
         there = {**environment(), "PYTHONHASHSEED": hash_seed}
         done = subprocess.run(words, cwd=ROOT, env=there, capture_output=True, text=True, timeout=120, check=True)
         return done.stdout.split()[0]

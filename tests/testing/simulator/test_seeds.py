@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from dida.testing.simulator import __main__ as simulator
-from tools.seeds import main
+from tools.sweeps.seeds import main
+from tools.sweeps.simulator import __main__ as simulator
 
 
 def test_it_goes_on_where_it_was_stopped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -3,8 +3,8 @@
 import pytest
 
 from dida.base.versions import Version
-from dida.testing.simulator.scenario import Simulation, plan_of
-from dida.testing.simulator.serializability import Observation, serializable
+from tools.sweeps.simulator.scenario import Simulation, plan_of
+from tools.sweeps.simulator.serializability import Observation, serializable
 
 
 def operation(reads, writes="", at=0, plain=False):

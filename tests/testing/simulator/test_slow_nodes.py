@@ -2,8 +2,8 @@
 
 from attrs import evolve
 
-from dida.testing.simulator.scenario import Simulation, plan_of
 from tools.bugs.slowness import SLOWNESS_BUGS
+from tools.sweeps.simulator.scenario import Simulation, plan_of
 
 
 def test_some_seeds_with_durable_runs_have_slow_nodes_and_otherwise_the_same_plan():

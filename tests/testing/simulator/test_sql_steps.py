@@ -2,9 +2,9 @@
 
 import pytest
 
-from dida.testing.simulator.scenario import Simulation, plan_of
 from tools.bugs.ledger import SQL
 from tools.bugs.simulated import BUGS
+from tools.sweeps.simulator.scenario import Simulation, plan_of
 
 LONG = pytest.mark.long
 

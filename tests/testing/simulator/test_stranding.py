@@ -1,7 +1,7 @@
 """A paused node is removed, and resumes after all others have shut down."""
 
 from dida.storage.replication.views.losses import Losses
-from dida.testing.simulator.scenario import Simulation, plan_of
+from tools.sweeps.simulator.scenario import Simulation, plan_of
 
 
 def play(membership):

@@ -6,8 +6,8 @@ import pytest
 
 from dida.protocols.wire.messages import Ok, Watch, Write
 from dida.storage.replication.base.config import Config
-from dida.testing.simulator.links import ONE_WAY, TWO_WAY
-from dida.testing.simulator.network import Cluster, Network
+from tools.sweeps.simulator.links import ONE_WAY, TWO_WAY
+from tools.sweeps.simulator.network import Cluster, Network
 
 WRITE = Write("key", "value", deadline=60)
 

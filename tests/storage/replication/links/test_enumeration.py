@@ -1,14 +1,15 @@
 """No partial partition stops the storage, or does a kind of harm that it did not do to release 0.10.0.
 
-`faults-0.10.0.txt` has what `python -m tools.broken_links` prints for those partitions with that release's nodes.
+`faults-0.10.0.txt` has what `python -m tools.sweeps.broken_links` prints for those partitions with that release's
+nodes.
 """
 
 from pathlib import Path
 
 import pytest
 
-from tools.broken_links.cases import partial_partitions, second_failures
-from tools.broken_links.trial import play
+from tools.sweeps.broken_links.cases import partial_partitions, second_failures
+from tools.sweeps.broken_links.trial import play
 
 pytestmark = pytest.mark.slow
 

@@ -6,11 +6,11 @@ from attrs import evolve
 from dida.protocols.replication.views import Heard
 from dida.storage.disk import archive
 from dida.storage.replication.base.entries import Noted
-from dida.testing.simulator.checkpoints import through_checkpoints
-from dida.testing.simulator.links import ONE_WAY
-from dida.testing.simulator.network import Network
-from tools.broken_links.cases import Case
-from tools.broken_links.trial import Trial, with_rare_ticks
+from tools.sweeps.broken_links.cases import Case
+from tools.sweeps.broken_links.trial import Trial, with_rare_ticks
+from tools.sweeps.simulator.checkpoints import through_checkpoints
+from tools.sweeps.simulator.links import ONE_WAY
+from tools.sweeps.simulator.network import Network
 
 KEPT_OUT_WITHIN = 16
 BEYOND_THE_START_DEADLINE = 40

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from dida.protocols.replication.pings import Heartbeat
 from dida.storage.replication.base.config import Config
-from dida.testing.simulator.network import Cluster, Network
+from tools.sweeps.simulator.network import Cluster, Network
 
 
 @pytest.fixture

@@ -4,8 +4,8 @@ import pytest
 
 from dida.protocols.replication.pings import Heartbeat
 from dida.storage.replication.base.outputs import CHANGING
-from tools.broken_links.cases import Case
-from tools.broken_links.trial import Trial
+from tools.sweeps.broken_links.cases import Case
+from tools.sweeps.broken_links.trial import Trial
 
 
 @pytest.fixture

@@ -34,8 +34,8 @@ from dida.storage.replication.base.entries import Copied, Entered
 from dida.storage.replication.base.outputs import GivenUp, Persist
 from dida.storage.replication.state import replica_state
 from dida.storage.replication.state.recovery import replay
-from dida.testing.simulator.network import Cluster, Network, digest
-from dida.testing.simulator.node import Node
+from tools.sweeps.simulator.network import Cluster, Network, digest
+from tools.sweeps.simulator.node import Node
 
 
 class Disks:

@@ -17,8 +17,8 @@ from dida.protocols.wire.messages import (
 )
 from dida.storage.replication.base.config import Config
 from dida.storage.replication.base.entries import Began, FencedRun, Forgotten
-from dida.testing.simulator.checkpoints import through_checkpoints
-from dida.testing.simulator.network import Cluster, Network
+from tools.sweeps.simulator.checkpoints import through_checkpoints
+from tools.sweeps.simulator.network import Cluster, Network
 
 
 class Group:

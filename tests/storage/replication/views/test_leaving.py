@@ -10,8 +10,8 @@ from msgspec.structs import replace
 from dida.protocols.replication.views import Flush, Stop
 from dida.protocols.wire.messages import Error, LedgerCommit, Ok, Read, Reply, UpdateIf, Write
 from dida.storage.replication.base.config import Config
-from dida.testing.simulator.network import Cluster, Network
 from tests.support.simnet import Hand, Parted
+from tools.sweeps.simulator.network import Cluster, Network
 
 
 def _views(hand: Hand) -> set[str]:

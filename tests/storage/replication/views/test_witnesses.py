@@ -9,10 +9,10 @@ from dida.protocols.replication.views import Flush, Join, Level, Load
 from dida.protocols.wire.messages import Error, Ok, Write
 from dida.protocols.wire.servers import ServerList
 from dida.storage.replication.base.outputs import Answer
-from dida.testing.simulator.scenario import Simulation, plan_of
-from dida.testing.simulator.verdict import answers
 from tests.models.test_tie_break_model import Model
 from tests.storage.replication.state.test_disks import Disks
+from tools.sweeps.simulator.scenario import Simulation, plan_of
+from tools.sweeps.simulator.verdict import answers
 
 pytestmark = pytest.mark.slow
 

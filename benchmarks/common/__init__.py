@@ -1,0 +1,1 @@
+"""What all rows share: the settings, the load generators, the measured systems, the peers and the report."""

@@ -1,0 +1,1 @@
+"""The experiments of `make evaluate`, and their page."""

@@ -1,0 +1,1 @@
+"""The rows for queues and workflows, and the peers that run workflows."""

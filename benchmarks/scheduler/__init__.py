@@ -1,0 +1,1 @@
+"""The rows and call counts for the leading scheduler."""

@@ -1,0 +1,1 @@
+"""The rows for storage nodes: disks, groups, transactions and watchers."""

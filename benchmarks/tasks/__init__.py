@@ -1,0 +1,1 @@
+"""The rows for native, Celery and SQL tasks."""

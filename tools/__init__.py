@@ -1,0 +1,1 @@
+"""Programs for developing DIDA. None of them is installed."""
