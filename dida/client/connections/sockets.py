@@ -207,8 +207,6 @@ class Connections:
     def __init__(self, access: Access | None = None) -> None:
         self._access = access or Access()
         self._free: PerProcess[dict[Address, deque[Connection]]] = PerProcess(dict, _close_all)
-        self.replied_at = float("-inf")
-        """When the last reply arrived, on the monotonic clock."""
 
     def ask(self, address: Address, request: Request, timeout: float) -> Reply:
         """Send a request to a node and return the reply."""
@@ -227,7 +225,6 @@ class Connections:
             if isinstance(problem, DidaError) and problem.code == TIMED_OUT:
                 _close_all(pools)  # a NAT that has forgotten one connection has forgotten the idle ones too
             raise
-        self.replied_at = monotonic()
         free = pools.setdefault(address, free)  # another thread may have dropped it while it was empty
         if len(free) < MAX_IDLE_CONNECTIONS:
             free.append(connection)
