@@ -79,6 +79,22 @@ def machine(tmp_path, monkeypatch, request):
     made.folder.close()
 
 
+@pytest.mark.parametrize("machine", [0.0, NEVER], indirect=True)
+@pytest.mark.parametrize(("is_confirmed", "reply"), [(True, b"#7 ok 1.1 "), (False, b"#7 error unknown-outcome ")])
+def test_a_tagged_write_waits_for_the_disk_until_its_deadline(machine, is_confirmed, reply):
+    machine.serve()
+    server, transport = LineServerFactory(machine.node, machine).buildProtocol(None), StringTransport()
+    server.makeConnection(transport)
+    server.dataReceived(grammar.encode(Write("k", "v", deadline=0.5), "7") + b"\nping\n")
+    assert transport.value().startswith(b"ok") and transport.value().count(b"\n") == 1
+    transport.clear()
+
+    if is_confirmed:
+        machine.confirm()
+    machine.pump([0.05] * 10)
+    assert transport.value().startswith(reply)
+
+
 @pytest.mark.parametrize("machine", [NEVER], indirect=True)
 def test_a_promise_is_synced_in_every_mode(machine):
     machine.log.start()

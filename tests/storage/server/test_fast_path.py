@@ -2,16 +2,22 @@
 
 import json
 from random import Random
+from unittest.mock import Mock
 
 import pytest
 from twisted.internet.task import Clock
+from twisted.internet.testing import StringTransport
 
+from dida.base.permissions import EVERYTHING
 from dida.errors import DidaError
+from dida.protocols.lines import LineServerFactory
+from dida.protocols.replication.keys import LEADER_ROW
 from dida.protocols.replication.views import Member
 from dida.protocols.wire import grammar
-from dida.protocols.wire.messages import Epoch, Fence, Forget, Read, Write
+from dida.protocols.wire.messages import Epoch, Error, Fence, Forget, LedgerRead, Ok, Read, Write
 from dida.storage.replication.base.config import Config
 from dida.storage.server.node import StorageNode
+from tests.support.simnet import Hand
 
 
 def serving():
@@ -84,3 +90,50 @@ def test_both_paths_give_the_same_replies_and_records(seed):
         assert (reply or general_reply(fast, line)) == general_reply(general, line), line
     assert served > 50
     assert general_reply(fast, b"list") == general_reply(general, b"list")
+
+
+def test_a_key_with_the_reserved_prefix_is_not_a_row_of_the_ledger():
+    node = serving()
+    assert node.fast_reply(grammar.encode(Write(LEADER_ROW, "mine")))
+    assert node.fast_reply(grammar.encode(Read(LEADER_ROW))).startswith(b"ok mine ")
+    assert node.cmd_read(LedgerRead("leader")).code == "no-such-record"
+
+
+def test_a_write_that_another_member_may_have_executed_takes_the_general_path():
+    hand = Hand(2)
+    hand.answer(1, Write("k", "first"))
+    assert hand.replicas[1].plain_write(Write("k", "v", id="c:1"), hand.now) is None
+    assert hand.replicas[1].plain_write(Write("k", "v", id="c:1", retry=False), hand.now) is not None
+
+
+def test_a_node_whose_server_was_removed_serves_nothing():
+    node = serving()
+    assert node.fast_reply(b"write k v")
+    node.replica.context.is_retired = True
+    assert (node.fast_reply(b"read k"), node.fast_reply(b"write k w")) == (None, None)
+
+
+def connected():
+    server = LineServerFactory(serving(), Clock()).buildProtocol(None)
+    server.makeConnection(StringTransport())
+    return server
+
+
+def reply_to(server, line):
+    server.transport.clear()
+    server.dataReceived(line + b"\n")
+    return server.transport.value()
+
+
+def test_a_token_is_checked_for_each_request_even_if_the_certificate_allows_everything():
+    server = connected()
+    server.visit = Mock(granted=EVERYTHING, **{"refusal.return_value": None, "show.return_value": Ok()})
+    assert reply_to(server, b"auth secret").startswith(b"ok")
+    server.visit.refusal.return_value = Error("forbidden", ("revoked",))
+    assert reply_to(server, b"write k v").startswith(b"error forbidden")
+
+
+def test_a_node_of_a_refused_release_cannot_write():
+    server = connected()
+    server.release_check = Mock(refusal="too old")
+    assert reply_to(server, b"write k v").startswith(b"error bad-request")
