@@ -15,8 +15,8 @@ import pytest
 
 from dida.testing import every_crash
 from tests.support.engines import DaskCluster
+from tests.support.manual import Place, alike, blocks, commands_of
 from tests.support.script_logs import check_logs
-from tests.test_docs import Place, alike, blocks, commands_of
 from tools.harness.nodes import ROOT, TWISTD, environment, free_port
 from tools.harness.secured import SECURED
 

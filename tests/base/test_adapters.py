@@ -6,7 +6,7 @@ from graphlib import TopologicalSorter
 
 import grimp
 
-from tests.test_layering import SOURCES, mentioning, name_of, violations
+from tests.support.sources import SOURCES, mentioning, name_of, violations
 
 ADAPTER = re.compile(r"\bdida\.(celery|django|pydantic_ai)\b")
 REGISTRY = "dida.base.adapters"

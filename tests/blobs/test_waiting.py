@@ -30,7 +30,7 @@ from dida.worker.runner.messages import Start
 from dida.worker.runner.policy import operator_of
 from dida.worker.runner.printing import Printed
 from dida.worker.runner.turns import MAX_CONVERSION_SECONDS, Turns
-from tests.worker.test_threads import Reactor
+from tests.worker.support.threads import Reactor
 from tools.harness.nodes import until
 
 BYTES = bytes(2**21)

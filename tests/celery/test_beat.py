@@ -17,7 +17,8 @@ from dida.celery.transport import Channel
 from dida.errors import UserError
 from dida.protocols.clock import time_of_day
 from dida.protocols.wire import calendar
-from tests.celery.test_settings import application
+from tests.celery.support.beat import sender_for
+from tests.celery.support.settings import application
 from tests.support.examples import examples
 
 ZONES = ("UTC", "Europe/Berlin", "America/New_York", "Australia/Lord_Howe", "America/Santiago", "Asia/Kolkata")
@@ -25,11 +26,6 @@ ZONES = ("UTC", "Europe/Berlin", "America/New_York", "Australia/Lord_Howe", "Ame
 
 def current_time():
     return datetime.fromtimestamp(time_of_day(), UTC)
-
-
-def sender_for(times, entry=None, **settings):
-    entries = {"tick": {"task": "shop.echo", "schedule": times, **(entry or {})}}
-    return PeriodicSender(application(**{"beat_schedule": entries, "result_expires": None, **settings}), "shop")
 
 
 def generated(rng):

@@ -4,7 +4,7 @@ import pytest
 from celery.schedules import crontab
 
 from dida.celery.periodic import PeriodicSender
-from tests.celery.test_settings import application
+from tests.celery.support.settings import application
 
 
 @pytest.mark.parametrize(("options", "deadline"), [({}, None), ({"expires": 600}, None), ({}, 600)])

@@ -18,8 +18,8 @@ from dida.celery.settings import queue_names
 from dida.celery.transport import Channel
 from dida.errors import Forbidden, Unavailable, UnknownOutcome
 from dida.functions.definition import is_final
-from tests.celery.test_beat import sender_for
-from tests.celery.test_settings import application
+from tests.celery.support.beat import sender_for
+from tests.celery.support.settings import application
 from tools.harness.specs import change_spec
 
 

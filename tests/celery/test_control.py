@@ -3,42 +3,16 @@
 import socket
 
 import pytest
-from celery import Celery, _state
+from celery import _state
 from kombu.exceptions import OperationalError
 
 from dida.protocols.wire.durable import Revoke
 from dida.protocols.wire.runs import Run
 from dida.scheduler.ledger.life import tasks
-from dida.testing import local_client
+from tests.celery.support import control as control_support
+from tests.celery.support.control import NODE, application
 
-NODE = f"w1@{socket.gethostname()}"
-
-
-def application(broker="dida://"):
-    made = Celery("shop", broker=broker, backend="cache+memory://", set_as_current=False, fixups=[])
-    made.conf.broker_transport = "dida.celery:Transport"
-    return made
-
-
-@pytest.fixture
-def d():
-    with local_client() as client:
-        yield client
-
-
-@pytest.fixture
-def app(d):
-    with application() as made:
-        yield made
-
-
-@pytest.fixture
-def echo(app):
-    @app.task(name="shop.echo", shared=False, lazy=False)
-    def echo(value):
-        return value
-
-    return echo
+d, app, echo = control_support.d, control_support.app, control_support.echo
 
 
 def test_revoking_cancels_waiting_tasks(d, app, echo):

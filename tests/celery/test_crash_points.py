@@ -16,7 +16,7 @@ from dida.celery.store import ResultStore
 from dida.functions import decisions
 from dida.functions.warnings import collector
 from dida.testing.worker import _Died
-from tests.celery.test_one_ending import open_shop
+from tests.celery.support.one_ending import open_shop
 from tools.harness.nodes import free_port, until
 
 redis = pytest.importorskip("redis")

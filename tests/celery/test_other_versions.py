@@ -16,7 +16,7 @@ from dida.celery.worker import Worker, worker_of, workers
 from dida.cli.existing_project import avoids_forking
 from dida.services import memory
 from dida.testing import local_client
-from tests.celery.test_settings import application
+from tests.celery.support.settings import application
 
 
 @pytest.fixture

@@ -3,7 +3,7 @@
 import pytest
 
 from dida.celery.delivery import Delivery
-from tests.celery.test_control import app, d  # noqa: F401
+from tests.celery.support.control import app, d  # noqa: F401
 
 
 def bare(task):

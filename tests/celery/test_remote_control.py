@@ -16,10 +16,10 @@ from dida.celery.broadcast import AwaitedReplies
 from dida.celery.checks import warnings_for
 from dida.celery.refused_calls import refused_calls
 from dida.scheduler.ledger.life import tasks
-from tests.celery import test_control
-from tests.celery.test_control import NODE
+from tests.celery.support import control as control_support
+from tests.celery.support.control import NODE
 
-app, d, echo = test_control.app, test_control.d, test_control.echo
+app, d, echo = control_support.app, control_support.d, control_support.echo
 HOST = socket.gethostname()
 BUILT_IN = sorted(Panel.data)
 

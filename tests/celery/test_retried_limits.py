@@ -3,7 +3,7 @@
 import pytest
 
 from dida.protocols.wire.durable import Retry
-from tests.celery.test_control import app, d  # noqa: F401
+from tests.celery.support.control import app, d  # noqa: F401
 
 
 def run_of(client, result):

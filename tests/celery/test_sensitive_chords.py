@@ -8,11 +8,11 @@ from celery import _state, chord
 from dida.celery.definition import definition_of_task
 from dida.client.lowlevel import ask_leader
 from dida.protocols.wire.results import GetResults
-from tests.celery import test_control
-from tests.functions.test_sensitive_errors import MARKER, shown
+from tests.celery.support import control
+from tests.functions.support import MARKER, shown
 from tools.harness.specs import change_spec
 
-app, d = test_control.app, test_control.d
+app, d = control.app, control.d
 
 
 @pytest.fixture

@@ -6,7 +6,7 @@ import pytest
 
 from dida.celery.worker import worker_of
 from dida.functions import decisions
-from tests.celery.test_one_ending import shop as shop
+from tests.celery.support.one_ending import shop as shop
 
 
 @pytest.fixture(autouse=True)

@@ -7,16 +7,10 @@ from kombu.exceptions import OperationalError
 
 import dida
 from dida.errors import UserError
-from tests.celery.test_tasks import add, app, d, runs_of, task  # noqa: F401 - fixtures
+from tests.celery.support.task_options import TENANT, options
+from tests.celery.support.tasks import add, app, d, runs_of, task  # noqa: F401 - fixtures
 
 # ruff: noqa: F811
-
-TENANT = dida.task_options(queue_key="ada", tags={"customer": "7"})
-
-
-def options(d):
-    """Return the key and the customer of each run, oldest first."""
-    return [(job.queue_key, job.option("tags").get("customer")) for job in d.system.durable.ledger.jobs.all.values()]
 
 
 @pytest.fixture

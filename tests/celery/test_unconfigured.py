@@ -10,7 +10,7 @@ from dida.celery.checks import warnings_for
 from dida.celery.project import Project
 from dida.celery.worker import worker_of
 from dida.cli.main import main
-from tests.celery.test_settings import application
+from tests.celery.support.settings import application
 
 APP = 'from celery import Celery\napp = Celery("launched", set_as_current=False)\n'
 TASK = "@app.task(shared=False)\ndef greet(): ...\n"

@@ -13,7 +13,7 @@ from dida.celery.client import destination_of
 from dida.celery.redirection import copying_output
 from dida.celery.worker import worker_of
 from dida.machine.cluster.standing import require_local_urls
-from tests.celery.test_settings import application
+from tests.celery.support.settings import application
 
 URL = "dida.celery:Transport+dida://"
 

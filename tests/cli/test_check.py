@@ -8,7 +8,7 @@ from dida.errors import BadRequest
 from dida.protocols.wire.app import App
 from dida.worker.runner.code.source import CodeSource
 from dida.worker.runner.process.inspection import inspect_code
-from tests.worker.test_operators_package import write
+from tests.worker.support.operators_package import write
 
 pytestmark = pytest.mark.system
 

@@ -7,12 +7,10 @@ import threading
 from pathlib import Path
 
 import pytest
-from click.testing import CliRunner, Result
 from twisted.internet.task import Clock
 from twisted.logger import LogEvent, Logger, formatEvent
 
 from dida.base.addresses import StorageAddress
-from dida.cli.main import main
 from dida.errors import UserError
 from dida.protocols.replication.keys import stored_key
 from dida.protocols.replication.views import Member, View
@@ -26,15 +24,11 @@ from dida.storage.replication.base.config import Config
 from dida.storage.replication.base.entries import Noted
 from dida.storage.replication.records.store import Entry, Store
 from dida.storage.server.node import StorageNode
-from tests.scheduler.ledger.test_packed_runs import Aged
+from tests.cli.support import dida
+from tests.scheduler.ledger.support import Aged
 from tests.support.lives import ME, lives, records_of, write
 from tools.harness.history import fill
 from tools.harness.ledgers import StoredLedger
-
-
-def dida(*words: object, input: str | None = None) -> Result:
-    """Run a command."""
-    return CliRunner().invoke(main, list(map(str, words)), input=input)
 
 
 @pytest.fixture(scope="module")

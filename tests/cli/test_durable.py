@@ -14,7 +14,7 @@ from dida.cli.runs import selection
 from tests.support import flows
 from tests.support.apps import write
 from tests.support.whole import Whole
-from tests.system.test_up import dida as run_dida
+from tests.system.support.up import dida as run_dida
 from tools.harness.nodes import free_port, until
 from tools.harness.systems import DurableSystem
 

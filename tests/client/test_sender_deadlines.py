@@ -21,8 +21,8 @@ from dida.errors import DidaError, TimedOut, Unavailable
 from dida.functions.warnings import collector
 from dida.protocols.wire.messages import Error
 from dida.protocols.wire.runs import Run
-from tests.client.test_restarts import PCS, RUN, SCHEDULER
-from tests.client.test_restarts import machine as machine
+from tests.client.support import PCS, RUN, SCHEDULER
+from tests.client.support import machine as machine
 
 FAILURES = (DidaError, OperationalError)
 

@@ -1,13 +1,10 @@
 """Data in format 4 opens whole, and its runs finish. `format4/write.py` wrote it with release 0.4.0."""
 
-import shutil
-import tarfile
 from pathlib import Path
 
 import pytest
 
-from tests.test_docs import Place
-from tools.harness.nodes import free_port
+from tests.compat.support import run_on_sample
 
 pytestmark = pytest.mark.system
 DATA = Path(__file__).with_name("format4")
@@ -20,32 +17,6 @@ with dida.connect() as d:
     print(d.find(key="flow").value(60), app.AsyncResult("chord").get(60), app.AsyncResult("retried").get(60))
     print(len(d.runs(tags={"task_id": "half"}).runs))
 """
-
-
-def unpack(sample, source, tmp_path):
-    """Copy a sample's project, with its data or its backups."""
-    shutil.copytree(sample / "project", tmp_path, dirs_exist_ok=True)
-    with tarfile.open(sample / "data.tar.gz") as packed:
-        for member in packed:
-            if member.name.startswith(source) or "/" not in member.name:  # the latter are the application's files
-                (tmp_path / member.name).parent.mkdir(parents=True, exist_ok=True)
-                (tmp_path / member.name).write_bytes(packed.extractfile(member).read())
-
-
-def run_on_sample(sample, source, program, tmp_path):
-    """Start a system on a sample's data or backups, and return the output of a program."""
-    unpack(sample, source, tmp_path)
-    (tmp_path / "open").touch()
-    (tmp_path / "finish.py").write_text(program)
-    place = Place(tmp_path)
-    if source == "backups":
-        assert "is verified" in place.shell("dida backup verify backups --rehearse")
-        place.shell("dida recover backups")
-    place.shell(f"dida up --detach --ports {free_port()} --http {free_port()}")
-    try:
-        return place.shell("python finish.py")
-    finally:
-        place.shell("dida down")
 
 
 @pytest.mark.parametrize("source", ["data", pytest.param("backups", marks=pytest.mark.release)])

@@ -11,7 +11,7 @@ from dida.scheduler.ledger.store.rows import DeclaredSchedule, Job, Queue
 from dida.scheduler.ledger.store.table import Table
 from dida.scheduler.runs.trends import Trends
 from dida.storage.disk.archive import settled
-from tests.compat.test_format4 import run_on_sample, unpack
+from tests.compat.support import run_on_sample, unpack
 
 DATA = Path(__file__).with_name("format5")
 FINISH = """

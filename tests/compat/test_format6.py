@@ -7,7 +7,7 @@ import pytest
 from dida.scheduler.ledger.store.rows import Queue, Schedule
 from dida.scheduler.ledger.store.table import Table
 from dida.storage.disk.archive import settled
-from tests.compat.test_format4 import run_on_sample, unpack
+from tests.compat.support import run_on_sample, unpack
 
 DATA = Path(__file__).with_name("format6")
 FINISH = """

@@ -12,7 +12,7 @@ from dida.scheduler.archive import details
 from dida.scheduler.ledger.store.rows import Job, Pack
 from dida.scheduler.ledger.store.table import Table
 from dida.storage.disk.archive import settled
-from tests.compat.test_format4 import run_on_sample, unpack
+from tests.compat.support import run_on_sample, unpack
 from tools.harness.ledgers import StoredLedger
 
 DATA = Path(__file__).with_name("format7")

@@ -9,7 +9,7 @@ from dida.scheduler.ledger.store.formats import stored_format
 from dida.scheduler.ledger.store.rows import Job
 from dida.scheduler.ledger.store.table import Table
 from dida.storage.disk.archive import settled
-from tests.compat.test_format4 import run_on_sample, unpack
+from tests.compat.support import run_on_sample, unpack
 
 DATA = Path(__file__).with_name("format8")
 FINISH = """

@@ -36,7 +36,7 @@ from dida.worker.server.run_storage import RunStorage
 from tests.support.engines import CONNECTED, cluster_of
 from tests.support.fakes import the_reactor, until
 from tests.support.runs import step_request
-from tests.worker.test_node import Stage, no_pipes
+from tests.worker.support.node import Stage, no_pipes
 from tools.harness.clusters import StorageCluster
 
 Engines = Mapping[str, Engine]

@@ -2,7 +2,18 @@
 
 from contextlib import contextmanager
 
+import pydantic
+import pytest
+
+import dida
+from dida.protocols.wire.messages import Error
+from dida.protocols.wire.runs import ListRuns
+from dida.protocols.wire.sensitive import for_viewer
+from dida.scheduler.core import figures
+from dida.scheduler.core.ended import Ended
 from dida.scheduler.ledger.store.rows import Format
+from dida.scheduler.runs.run_view import brief, result, still_running
+from dida.testing import local_client
 
 
 @contextmanager
@@ -18,3 +29,53 @@ def accepted(d, is_old):
     ledger.environment.scheduler_format = 8
     d.resume_queue("default")
     assert ledger.table[Format]["ledger"].number == 8
+
+
+class Patch(pydantic.BaseModel, frozen=True):
+    price: int | None = None
+    stock: int | None = pydantic.Field(None, alias="inStock")
+
+
+@pytest.fixture
+def new():
+    with local_client() as client:
+        yield client
+
+
+MARKER = "hunter2"
+
+
+@pytest.fixture
+def d(dida_client):
+    return dida_client
+
+
+@dida.operator(sensitive=True)
+def refuse(word: str = "") -> None:
+    raise ValueError(f"wrong\n{word or MARKER}")
+
+
+@dida.operator
+def refund(word: str) -> None:
+    raise KeyError(word)
+
+
+def shown(d):
+    """Return all that lists, trees, the archive and viewers get of all runs."""
+    machine = d.system.durable.machine
+    ended = Ended(machine)
+    seen = [d.runs()]
+    for run in [*machine.runs.newest_first(), *d.system.durable.ledger.jobs.all.values()]:
+        view = machine.view_of(run)
+        if ended.has(run):
+            seen += [ended.entry(run), for_viewer(result(view, detail=True))]
+        else:
+            problem = still_running(view, True, 0.0)
+            seen.append(for_viewer(Error(problem.code, problem.words, problem.object)))
+        seen += [brief(view), view.durable and d.find(run.id).children()]
+    scan = figures.failures(ended, ListRuns())
+    try:
+        while True:
+            next(scan)
+    except StopIteration as end:
+        return repr([*seen, end.value])

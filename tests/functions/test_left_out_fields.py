@@ -5,7 +5,7 @@ from typing import Annotated, Literal
 import pydantic
 
 import dida
-from tests.functions.test_call_shapes import new as new
+from tests.functions.support import new as new
 
 
 class Rename(pydantic.BaseModel):

@@ -4,10 +4,10 @@ import pytest
 from msgspec.structs import replace
 
 import dida
-from tests.functions import test_sensitive_errors
-from tests.functions.test_sensitive_errors import MARKER, refund, refuse, shown
+from tests.functions import support
+from tests.functions.support import MARKER, refund, refuse, shown
 
-d = test_sensitive_errors.d
+d = support.d
 
 
 def pass_on(problem):

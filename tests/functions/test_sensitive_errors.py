@@ -15,26 +15,14 @@ from dida.http.sensitive import filtered
 from dida.protocols.gate import Caller
 from dida.protocols.wire.flows import Command
 from dida.protocols.wire.hidden_errors import hide_reason, hide_traceback
-from dida.protocols.wire.messages import Error
-from dida.protocols.wire.runs import ListRuns, Result
-from dida.protocols.wire.sensitive import for_viewer
-from dida.scheduler.core import figures
-from dida.scheduler.core.ended import Ended
+from dida.protocols.wire.runs import Result
 from dida.scheduler.ledger.replay.turns import Turns
-from dida.scheduler.runs.run_view import brief, result, still_running
+from dida.scheduler.runs.run_view import result
 from dida.worker.server.flow_events import FlowEvents
+from tests.functions import support
+from tests.functions.support import MARKER, refund, refuse, shown
 
-MARKER = "hunter2"
-
-
-@pytest.fixture
-def d(dida_client):
-    return dida_client
-
-
-@dida.operator(sensitive=True)
-def refuse(word: str = "") -> None:
-    raise ValueError(f"wrong\n{word or MARKER}")
+d = support.d
 
 
 @dida.operator(sensitive=True)
@@ -42,34 +30,8 @@ def charge(word: str) -> None: ...
 
 
 @dida.operator
-def refund(word: str) -> None:
-    raise KeyError(word)
-
-
-@dida.operator
 def echo(word: str) -> str:
     return word
-
-
-def shown(d):
-    """Return all that lists, trees, the archive and viewers get of all runs."""
-    machine = d.system.durable.machine
-    ended = Ended(machine)
-    seen = [d.runs()]
-    for run in [*machine.runs.newest_first(), *d.system.durable.ledger.jobs.all.values()]:
-        view = machine.view_of(run)
-        if ended.has(run):
-            seen += [ended.entry(run), for_viewer(result(view, detail=True))]
-        else:
-            problem = still_running(view, True, 0.0)
-            seen.append(for_viewer(Error(problem.code, problem.words, problem.object)))
-        seen += [brief(view), view.durable and d.find(run.id).children()]
-    scan = figures.failures(ended, ListRuns())
-    try:
-        while True:
-            next(scan)
-    except StopIteration as end:
-        return repr([*seen, end.value])
 
 
 @pytest.mark.parametrize("durable", [False, True])

@@ -8,7 +8,7 @@ from dida.http.backpressure import STREAM_STALL_SECONDS
 from dida.http.events import Event, StreamEvents
 from dida.http.exchange import Response
 from dida.http.server import Gateway
-from tests.http.test_server import _Transport
+from tests.http.support import _Transport
 
 
 def test_nothing_is_fetched_for_a_client_without_room_and_then_it_is_disconnected():

@@ -2,7 +2,6 @@
 
 import json
 import socket
-from pathlib import Path
 
 import httpx
 import pytest
@@ -10,11 +9,11 @@ from click.testing import CliRunner
 
 import dida
 from dida.cli.main import main
+from tests.http.support import CODE
 from tests.support.whole import Whole
 from tools.harness.nodes import until
 
 pytestmark = pytest.mark.system
-CODE = (Path(__file__).parents[1] / "support/live_operators.py").read_text()
 TEXT = "<b>\x1b[2J\x9b\r\n\nevent: end\ndata: \u2028é"
 
 

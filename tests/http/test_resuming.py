@@ -10,8 +10,7 @@ import dida
 from dida.client.requests.conversation import Conversation
 from dida.errors import NoSuchRun, TimedOut, Unavailable
 from dida.http import server
-from tests.http.test_live_runs import CODE
-from tests.http.test_server import _Transport
+from tests.http.support import CODE, _Transport
 from tests.support.whole import Whole
 from tools.harness.chromium import chromium
 from tools.harness.nodes import until

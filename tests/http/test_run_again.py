@@ -5,8 +5,8 @@ from dida.base.permissions import EVERYTHING
 from dida.http.api import match
 from dida.http.exchange import Exchange, parsed
 from dida.protocols.gate import Caller
-from tests.functions.test_call_shapes import Patch
-from tests.functions.test_call_shapes import new as new
+from tests.functions.support import Patch
+from tests.functions.support import new as new
 
 
 def test_the_unset_fields_of_the_first_run_stay_unset(new):

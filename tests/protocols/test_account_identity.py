@@ -4,7 +4,7 @@ from twisted.internet.task import Clock
 
 from dida.protocols.accounts import AccountGate
 from dida.protocols.gate import EVERYTHING
-from tests.protocols.test_accounts import Transport
+from tests.protocols.support import Transport
 
 
 def test_a_connection_keeps_its_role_after_the_kernel_has_forgotten_it():

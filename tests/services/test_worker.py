@@ -12,17 +12,12 @@ from dida.client.storage.sessions import KnownValues
 from dida.errors import UserError
 from dida.services import engines
 from dida.services.node import Listening
-from dida.services.worker import Options, makeService
+from dida.services.worker import makeService
 from dida.worker.server.node import WorkerNode
+from tests.services.support import parsed
 from tests.support.fakes import the_reactor
 from tools.harness.netcat import ask
 from tools.harness.nodes import NodeProcess, free_port
-
-
-def parsed(*words: str) -> Options:
-    options = Options()
-    options.parseOptions(list(words))
-    return options
 
 
 def test_options(tmp_path: Path) -> None:

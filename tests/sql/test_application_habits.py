@@ -8,8 +8,8 @@ from django.db import IntegrityError, transaction
 import dida
 from dida.functions.sql_step import after_commit
 from dida.testing import local_client, run_chain
-from tests.sql.test_sending import length, unsent
-from tests.sql.test_sql_steps import add, balance, keys
+from tests.sql.support.sending import length, unsent
+from tests.sql.support.sql_steps import add, balance, keys
 
 pytestmark = pytest.mark.parametrize("orm", ["django"])
 on_sqlite = pytest.mark.parametrize("backend", ["sqlite"])

@@ -7,7 +7,7 @@ from click.testing import CliRunner
 
 from dida.cli.main import main
 from dida.worker.runner.code.commit_hooks import commit_hook_warnings, sending_hooks
-from tests.sql.test_step_hosts import SETTINGS
+from tests.sql.support.step_hosts import SETTINGS
 from tests.support.apps import write
 
 

@@ -10,7 +10,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
 from dida.sql.sqlalchemy.sending import SentRow
-from tests.sql.test_sending import length, unsent
+from tests.sql.support.sending import length, unsent
 
 with_sessions = pytest.mark.parametrize("orm", ["sqlalchemy"])
 

@@ -7,7 +7,7 @@ from dida.protocols.wire.outbox import Command
 from dida.sql.administration import claim, execute
 from dida.sql.schema import RECEIPTS
 from dida.testing import run_chain
-from tests.sql.test_sql_steps import once
+from tests.sql.support.sql_steps import once
 
 
 @pytest.fixture(autouse=True)

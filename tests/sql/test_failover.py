@@ -9,8 +9,8 @@ import dida
 from dida.functions.retry import Unsettled
 from dida.sql.step import StepTransaction
 from dida.testing import run_chain
-from tests.sql.test_relay import insert, row_of, scheduler  # noqa: F401 - a fixture
-from tests.sql.test_sql_steps import add, balance, step  # noqa: F401 - a fixture
+from tests.sql.support.relay import insert, row_of, scheduler  # noqa: F401 - a fixture
+from tests.sql.support.sql_steps import add, balance, step  # noqa: F401 - a fixture
 from tests.support.sql_sites import BACKENDS
 
 pytestmark = pytest.mark.parametrize(

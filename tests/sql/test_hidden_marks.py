@@ -6,7 +6,7 @@ import pytest
 from celery import Celery
 
 import dida
-from tests.sql.test_sql_steps import keys, once
+from tests.sql.support.sql_steps import keys, once
 
 pytestmark = once
 for_each_task_decorator = pytest.mark.parametrize("task", ["dida.operator(name='credit')", "celery_task"])

@@ -8,8 +8,8 @@ import pytest
 from django.db import transaction
 
 import dida
-from tests.sql.test_outbox_setting import app, echo  # noqa: F401 - fixtures
-from tests.sql.test_sending import length, unsent
+from tests.sql.support.outbox_setting import app, echo  # noqa: F401 - fixtures
+from tests.sql.support.sending import length, unsent
 
 pytestmark = pytest.mark.parametrize(("orm", "backend"), [("django", "sqlite")])
 

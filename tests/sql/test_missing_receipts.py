@@ -9,7 +9,7 @@ from celery import Celery
 
 import dida
 from dida.testing import run_chain
-from tests.sql.test_sql_steps import keys, once
+from tests.sql.support.sql_steps import keys, once
 
 pytestmark = once
 

@@ -5,7 +5,7 @@ from contextlib import suppress
 
 import pytest
 from asgiref.sync import async_to_sync
-from celery import Celery, chord, group
+from celery import chord, group
 from celery.exceptions import ImproperlyConfigured
 from django.db import transaction
 from django.test import override_settings
@@ -13,7 +13,10 @@ from django.test import override_settings
 from dida.celery.definition import offer_to_test
 from dida.client.sending import shared
 from dida.testing import local_client
-from tests.sql.test_sending import unsent
+from tests.sql.support import outbox_setting
+from tests.sql.support.sending import unsent
+
+app, echo = outbox_setting.app, outbox_setting.echo
 
 pytestmark = pytest.mark.parametrize("orm", ["django"])
 on_sqlite = pytest.mark.parametrize("backend", ["sqlite"])
@@ -22,24 +25,6 @@ on_sqlite = pytest.mark.parametrize("backend", ["sqlite"])
 @pytest.fixture(autouse=True)
 def _no_system(monkeypatch):
     monkeypatch.setattr(shared, "_connect", lambda destination: pytest.fail("the sender has contacted DIDA"))
-
-
-@pytest.fixture
-def app(db):
-    task_class = "celery.contrib.django.task:DjangoTask"
-    with Celery(broker="dida://", backend="dida://", set_as_current=False, task_cls=task_class, fixups=[]) as app:
-        app.conf.update(broker_transport="dida.celery:Transport", broker_transport_options={"outbox": "default"})
-        yield app
-
-
-@pytest.fixture
-def echo(app):
-    @app.task(name="echo", shared=False, calls=[], lazy=False)
-    def echo(value):
-        echo.calls.append(value)
-        return value
-
-    return echo
 
 
 def greet(name):

@@ -8,7 +8,7 @@ import sqlalchemy
 
 import dida
 from dida.protocols.clock import time_of_day
-from tests.sql.test_relay import row_of
+from tests.sql.support.relay import row_of
 from tests.support.postgres import Postgres
 from tests.support.sql_sites import Site
 from tools.harness.commit_cutter import CommitCutter

@@ -7,7 +7,7 @@ import sqlalchemy
 
 import dida
 from dida.sql.step import StepTransaction
-from tests.sql.test_relay import scheduler  # noqa: F401 - a fixture
+from tests.sql.support.relay import scheduler  # noqa: F401 - a fixture
 from tests.support.sql_sites import BACKENDS, Site
 
 pytestmark = pytest.mark.parametrize(

@@ -11,7 +11,7 @@ from opentelemetry.sdk.trace import TracerProvider
 from dida.errors import Unavailable
 from dida.sql import relay_process
 from dida.sql.errors import Failure
-from tests.sql.test_relay import insert, row_of, scheduler  # noqa: F401 - a fixture
+from tests.sql.support.relay import insert, row_of, scheduler  # noqa: F401 - a fixture
 
 pytestmark = pytest.mark.parametrize("backend", ["sqlite"])
 

@@ -9,7 +9,7 @@ from django.db.utils import ConnectionHandler
 
 from dida.sql.step import StepTransaction
 from dida.testing import run_chain
-from tests.sql.test_sql_steps import _account, add, balance, on_servers, step  # noqa: F401 - fixtures
+from tests.sql.support.sql_steps import _account, add, balance, on_servers, step  # noqa: F401 - fixtures
 from tests.support.sql_sites import driver_options
 
 on_sqlite = pytest.mark.parametrize("backend", ["sqlite"])

@@ -10,8 +10,8 @@ import dida
 from dida.sql.checks import check_databases
 from dida.sql.receipts import Receipt
 from dida.testing import run_chain
-from tests.sql.test_sending import length, unsent
-from tests.sql.test_sql_steps import AFTER_COMMIT, once
+from tests.sql.support.sending import length, unsent
+from tests.sql.support.sql_steps import AFTER_COMMIT, once
 
 pytestmark = once
 accounts = sqlalchemy.table("accounts", sqlalchemy.column("id"))

@@ -4,27 +4,16 @@ from contextlib import suppress
 
 import pytest
 
-import dida
 from dida.client.lowlevel import ask_leader
 from dida.client.requests.conversation import Conversation
 from dida.client.sync import Client
 from dida.errors import BadRequest, IdInUse, InvalidValue, NoSuchRun, TimedOut, UserError
 from dida.protocols.clock import time_of_day
 from dida.protocols.wire.options import options_of
-from dida.sql.envelope import Envelope
 from dida.sql.sender import envelope_for
 from dida.testing import local_client
 from dida.testing.memory import ADDRESS
-
-
-@dida.operator
-def length(text: str) -> int:
-    return len(text)
-
-
-def unsent(db):
-    rows = db.rows("SELECT request FROM dida_outbox WHERE sent_at IS NULL ORDER BY id")
-    return [Envelope.decode(text) for (text,) in rows]
+from tests.sql.support.sending import length, unsent
 
 
 def commit_two_of_four(db):

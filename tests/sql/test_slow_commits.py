@@ -3,7 +3,7 @@
 import pytest
 
 import dida
-from tests.sql.test_step_hosts import SETTINGS
+from tests.sql.support.step_hosts import SETTINGS
 from tests.support.apps import System, write
 
 SLOW_COMMITS = (

@@ -4,7 +4,6 @@ import time
 from contextlib import contextmanager, suppress
 from datetime import date, datetime
 from decimal import Decimal
-from functools import partial, wraps
 from zoneinfo import ZoneInfo
 
 import pytest
@@ -19,46 +18,14 @@ from dida.errors import InvalidValue
 from dida.functions.encoding import codec
 from dida.functions.value_shapes import read_value
 from dida.sql import receipts
-from dida.testing import Crash, every_crash, local_client, run_chain
-from tests.support.sql_sites import BACKENDS, driver_options
+from dida.testing import every_crash, local_client, run_chain
+from tests.sql.support import sql_steps
+from tests.sql.support.sql_steps import AFTER_COMMIT, add, balance, keys, on_servers, once
+from tests.support.sql_sites import driver_options
 
-AFTER_COMMIT = Crash(0, sql_commit=1)
-on_servers = pytest.mark.parametrize(
-    "backend", [pytest.param(name, marks=pytest.mark.system) for name in BACKENDS if name != "sqlite"]
-)
+_account, step = sql_steps._account, sql_steps.step
+
 blocking_orms = pytest.mark.parametrize("orm", ["django", "sqlalchemy"])
-once = pytest.mark.parametrize(("orm", "backend"), [("sqlalchemy", "sqlite")])
-
-
-@pytest.fixture(autouse=True)
-def _account(db):
-    db.execute("INSERT INTO accounts VALUES (1, 0)")
-
-
-def add(db, cents):
-    db.current().execute("UPDATE accounts SET cents = cents + :cents WHERE id = 1", cents=cents)
-
-
-def balance(db):
-    return db.rows("SELECT cents FROM accounts WHERE id = 1")[0][0]
-
-
-def keys(db):
-    return sorted(key for (key,) in db.rows("SELECT step_key FROM dida_receipts WHERE digest IS NOT NULL"))
-
-
-@pytest.fixture
-def step(db):
-    """A decorator that makes an SQL step of a blocking function, as an `async def` if the sessions are async."""
-
-    def decorate(function, isolation=None, is_async=db.is_async, **options):
-        @wraps(function)
-        async def awaited(*args, **kwargs):
-            return await db.call_async(partial(function, *args, **kwargs))
-
-        return dida.operator(db.transaction(awaited if is_async else function, isolation=isolation), **options)
-
-    return decorate
 
 
 @pytest.fixture

@@ -2,15 +2,11 @@
 
 import pytest
 
+from tests.sql.support.step_hosts import SETTINGS
 from tools.harness.systems import DurableSystem
 
 pytestmark = [pytest.mark.system, pytest.mark.long]
 
-SETTINGS = """
-SECRET_KEY = "test"
-INSTALLED_APPS = ["django_tasks", "dida.sql.django"]
-TASKS = {"default": {"BACKEND": "dida.django.Backend"}}
-"""
 SHOP = """
 import os
 from asgiref.sync import sync_to_async

@@ -6,12 +6,12 @@ from celery.worker.request import Request
 import dida
 from dida.sql.errors import Failure
 from dida.sql.receipts import Receipt
-from tests.sql import test_settling
-from tests.sql.test_settling import die, either_way, once, raising
+from tests.sql.support import settling
+from tests.sql.support.settling import die, either_way, once, raising
 
 pytestmark = once
-bank = test_settling.bank
-send = test_settling.send
+bank = settling.bank
+send = settling.send
 
 
 @pytest.fixture

@@ -11,7 +11,7 @@ import dida
 from dida.client.lowlevel import offer_operators
 from dida.protocols.wire.run_ids import own_run
 from dida.scheduler.ledger.ended.retention import KEY_AGE
-from tests.celery.test_task_options import TENANT, options
+from tests.celery.support.task_options import TENANT, options
 
 pytestmark = pytest.mark.parametrize("backend", ["sqlite"])
 on_django = pytest.mark.parametrize("orm", ["django"])

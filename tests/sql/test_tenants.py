@@ -5,8 +5,8 @@ import sqlalchemy
 
 import dida
 from dida.sql.checks import check_databases
-from tests.sql.test_relay import insert, row_of, scheduler  # noqa: F401 - a fixture
-from tests.sql.test_sending import length, unsent
+from tests.sql.support.relay import insert, row_of, scheduler  # noqa: F401 - a fixture
+from tests.sql.support.sending import length, unsent
 
 on_postgresql = pytest.mark.parametrize("backend", [pytest.param("postgresql", marks=pytest.mark.system)])
 

@@ -12,8 +12,8 @@ from dida.client.sync import Client
 from dida.errors import NoSuchRun, TimedOut
 from dida.testing import local_client
 from dida.testing.memory import ADDRESS
-from tests.sql.test_outbox_setting import app, echo  # noqa: F401 - fixtures
-from tests.sql.test_sending import length
+from tests.sql.support.outbox_setting import app, echo  # noqa: F401 - fixtures
+from tests.sql.support.sending import length
 
 pytestmark = pytest.mark.parametrize("backend", ["sqlite"])
 with_django = pytest.mark.parametrize("orm", ["django"])

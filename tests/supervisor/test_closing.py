@@ -2,7 +2,6 @@
 
 import stat
 from contextlib import nullcontext
-from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
@@ -11,26 +10,11 @@ from dida.blobs.store import prepare
 from dida.errors import UserError
 from dida.machine.project.access import access_rules, access_warnings
 from dida.supervisor import closing
-from dida.supervisor.settings import settings
+from tests.supervisor import support
+
+project, reporter = support.project, support.reporter
 
 APP = '[app]\nmodules = ["tasks"]\n'
-
-
-@pytest.fixture
-def project(tmp_path, monkeypatch):
-    def load(text, **flags):
-        (tmp_path / "dida.toml").write_text(text)
-        return settings(flags)
-
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.delenv("DIDA_INSECURE_NETWORK", raising=False)
-    return load
-
-
-@pytest.fixture
-def reporter():
-    said = []
-    return SimpleNamespace(warn=said.append, said=said)
 
 
 @pytest.mark.parametrize(

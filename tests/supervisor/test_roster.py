@@ -17,7 +17,7 @@ from dida.supervisor.certificates import RenewCertificates
 from dida.supervisor.duties import Duties, Duty
 from dida.supervisor.roster import MAX_ISOLATION_SECONDS
 from dida.supervisor.upkeep import Upkeep
-from tests.protocols.security.test_cluster_port import SETTINGS, join
+from tests.protocols.security.support import SETTINGS, join
 from tests.support.reporter import RecordingReporter
 
 

@@ -10,7 +10,7 @@ from dida.protocols.wire.app import App
 from dida.supervisor.layout import Layout
 from dida.supervisor.restarting import Replacer
 from dida.supervisor.trial_import import try_imports
-from tests.supervisor.test_restarting import WORKER, BusyWorkers
+from tests.supervisor.support import WORKER, BusyWorkers
 from tests.support.reporter import RecordingReporter
 
 LAYOUT = Layout(WORKER, [WORKER], [], [])

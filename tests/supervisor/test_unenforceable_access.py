@@ -4,8 +4,8 @@ import pytest
 
 from dida.errors import UserError
 from dida.supervisor import closing
-from tests.supervisor.test_closing import project as project
-from tests.supervisor.test_closing import reporter as reporter
+from tests.supervisor.support import project as project
+from tests.supervisor.support import reporter as reporter
 
 
 @pytest.mark.parametrize("role", ["viewer", "runner"])

@@ -7,7 +7,7 @@ import subprocess
 
 from attrs import evolve
 
-from tests.test_docs import _BLOCK, Block, commands_of, connected
+from tests.support.manual import _BLOCK, Block, commands_of, connected
 from tools.harness.nodes import free_port, until
 
 ONLY_LOOKS = re.compile(r"(dida (show|get|operators|tasks)|cat) .*|dida (operators|tasks)|curl -s localhost\S+")

@@ -6,19 +6,17 @@ as real ones in less time. DIDA_AGE is the number of ended tasks, and DIDA_BACKL
 
 import json
 import os
-import subprocess
-import sys
 from contextlib import ExitStack, closing
 
 import pytest
 
 from tests.support.apps import write
 from tests.support.cpu_limits import CpuLimit, NoCpuController
-from tests.system.test_restarts_under_load import SERVERS, servers  # noqa: F401 - a fixture
-from tests.system.test_starved import STUCK, await_health, chapter, kill_leader, running
+from tests.system.support.aged import AGE, AGEING, python
+from tests.system.support.restarts_under_load import SERVERS, servers  # noqa: F401 - a fixture
+from tests.system.support.starved import STUCK, await_health, chapter, kill_leader
 
 pytestmark = [pytest.mark.system, pytest.mark.long, pytest.mark.timeout(7200)]
-AGE = int(os.environ.get("DIDA_AGE", "3000"))
 BACKLOG = int(os.environ.get("DIDA_BACKLOG", "0"))
 CORES = 0.1
 CONFIG = """
@@ -57,22 +55,6 @@ FILES = {
             return f"shipped {order}"
     """,
 }
-AGEING = """
-import sys
-from benchmarks.common.load import pipelined
-from benchmarks.scheduler.stand_ins import QUEUE, TASK, crowd, submission
-from dida.machine.project.locate import read_state
-from pathlib import Path
-
-age, backlog = map(int, sys.argv[1:])
-port = int(read_state(Path(".dida")).urls[0].rpartition(":")[2])
-pipelined(port, [f"queue set {QUEUE}"], 1)
-with crowd(port, 2, 200) as stand_ins:
-    for done in range(0, age, 5000):
-        stand_ins.call(stand_ins.send(min(5000, age - done)))
-pipelined(port, [f"queue pause {QUEUE}"], 1)
-pipelined(port, (f"#r {submission(f'backlog:{n}', TASK, n)}" for n in range(backlog)), 100, b"#r ok")
-"""
 SEND = """
 import sys
 from jobs import confirm
@@ -106,13 +88,6 @@ def limits():
 
 def install(machine, settings):
     write(machine.folder, {**FILES, "dida.toml": CONFIG.format(settings)})
-
-
-def python(machine, program, *arguments, seconds=STUCK):
-    with running(machine.popen([sys.executable, "-c", program, *map(str, arguments)], stdout=subprocess.PIPE)) as it:
-        output = it.communicate(timeout=seconds)[0]
-    assert it.returncode == 0
-    return output.strip()
 
 
 def assert_confirmed(machine, task, order):

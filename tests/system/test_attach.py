@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.system.test_scripts import ONE_OF_EACH, Console, _listens, runs
+from tests.system.support.scripts import ONE_OF_EACH, Console, _listens, runs
 from tools.harness.netcat import Netcat
 from tools.harness.nodes import until
 

@@ -14,7 +14,7 @@ from celery.exceptions import TaskRevokedError, TimeLimitExceeded, WorkerLostErr
 from dida.client.sending import shared
 from dida.errors import DidaError
 from tests.support.apps import is_alive, write
-from tests.system.test_up import SMALL, dida, running
+from tests.system.support.up import SMALL, dida, running
 from tools.harness.machines import Machine
 from tools.harness.nodes import ROOT, free_port, until
 from tools.harness.systems import DurableSystem

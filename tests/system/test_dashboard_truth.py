@@ -8,7 +8,7 @@ import pytest
 from playwright.sync_api import expect
 
 import dida
-from tests.console.test_reasons import REASONS
+from tests.console.support import REASONS
 from tests.support.whole import Whole
 from tools.harness.chromium import chromium
 from tools.harness.nodes import until

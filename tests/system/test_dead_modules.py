@@ -4,7 +4,7 @@ import subprocess
 
 import pytest
 
-from tests.system.test_up import DIDA
+from tests.system.support.up import DIDA
 from tools.harness.nodes import environment
 
 FILES = {

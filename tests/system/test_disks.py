@@ -16,7 +16,7 @@ from dida.base.versions import Version
 from dida.storage.disk import archive
 from dida.storage.disk.log import path_of, read, segments
 from dida.storage.disk.writer import FAILED
-from tests.cli.test_data import dida
+from tests.cli.support import dida
 from tools.harness.clusters import StorageCluster
 from tools.harness.nodes import ROOT, until
 from tools.scenarios.stop_orders import Plan, results

@@ -12,6 +12,7 @@ import dida
 from dida.errors import BadRequest
 from tests.support.apps import System, write
 from tests.support.postgres import Postgres
+from tests.system.support.django import python
 from tools.harness.nodes import ROOT, environment, until
 from tools.harness.secured import SECURED
 
@@ -23,12 +24,6 @@ def site_in(folder, databases=None):
     shutil.copytree(ROOT / "tests/support/django_site", folder, dirs_exist_ok=True)
     sqlite = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": f"{folder}/db.sqlite3"}}
     return {"DATABASES": json.dumps(databases or sqlite)}
-
-
-def python(folder, more, *words):
-    more = {**more, "DJANGO_SETTINGS_MODULE": "mysite.settings"}
-    done = subprocess.run([sys.executable, *words], cwd=folder, env=environment(more), capture_output=True, text=True)
-    return done.returncode, done.stdout + done.stderr
 
 
 @pytest.fixture(scope="module")

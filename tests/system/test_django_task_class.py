@@ -3,7 +3,7 @@
 import pytest
 
 from tests.support.apps import write
-from tests.system.test_django import python
+from tests.system.support.django import python
 
 SETTINGS = """
 from importlib.util import find_spec

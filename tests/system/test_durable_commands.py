@@ -13,8 +13,8 @@ from click.testing import CliRunner
 
 import dida
 from dida.cli.main import main
-from tests.system.test_protected_gateway import System
-from tests.system.test_up import dida as run_dida
+from tests.system.support.protected_gateway import System
+from tests.system.support.up import dida as run_dida
 from tools.harness.nodes import ROOT, until
 from tools.harness.secured import SECURED
 

@@ -6,7 +6,7 @@ import signal
 
 import pytest
 
-from tests.system.test_up import dida
+from tests.system.support.up import dida
 from tools.harness.nodes import free_port, until
 
 

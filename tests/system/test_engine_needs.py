@@ -9,6 +9,7 @@ import pytest
 
 import dida
 from tests.support.engines import CONNECTED, cluster_of
+from tests.system.support.engine_needs import state
 from tools.harness.nodes import environment, free_port, until
 from tools.harness.secured import SECURED
 from tools.harness.systems import DurableSystem
@@ -74,10 +75,6 @@ def prepare(stack, folder, cluster):
 def client_of(stack, folder, cluster):
     system = DurableSystem(folder, "s1 w1 sc1", prepare(stack, folder, cluster), worker="--threads=1")
     return stack.enter_context(stack.enter_context(system).connect())
-
-
-def state(d):
-    return "".join(text for node in d.status() for text in node.get("engines", {}).values())
 
 
 def check_needs(d, cluster):

@@ -17,7 +17,7 @@ import pytest
 from dida.worker.engines.engine import EngineAway
 from dida.worker.runner.engine.remote import execute, look
 from tests.support.engines import CONNECTED, Cluster, DaskCluster, cluster_of
-from tests.system.test_chains import System
+from tests.system.support.chains import System
 from tools.harness.netcat import object_of
 from tools.harness.nodes import ROOT, free_port, until
 from tools.harness.secured import SECURED

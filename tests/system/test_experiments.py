@@ -9,8 +9,8 @@ import pytest
 from click.testing import CliRunner
 
 from dida.cli.main import main
-from tests.system.test_monitor import labels
-from tests.system.test_scripts import SCRIPTS, console  # noqa: F401 - a fixture
+from tests.system.support.monitor import labels
+from tests.system.support.scripts import SCRIPTS, console  # noqa: F401 - a fixture
 from tools.harness.netcat import ask
 from tools.harness.nodes import NodeProcess, free_port, until
 from tools.harness.secured import SECURED

@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from dida.client.sync import connect
-from tests.system.test_protected_gateway import System
+from tests.system.support.protected_gateway import System
 from tools.harness.nodes import environment, until
 from tools.harness.secured import SECURED
 

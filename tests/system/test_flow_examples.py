@@ -7,7 +7,7 @@ from importlib.util import find_spec
 
 import pytest
 
-from tests.test_docs import Place, blocks
+from tests.support.manual import Place, blocks
 from tools.harness.engines import DaskCluster
 from tools.harness.nodes import ROOT, free_port
 from tools.harness.secured import SECURED

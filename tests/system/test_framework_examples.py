@@ -15,9 +15,9 @@ import dida
 from dida.worker.server.bundles import MAX_IDLE_VERSIONS
 from tests.support.apps import System, runners, write
 from tests.support.installed import install
+from tests.support.manual import Place
 from tests.support.postgres import Postgres
 from tests.support.readers import Reader, all_blocks
-from tests.test_docs import Place
 from tools.harness.nodes import ROOT, until
 from tools.harness.secured import SECURED
 

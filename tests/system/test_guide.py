@@ -10,8 +10,8 @@ import pytest
 import dida
 from dida.testing import local_client
 from tests.support.apps import write
+from tests.support.manual import Place, alike, blocks, commands_of
 from tests.support.readers import Reader, all_blocks
-from tests.test_docs import Place, alike, blocks, commands_of
 from tools.harness.nodes import ROOT
 from tools.harness.secured import SECURED
 from tools.manual.tables import DOCS, README

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from tests.system.test_scripts import ADDED, FAILED, records, runs
+from tests.system.support.scripts import ADDED, FAILED, records, runs
 from tools.harness.hosts import Hosts, Unmakeable
 from tools.harness.netcat import Netcat
 from tools.harness.nodes import ROOT, TWISTD, environment, free_port, until

@@ -5,8 +5,8 @@ import re
 import signal
 from contextlib import contextmanager, nullcontext
 
+from tests.support.manual import Place, alike, blocks
 from tests.support.monitored import TIME
-from tests.test_docs import Place, alike, blocks
 from tools.harness.netcat import Netcat
 from tools.harness.nodes import ROOT, until
 from tools.manual.tables import DOCS

@@ -7,7 +7,7 @@ import pytest
 
 from dida.blobs.handle import reference_of
 from dida.client.sync import connect
-from tests.system.test_protected_gateway import System
+from tests.system.support.protected_gateway import System
 from tools.harness.nodes import until
 from tools.harness.secured import SECURED
 

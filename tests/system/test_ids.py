@@ -12,7 +12,7 @@ from dida.machine.project.locate import read_state
 from dida.protocols.wire.run_ids import outbox_run_id
 from dida.protocols.wire.runs import OUTBOX_KEY, TASK_ID
 from tests.support.apps import write
-from tests.system.test_up import running
+from tests.system.support.up import running
 
 pytestmark = pytest.mark.system
 TASKS = "import dida\n\n@dida.operator\ndef echo(text: str) -> str: return text\n"

@@ -8,7 +8,7 @@ from dida import RunFailed
 from dida.errors import BadRequest
 from dida.scheduler.ledger.declared.deployments import UPLOAD_TIMEOUT
 from tests.support.apps import System, write
-from tests.system.test_up import SMALL, dida, running
+from tests.system.support.up import SMALL, dida, running
 from tools.harness.nodes import free_port
 
 TASKS = """

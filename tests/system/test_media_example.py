@@ -13,7 +13,7 @@ from importlib.util import find_spec
 import pytest
 
 import dida
-from tests.test_docs import Place, blocks
+from tests.support.manual import Place, blocks
 from tools.harness import seaweed
 from tools.harness.engines import DaskCluster
 from tools.harness.nodes import ROOT, free_port, until

@@ -3,18 +3,14 @@
 # ruff: noqa: F811 - a fixture of another file is an argument
 
 import re
-from xml.etree import ElementTree
 
 from tests.support.monitored import TIME
-from tests.system.test_scripts import ONE_OF_EACH, SCRIPTS, STORAGE, console  # noqa: F401 - a fixture
+from tests.system.support.monitor import labels
+from tests.system.support.scripts import ONE_OF_EACH, SCRIPTS, STORAGE, console  # noqa: F401 - a fixture
 
 
 def messages(lines):
     return [TIME.sub("", line) for line in lines if TIME.match(line)]
-
-
-def labels(path):
-    return [element.text for element in ElementTree.parse(path).iter() if element.text]
 
 
 def test_the_survivors_of_commit_crash_apply_its_update_once(console):

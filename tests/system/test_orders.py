@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from tests.system.test_chains import DEADLINE, System
+from tests.system.support.chains import DEADLINE, System
 from tools.harness.clusters import StorageCluster
 from tools.harness.netcat import Netcat, object_of
 from tools.harness.nodes import until

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.support.apps import write
-from tests.system.test_up import dida, running
+from tests.system.support.up import dida, running
 
 pytestmark = pytest.mark.system
 TASKS = """

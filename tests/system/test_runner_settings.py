@@ -3,7 +3,7 @@
 import pytest
 
 from tests.support.apps import write
-from tests.test_docs import Place
+from tests.support.manual import Place
 from tools.harness.nodes import free_port
 from tools.harness.secured import SECURED
 

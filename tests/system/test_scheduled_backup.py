@@ -4,9 +4,11 @@ import pytest
 
 from dida.protocols.clock import time_of_day
 from dida.supervisor.backup.repository import Repository
-from tests.support.buckets import FakeS3
+from tests.system.support import scheduled_backup
 from tools.harness.machines import Machine
 from tools.harness.nodes import free_port, until
+
+s3 = scheduled_backup.s3
 
 HOST = "127.0.59.21"
 DESTINATION = "s3://backups/shop"
@@ -21,15 +23,6 @@ servers = ["{HOST}"]
 to = "{DESTINATION}"
 every = "2s"
 """
-
-
-@pytest.fixture
-def s3(monkeypatch):
-    with FakeS3() as server:
-        server.listen()
-        for name, value in server.variables.items():
-            monkeypatch.setenv(name, value)
-        yield server
 
 
 @pytest.fixture

@@ -10,7 +10,7 @@ from contextlib import ExitStack, suppress
 import pytest
 
 from tests.support.apps import write
-from tests.system.test_restarts_under_load import FILES, SERVERS, Notes, servers  # noqa: F401
+from tests.system.support.restarts_under_load import FILES, SERVERS, Notes, servers  # noqa: F401
 from tools.harness.hosts import Hosts, Unmakeable
 from tools.harness.machines import machines_on
 from tools.harness.nodes import until

@@ -13,7 +13,7 @@ from dida.client.sync import connect
 from dida.errors import Forbidden
 from dida.protocols.wire.durable import ListSchedules, ListTasks
 from dida.protocols.wire.results import GetResults
-from tests.system.test_protected_gateway import System
+from tests.system.support.protected_gateway import System
 from tools.harness.nodes import environment, until
 from tools.harness.secured import SECURED
 

@@ -18,7 +18,7 @@ from dida.errors import Forbidden
 from dida.http.api import ROUTES
 from dida.protocols.wire.results import GetResults
 from dida.scheduler.archive.details import expand
-from tests.system.test_protected_gateway import System
+from tests.system.support.protected_gateway import System
 from tools.harness.nodes import environment, until
 from tools.harness.secured import SECURED
 

@@ -4,7 +4,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from tests.system.test_cluster_hosts import APP, Load
+from tests.system.support.cluster_hosts import APP, Load
 from tools.harness.machines import Machine
 from tools.harness.nodes import free_port
 

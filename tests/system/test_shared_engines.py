@@ -6,7 +6,7 @@ import pytest
 
 import dida
 from tests.support.engines import CONNECTED, cluster_of
-from tests.system.test_engine_needs import state
+from tests.system.support.engine_needs import state
 from tools.harness.nodes import environment, until
 from tools.harness.secured import SECURED
 from tools.harness.systems import DurableSystem

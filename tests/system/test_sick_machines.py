@@ -10,7 +10,7 @@ from http.client import HTTPConnection
 import pytest
 
 from tests.support.apps import write
-from tests.system.test_restarts_under_load import SERVERS, servers  # noqa: F401
+from tests.system.support.restarts_under_load import SERVERS, servers  # noqa: F401
 from tools.harness.machines import Machine
 from tools.harness.nodes import until
 

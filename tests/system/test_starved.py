@@ -6,23 +6,18 @@ leader under a light load of Celery tasks, Django tasks and flows.
 
 import json
 import os
-import signal
 import subprocess
 import sys
-import time
 from contextlib import ExitStack, contextmanager
 
 import pytest
 
-from dida.protocols.clock import utc
 from tests.support.apps import write
-from tests.system.test_restarts_under_load import SERVERS, Notes, servers  # noqa: F401 - a fixture
-from tools.harness.nodes import until
+from tests.system.support.restarts_under_load import SERVERS, Notes, servers  # noqa: F401 - a fixture
+from tests.system.support.starved import STUCK, await_health, chapter, eventually, kill_leader, running
 
 pytestmark = [pytest.mark.system, pytest.mark.long, pytest.mark.timeout(7200)]
 SPINNERS_PER_CORE = 10
-STUCK = 900
-"""The seconds after which a command, or a wait of this test, counts as stuck rather than slow."""
 KINDS = {"chains1": 2, "django": 1, "flows": 2, "transfers": 1}
 """The kinds of jobs, each with its number of tasks."""
 FILES = {
@@ -101,15 +96,6 @@ FILES = {
 }
 
 
-@contextmanager
-def running(process):
-    with process:
-        try:
-            yield process
-        finally:
-            process.kill()
-
-
 @pytest.fixture
 def _spinners():
     """Each has a session of its own, as each node does, because Linux may share the CPU among sessions."""
@@ -118,19 +104,6 @@ def _spinners():
         for _ in range(SPINNERS_PER_CORE * len(os.sched_getaffinity(0))):
             stack.enter_context(running(subprocess.Popen([sys.executable, "-c", spin], start_new_session=True)))
         yield
-
-
-@contextmanager
-def chapter(title):
-    began = time.monotonic()
-    print(f"{utc():%X} {title}", flush=True)  # noqa: T201
-    yield
-    print(f"    took {time.monotonic() - began:.0f} s, at a load of {os.getloadavg()[0]:.0f}", flush=True)  # noqa: T201
-
-
-def eventually(what, condition):
-    """Ask rarely, since every command takes CPU time from the system."""
-    return until(what, lambda: condition() or time.sleep(3), STUCK)
 
 
 @contextmanager
@@ -152,18 +125,9 @@ def await_every_kind(notes):
     eventually("a task of every kind has ended", lambda: served() == set(KINDS))
 
 
-def await_health(machine):
-    eventually("the status is healthy", lambda: machine.verdict().startswith("healthy"))
-
-
 def install(machine, notes, settings):
     notes.install(machine, settings)
     write(machine.folder, FILES)
-
-
-def kill_leader(machine):
-    (leader,) = eventually("a scheduler leads", lambda: [it for it in machine.nodes().values() if it.get("leading")])
-    os.kill(leader["pid"], signal.SIGKILL)
 
 
 def check(machine, notes):

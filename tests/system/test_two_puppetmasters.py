@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from tests.system.test_scripts import Console, _listens
+from tests.system.support.scripts import Console, _listens
 from tools.harness.netcat import Netcat, object_of
 from tools.harness.nodes import until
 

@@ -9,8 +9,6 @@ import shutil
 import signal
 import socket
 import subprocess
-import sys
-from contextlib import contextmanager
 from fcntl import LOCK_EX, flock
 from pathlib import Path
 
@@ -22,16 +20,10 @@ from dida.cli.main import main
 from dida.protocols.clock import time_of_day
 from dida.storage.disk import archive
 from tests.support.whole import OPERATORS
+from tests.system.support.up import DIDA, SMALL, dida, running
 from tools.harness.nodes import environment, free_port, until
 
 pytestmark = pytest.mark.system
-DIDA = [sys.executable, "-m", "dida.cli.main"]
-
-
-def dida(folder: Path, *words: str) -> tuple[int, str]:
-    """The exit status of a command, and what it has printed."""
-    done = subprocess.run([*DIDA, *words], cwd=folder, env=environment(), capture_output=True, text=True)
-    return done.returncode, done.stdout + done.stderr
 
 
 @pytest.mark.release
@@ -120,21 +112,6 @@ def test_a_new_project_runs_its_app_in_scripts_and_deploys_with_or_without_a_fol
         status, text = dida(tmp_path, "deploy", "operators")
         assert status == 0 and "(2 files)" in text and "deployed as a plain folder" in text, text
         assert dida(tmp_path, "run", "Ada", "Greet", "Shout") == (0, "HELLO ADA, VISIT 1\n")
-
-
-SMALL = "--detach", "--storage-nodes", "1", "--worker-nodes", "1"
-
-
-@contextmanager
-def running(folder, *words, port=None):
-    """Run a small system in the folder; yields what `dida up` printed."""
-    folder.mkdir(exist_ok=True)
-    status, text = dida(folder, "up", *SMALL, "--ports", str(port or free_port()), *words)
-    try:
-        assert status == 0, text
-        yield text
-    finally:
-        dida(folder, "down")
 
 
 def nodes_of(folder):

@@ -4,7 +4,7 @@ import subprocess
 
 import pytest
 
-from tests.system.test_up import DIDA, dida
+from tests.system.support.up import DIDA, dida
 from tools.harness.nodes import environment, free_port, until
 
 pytestmark = [pytest.mark.system, pytest.mark.long, pytest.mark.usefixtures("fresh_interpreters")]

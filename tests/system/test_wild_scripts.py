@@ -7,7 +7,7 @@ import re
 import pytest
 
 from tests.support.wild import WILD
-from tests.system.test_scripts import ONE_OF_EACH, Console, console, runs  # noqa: F401 - a fixture
+from tests.system.support.scripts import ONE_OF_EACH, Console, console, runs  # noqa: F401 - a fixture
 
 pytestmark = [pytest.mark.long, pytest.mark.system]
 

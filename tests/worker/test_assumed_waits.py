@@ -3,7 +3,7 @@
 from dida.protocols.wire.chains import RunWait
 from dida.worker.core.awaited import AwaitedRuns
 from dida.worker.core.budget import Budget
-from tests.worker.test_waiting_for_dida import request_of
+from tests.worker.support.waiting_for_dida import request_of
 
 
 def test_the_scheduler_never_takes_it_for_the_steps_own_wait():

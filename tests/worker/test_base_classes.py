@@ -6,8 +6,8 @@ import pytest
 
 from dida.worker.runner.code.source import CodeSource
 from dida.worker.runner.process.inspection import inspect_code
-from tests.worker.test_loading import operator, output_of
-from tests.worker.test_operators_package import write
+from tests.worker.support.loading import operator, output_of
+from tests.worker.support.operators_package import write
 
 LIBRARY = {
     "shelf/__init__.py": "from .parts import *\nfrom .parts.deep import Step as Renamed\nAlias = Renamed",

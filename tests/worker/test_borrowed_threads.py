@@ -12,7 +12,7 @@ from dida.worker.core.budget import Budget
 from dida.worker.core.state import WorkerState
 from dida.worker.runner.threads import Threads
 from dida.worker.server.holding import WAIT_BATCH_SECONDS, HeldSteps
-from tests.worker.test_waiting_for_dida import request_of
+from tests.worker.support.waiting_for_dida import request_of
 
 
 def block(budget):

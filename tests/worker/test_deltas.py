@@ -7,7 +7,7 @@ from dida.protocols.wire import grammar
 from dida.protocols.wire.chains import Execute
 from dida.protocols.wire.records import Assignment, Meta
 from dida.worker.core.reports import LineTooLong, Outcomes
-from tests.scheduler.server.test_long_work import define
+from tests.scheduler.server.support import define
 
 
 def requests_to(worker):

@@ -5,8 +5,8 @@ import pytest_twisted
 
 from dida.worker.hosts.environment import environment
 from tests.support.fakes import until
-from tests.worker.test_forks import ISOLATED, forks  # noqa: F401
-from tests.worker.test_node import no_pipes
+from tests.worker.support.forks import ISOLATED, forks  # noqa: F401
+from tests.worker.support.node import no_pipes
 
 ORDINARY = {"MONKEY", "TURKEY_SIZE", "CHAOSMONKEY", "VALKEY_HOST", "SECRETARY", "KEYBOARD", "COMPASSWIDTH", "hotkey"}
 SECRET = {"PGPASSWORD", "APIKEY", "STRIPEKEY", "MONKEY_KEY", "SNAPSHOTKEY", "INTERCOMPASSWORD", "CLIENTSECRET"}

@@ -14,11 +14,11 @@ from dida.worker.hosts.relay import RelayProcess
 from dida.worker.runner import messages as m
 from dida.worker.runner.code.source import CodeSource
 from dida.worker.server.relays import Relays
-from tests.worker import test_forked_pool
-from tests.worker.test_forked_pool import die, last_message
+from tests.worker.support import forked_pool
+from tests.worker.support.forked_pool import die, last_message
 
-worker = test_forked_pool.worker
-MANIFEST = replace(test_forked_pool.MANIFEST, pooled=(), has_databases=True)
+worker = forked_pool.worker
+MANIFEST = replace(forked_pool.MANIFEST, pooled=(), has_databases=True)
 
 
 class Site:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import signal
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -14,21 +13,13 @@ from twisted.internet.defer import Deferred
 from dida.protocols.wire.chains import Ended
 from dida.worker.hosts import isolated as isolation
 from tests.support.fakes import until
-from tests.worker.test_node import PLAIN, Stage, no_pipes
+from tests.worker.support import forks as forks_support
+from tests.worker.support.forks import ISOLATED
+from tests.worker.support.node import Stage, no_pipes
+
+forks = forks_support.forks
 
 pytestmark = pytest.mark.system
-
-ISOLATED = PLAIN.replace("class {name}:\n", 'class {name}:\n    isolation = "process"\n')
-
-
-@pytest.fixture
-def forks(tmp_path: Path) -> Iterator[Stage]:
-    """A stage with time for processes."""
-    stage = Stage(tmp_path)
-    for id in ("w1", "w2"):
-        stage.start(id, timeout=30.0)
-    yield stage
-    stage.close()
 
 
 @pytest.mark.release

@@ -8,7 +8,7 @@ from dida.protocols.wire.chains import Holding
 from dida.protocols.wire.messages import Ok, vocabulary
 from dida.worker.server.holding import SHORT_DEADLINE, HeldSteps
 from tests.support.fakes import until
-from tests.worker.test_node import Listener, Stage
+from tests.worker.support.node import Listener, Stage
 
 OPERATOR = """
 import dida

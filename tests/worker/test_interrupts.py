@@ -19,7 +19,7 @@ from dida.base.timestamps import covers
 from dida.worker.runner import deferreds, policy
 from dida.worker.runner import interrupts as module
 from dida.worker.runner.interrupts import Blocked, interrupts
-from tests.worker.test_node import Stage
+from tests.worker.support.node import Stage
 
 
 @pytest.fixture(autouse=True)

@@ -14,7 +14,7 @@ from dida.protocols.wire.messages import Ok, vocabulary
 from dida.worker.core import outbox
 from dida.worker.server import live
 from tests.support.fakes import the_reactor, until
-from tests.worker.test_node import Listener, Stage
+from tests.worker.support.node import Listener, Stage
 
 OPERATOR = """
 import dida

@@ -27,28 +27,12 @@ from dida.worker.runner.code.loading import (
 )
 from dida.worker.runner.code.packages import Loader
 from dida.worker.runner.code.sources import Text
-
-OPERATOR = """
-class {name}:
-    def configure_storage(self, storage):
-        pass
-
-    def process_record(self, meta, input, previous_output):
-        return {output!r}
-"""
+from tests.worker.support.loading import importing, operator, output_of
 
 
 def put(folder: Path, file: str, text: str) -> None:
     """Write a file in the way that is hardest to notice: the same length, the same second."""
     (folder / file).write_text(text)
-
-
-def operator(name: str = "Hello", output: str = "hello") -> str:
-    return OPERATOR.format(name=name, output=output)
-
-
-def output_of(kind: Any) -> str:
-    return str(kind().process_record(None, "", ""))
 
 
 def test_found_by_name(tmp_path: Path) -> None:
@@ -176,11 +160,6 @@ def test_stock_operators_are_found() -> None:
 
 
 # --- modules that operators share -----------------------------------------------------------------
-
-
-def importing(statement: str, value: str) -> str:
-    """An operator whose output comes from a module that it imports."""
-    return statement + operator().replace("'hello'", value)
 
 
 @pytest.mark.parametrize(

@@ -7,16 +7,10 @@ import pytest_twisted
 
 from dida.protocols.wire.chains import Ended
 from tests.support.fakes import until
-from tests.worker.test_node import ASYNC, PLAIN, Stage, stage
+from tests.worker.support.loops import LOOPED, put
+from tests.worker.support.node import ASYNC, PLAIN, Stage, stage
 
 __all__ = ["stage"]
-
-HEAD = "import asyncio, time\n"
-LOOPED = ASYNC.replace("class {name}:\n", 'class {name}:\n    loop = "asyncio"\n')
-
-
-def put(stage: Stage, form: str = LOOPED, **bodies: str) -> None:
-    stage.put(HEAD + "".join(form.format(name=name, body=body) for name, body in bodies.items()))
 
 
 @pytest_twisted.ensureDeferred

@@ -19,8 +19,8 @@ from dida.protocols.wire.chains import Ended, Execute, Failed
 from dida.protocols.wire.messages import Epoch, Error, Note, Read, Reply, Request, Write
 from dida.storage.replication.records.operations import superseded
 from tests.support.fakes import until
-from tests.worker.test_executed_again import again, stage, updates, write
-from tests.worker.test_node import AMPLE, ASYNC, Stage
+from tests.worker.support.executed_again import again, stage, updates, write
+from tests.worker.support.node import AMPLE, ASYNC, Stage
 
 __all__ = ["stage"]
 

@@ -6,14 +6,8 @@ import pytest
 
 from dida.worker.runner.code.loading import OperatorFolder
 from dida.worker.runner.code.unpacked import Unpacked
-from tests.worker.test_loading import importing, operator, output_of
-
-
-def write(folder, files):
-    for name, text in files.items():
-        (folder / name).parent.mkdir(parents=True, exist_ok=True)
-        (folder / name).write_text(text)
-    return OperatorFolder(str(folder))
+from tests.worker.support.loading import importing, operator, output_of
+from tests.worker.support.operators_package import write
 
 
 @pytest.fixture(autouse=True)

@@ -9,8 +9,6 @@ from pathlib import Path
 import pytest
 import pytest_twisted
 from twisted.internet.task import Clock
-from twisted.logger import ILogObserver, LogEvent, formatEvent, globalLogPublisher
-from zope.interface import provider
 
 from dida.protocols.wire.chains import Ended, Failed
 from dida.protocols.wire.records import Meta
@@ -19,7 +17,11 @@ from dida.worker.server.step_events import StepOutput
 from dida.worker.server.step_log import MAX_LINES_PER_SECOND, LogOfSteps
 from tests.support.fakes import until
 from tests.support.runs import step_request
-from tests.worker.test_node import ASYNC, PLAIN, Stage, no_pipes
+from tests.worker.support import printing as printing_support
+from tests.worker.support.node import ASYNC, PLAIN, Stage, no_pipes
+from tests.worker.support.printing import outcome
+
+log = printing_support.log
 
 ISOLATED = PLAIN.replace("class {name}:\n", 'class {name}:\n    isolation = "process"\n')
 WAYS = pytest.mark.parametrize("form", [PLAIN, ASYNC, ISOLATED], ids=["thread", "async", "process"])
@@ -33,30 +35,6 @@ def printing(tmp_path: Path) -> Iterator[Stage]:
         stage.start(id, timeout=30.0)
     yield stage
     stage.close()
-
-
-async def outcome(stage: Stage, *steps: str, input: str = "i", left: float = 60.0) -> Ended | Failed:
-    """How a run ends in a process that prints as a worker's does."""
-    streams = Streams()
-    streams.start()  # not in a fixture: pytest has streams of its own for each phase of a test
-    try:
-        return await stage.outcome(stage.request(*steps, input=input, left=left))
-    finally:
-        streams.stop()
-
-
-@pytest.fixture
-def log() -> Iterator[list[str]]:
-    """What is logged."""
-    found: list[str] = []
-
-    @provider(ILogObserver)
-    def observe(event: LogEvent) -> None:
-        found.append(formatEvent(event))
-
-    globalLogPublisher.addObserver(observe)
-    yield found
-    globalLogPublisher.removeObserver(observe)
 
 
 @WAYS

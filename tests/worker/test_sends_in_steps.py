@@ -18,7 +18,7 @@ from dida.protocols.wire.chains import Ended
 from dida.protocols.wire.messages import Ok
 from dida.worker.hosts import connection
 from dida.worker.runner.sends import Sends
-from tests.worker.test_waiting_for_dida import durable, stage  # noqa: F401 - a fixture
+from tests.worker.support.waiting_for_dida import durable, stage  # noqa: F401 - a fixture
 
 OPERATOR = """
 import time, dida

@@ -19,7 +19,7 @@ from dida.worker.hosts.isolated import IsolatedProcess
 from dida.worker.runner.code.loading import LoadingError, OperatorFolder
 from dida.worker.runner.loops import Loop
 from tests.support.fakes import the_reactor
-from tests.worker.test_node import PLAIN, Stage, stage, warnings
+from tests.worker.support.node import PLAIN, Stage, stage, warnings
 
 __all__ = ["stage", "warnings"]
 

@@ -21,7 +21,7 @@ from dida.worker.runner.process import crashes
 from dida.worker.runner.process.inspection import Check, check_code
 from dida.worker.server import bundles
 from dida.worker.server.versions import Versions
-from tests.worker.test_forked_pool import MANIFEST, die, worker  # noqa: F401
+from tests.worker.support.forked_pool import MANIFEST, die, worker  # noqa: F401
 
 STALLED = IMPORT_TIMEOUT + crashes.START_MARGIN + KILL_MARGIN_SECONDS
 

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from queue import SimpleQueue
+from collections.abc import Iterator
 from threading import Barrier, Event
 from typing import Any
 
@@ -13,26 +12,8 @@ from twisted.internet.task import Clock
 
 from dida.protocols.deadlines import SLACK, Deadlines
 from dida.worker.runner.threads import Threads, TimedOut
+from tests.worker.support.threads import SECONDS, Reactor
 from tools.harness.nodes import until
-
-SECONDS = 10.0
-"""More than any of these calls takes."""
-
-
-class Reactor(Clock):
-    """Virtual time, and calls from threads that are made when the test says so."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.from_threads: SimpleQueue[Callable[[], None]] = SimpleQueue()
-
-    def callFromThread(self, call: Callable[[], None]) -> None:
-        self.from_threads.put(call)
-
-    def until(self, condition: Callable[[], bool]) -> None:
-        """Make calls until it is true."""
-        while not condition():
-            self.from_threads.get(timeout=SECONDS)()
 
 
 @pytest.fixture

@@ -23,7 +23,7 @@ from dida.worker.runner.messages import AwaitingRun
 from dida.worker.runner.policy import Hooks
 from dida.worker.server import holding
 from dida.worker.server.run_storage import RunStorage
-from tests.worker.test_waiting_for_dida import durable, outlast, put, reactor, request_of, stage  # noqa: F401
+from tests.worker.support.waiting_for_dida import durable, outlast, put, reactor, request_of, stage  # noqa: F401
 
 
 def test_the_scheduler_hears_of_a_wait_while_it_lasts():

@@ -7,8 +7,8 @@ import pytest_twisted
 
 from dida.console.work_log import event_as_json, event_as_text
 from dida.protocols.wire.work_events import WorkEvent
-from tests.worker.test_node import Stage
-from tests.worker.test_printing import log, outcome  # noqa: F401
+from tests.worker.support.node import Stage
+from tests.worker.support.printing import log, outcome  # noqa: F401
 
 
 @pytest.fixture

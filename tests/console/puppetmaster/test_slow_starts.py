@@ -3,7 +3,7 @@
 import pytest_twisted
 
 from dida.console.puppetmaster import cluster
-from tests.console.puppetmaster.test_script_runner import Scene
+from tests.console.puppetmaster.support import Scene
 
 WORKERS = "worker w1 localhost:4001 0\nworker w2 localhost:4002 0\n"
 

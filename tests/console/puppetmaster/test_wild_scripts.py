@@ -10,7 +10,7 @@ import pytest_twisted
 from twisted.internet.defer import Deferred
 
 from dida.console.puppetmaster import script
-from tests.console.puppetmaster.test_script_runner import NODES, Scene
+from tests.console.puppetmaster.support import NODES, Scene
 from tests.support.fakes import until
 from tests.support.wild import WILD
 

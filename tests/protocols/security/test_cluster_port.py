@@ -14,7 +14,7 @@ from dida.base.addresses import Address
 from dida.client.connections import membership
 from dida.errors import BadRequest, DidaError, Forbidden
 from dida.machine.cluster import registrar
-from dida.machine.cluster.folder import Machine, MachineFolder
+from dida.machine.cluster.folder import MachineFolder
 from dida.machine.cluster.registrar import Registrar
 from dida.machine.pcs import cluster
 from dida.machine.pcs.backups import BackupPort
@@ -22,28 +22,13 @@ from dida.machine.pcs.cluster import ClusterPort
 from dida.protocols.clock import utc
 from dida.protocols.security import authority
 from dida.protocols.security.credentials import Credentials
-from dida.protocols.wire.cluster import ClusterSettings, Ports
 from dida.protocols.wire.messages import Error, Ok
-from tests.protocols.security.test_membership import HOUR
-
-SETTINGS = ClusterSettings(("host1", "host2"), Ports(), 60, {"worker-nodes": 1})
+from tests.protocols.security.support import HOUR, SETTINGS, join, request_of
 
 
 @pytest.fixture
 def first(tmp_path):
     registrar.found(folder := MachineFolder(tmp_path / "host1"), "host1", SETTINGS, 1, utc())
-    return folder
-
-
-def request_of(server, path, role, name):
-    return registrar.join_request(registrar.make_key(path), Registrar(server).invite(role, utc() + HOUR), name, 1)
-
-
-def join(server, path, role, name):
-    enrolment = Registrar(server).admit(request_of(server, path, role, name), utc())
-    (path / "ca.pem").write_bytes((server.path / "ca.pem").read_bytes())
-    machine = Machine(name, role, enrolment.settings, authority.key_hash(registrar.make_key(path).public_key()))
-    (folder := MachineFolder(path)).store(machine, enrolment, 1, 0)
     return folder
 
 

@@ -13,9 +13,9 @@ from dida.machine.cluster import registrar
 from dida.machine.cluster.folder import TOKENS, Machine, MachineFolder
 from dida.protocols.security import authority, tokens
 from dida.protocols.wire.cluster import ClusterSettings, Member, Ports, Roster
+from tests.protocols.security.support import HOUR
 
 NOW = datetime(2030, 1, 1, tzinfo=UTC)
-HOUR = timedelta(hours=1)
 
 
 @pytest.fixture

@@ -3,7 +3,7 @@
 import pytest
 
 from dida.protocols.wire.chains import HOPELESS, Holding, RunWait
-from tests.scheduler.core.test_waits_in_a_stop import Stopping
+from tests.scheduler.core.support import Stopping
 
 
 @pytest.mark.parametrize("is_assumed", [False, True])

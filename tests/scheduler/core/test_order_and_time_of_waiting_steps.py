@@ -1,7 +1,7 @@
 """A step that waits for DIDA loses neither its place nor its time."""
 
-from tests.scheduler.core.test_slow_steps import inherited, phase, wait
-from tests.scheduler.ledger.test_record_lines import Contended
+from tests.scheduler.core.support import inherited, phase, wait
+from tests.scheduler.ledger.support import Contended
 from tools.harness.leaders import LeadingScheduler
 
 

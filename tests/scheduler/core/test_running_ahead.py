@@ -1,33 +1,24 @@
 """What the leader makes of atomic steps that a worker has run ahead."""
 
 import pytest
-from msgspec.structs import replace
 
 from dida.base.versions import Version
 from dida.errors import DidaError, UnknownOutcome
 from dida.protocols.wire.chains import Execute
 from dida.protocols.wire.durable import ChangeQueue, Signal
-from dida.protocols.wire.flows import AtomicStep, AtomicSteps, Command, Event, Turn, Turned
+from dida.protocols.wire.flows import AtomicSteps, Command, Turn, Turned
 from dida.protocols.wire.messages import LedgerCommit
 from dida.protocols.wire.runs import Cancel, Run
 from dida.scheduler.ledger.leading import leadership
 from dida.scheduler.ledger.replay.atomic import Proposal
 from dida.scheduler.ledger.store.job_index import SECTIONS
-from tools.harness.leaders import START, LeadingScheduler
+from tests.scheduler.core.support import run_ahead
+from tools.harness.leaders import LeadingScheduler
 
 
 @pytest.fixture
 def leader():
     return LeadingScheduler()
-
-
-def run_ahead(leader, job, key="key", **changes):
-    """Answer a flow's first turn: its call of `a` has created a record, and it then calls `b`."""
-    (query,) = (each for each in leader.asked(Turn) if each.request.run == job.id)
-    assert query.request.ahead
-    step = AtomicStep(Command("call", "a", atomic=True), Event("result", START, 0, "out"), 1.0, (), written=(key,))
-    steps = AtomicSteps([step], {key: None}, {key: [job.id]}, {}, Turned([Command("call", "b")]))
-    leader.reply(query, Turned(more=True, atomic=replace(steps, **changes)))
 
 
 def calls_of(leader, job):

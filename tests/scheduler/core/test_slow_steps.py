@@ -3,10 +3,11 @@
 import pytest
 
 from dida.errors import TIMED_OUT, UNAVAILABLE, DidaError, Unavailable
-from dida.protocols.wire.chains import HOP_TIMEOUT, Adopt, Execute
+from dida.protocols.wire.chains import HOP_TIMEOUT, Execute
 from dida.protocols.wire.messages import Error, Ok
 from dida.scheduler.core.effects import AskLedger, FenceRun, Introduce
 from dida.scheduler.ledger.queueing.rates import MAX_FAILOVER_PAUSE_SECONDS, Starts
+from tests.scheduler.core.support import executions, inherited, phase, running_id, wait
 from tools.harness.leaders import LeadingScheduler
 
 
@@ -15,35 +16,9 @@ def leader():
     return LeadingScheduler()
 
 
-def running_id(leader, **options):
-    job = leader.submit("a", **options)
-    return job.id, leader.reply(leader.asked(Execute)[-1])
-
-
-def inherited(leader, late=0.0):
-    """Return a run whose step its worker has reported to a new leader, and the step's request."""
-    id, request = running_id(leader)
-    leader.restart()
-    leader.report(Adopt(request=request, late=late))
-    return id, request
-
-
 def answer(leader, reply):
     leader.tasks.resume(leader.asked(Execute)[-1], reply)
     leader.settle()
-
-
-def wait(leader, seconds):
-    for _ in range(seconds):
-        leader.tick(1)
-
-
-def executions(leader):
-    return [each for each in leader.asked(Execute) if not each.request.repeated]
-
-
-def phase(leader, id):
-    return leader.ledger.jobs.all[id].phase
 
 
 def test_a_step_stays_with_a_live_worker_that_is_slow_to_accept_it(leader):

@@ -7,8 +7,7 @@ from dida.base.conflicts import OUTDATED
 from dida.protocols.wire.chains import Execute, Holding, Postponement
 from dida.protocols.wire.durable import ChangeQueue
 from dida.scheduler.ledger.steps.record_lines import TURN_MARGIN_SECONDS
-from tests.scheduler.core.test_running_ahead import run_ahead
-from tests.scheduler.core.test_slow_steps import executions, wait
+from tests.scheduler.core.support import executions, run_ahead, wait
 from tools.harness.leaders import LeadingScheduler, failure_of
 from tools.harness.specs import list_code
 

@@ -4,51 +4,12 @@ from itertools import pairwise
 
 import pytest
 
-from dida.protocols.wire.chains import BORROWERS, Execute, Holding, RunWait
-from dida.protocols.wire.durable import ChangeQueue
 from dida.protocols.wire.flows import Command, Turn, Turned
 from dida.protocols.wire.runs import Cancel, Run
 from dida.scheduler.core.loans import MAX_DEPTH
 from dida.scheduler.runs.run_view import still_running
-from tools.harness.leaders import LeadingScheduler
+from tests.scheduler.core.support import SLOTS, Waiting
 from tools.harness.specs import add_pool
-
-SLOTS = 8
-
-
-class Waiting(LeadingScheduler):
-    def restart(self):
-        super().restart()
-        self.snapshots = {}
-
-    def step_of(self, run):
-        return self.runs.get(run.id) or self.runs.children[run.child]
-
-    def hold(self, run, *awaited, is_queued=False, is_bounded=False, is_assumed=False):
-        """Report a step as its worker would, now and with every `idle`. Return the borrowers in the reply."""
-        step = self.step_of(run)
-        names = tuple(getattr(each, "id", each) for each in awaited)
-        awaits = {step.id: RunWait(names, is_bounded, is_assumed)} if names else {}
-        self.snapshots[run.id] = Holding(step.active_worker, ((step.id, 60.0, is_queued),), awaits=awaits)
-        return self.report(self.snapshots[run.id])[0].object.get(BORROWERS, [])
-
-    def idle(self, seconds=5):
-        """Return the problems after that time."""
-        for _ in range(seconds):
-            for snapshot in self.snapshots.values():
-                self.report(snapshot)
-            self.tick(1)
-        return self.machine.status().get("problems", [])
-
-    def request_of(self, job):
-        return next(each.request for each in self.asked(Execute) if each.request.meta.run == job.child)
-
-    def fill(self):
-        """Take every slot, queue a backlog, and return the running jobs."""
-        return [self.submit("a") for _ in range(SLOTS + 3)][:SLOTS]
-
-    def set_queue(self, action="set", name="default", **limits):
-        self.ledger.answer(ChangeQueue(action, name, **limits))
 
 
 @pytest.fixture

@@ -2,29 +2,10 @@
 
 import pytest
 
-from dida.protocols.wire.chains import HOPELESS, Execute, Holding, RunWait
+from dida.protocols.wire.chains import Execute
 from dida.protocols.wire.flows import Turn
 from dida.protocols.wire.runs import CallInfo, Run
-from tests.scheduler.core.test_waits import Waiting
-from tools.harness.specs import offer
-
-
-class Stopping(Waiting):
-    """Its worker w1 has the parent, and is stopping. The other one is reserved for another queue."""
-
-    def __init__(self):
-        super().__init__()
-        offer(self.runs.catalog, "w2", queues=["urgent"])
-        self.parent = self.submit("a")
-        self.workers.reachable = {"w2": ("w2", 1)}
-
-    def is_hopeless(self, awaited, lends=True, is_bounded=False):
-        step = self.parent.child
-        awaits = {step: RunWait((awaited.id,), is_bounded)}
-        report = Holding("w1", ((step, 60.0, False),), awaits=awaits, lenders=(step,) * lends)
-        self.report(report)
-        self.tick(0.25)
-        return HOPELESS in self.report(report)[0].object
+from tests.scheduler.core.support import Stopping
 
 
 @pytest.mark.parametrize("queue", ["default", "serial"])

@@ -8,31 +8,11 @@ from dida.protocols.wire.deployments import Manifest
 from dida.protocols.wire.durable import ChangeQueue
 from dida.protocols.wire.runs import CallInfo, Cancel
 from dida.scheduler.ledger.leading.children import Children
-from dida.scheduler.ledger.leading.views import Views
 from dida.scheduler.ledger.store.effects import Launch
 from dida.scheduler.runs import endings, placement, recovery
-from dida.scheduler.runs.runs import Runs
-from dida.scheduler.runs.scheduling import LeastActive
+from tests.scheduler.ledger.support import CPU, GPU, Labelled, launched
 from tests.support.examples import examples
-from tools.harness.ledgers import StoredLedger
-from tools.harness.specs import add_labels, add_pool, list_code, offer
-
-CPU, GPU = {"w1": ("127.0.0.1", 1)}, {"g1": ("127.0.0.1", 2)}
-
-
-class Labelled(StoredLedger):
-    def __init__(self, gpu_threads=0):
-        self.gpu_threads, self.runs = gpu_threads, Runs(LeastActive(), "test")
-        catalog = self.runs.catalog
-        for id, operators, labels in (("w1", ["cpu"], ()), ("g1", ["cpu", "gpu"], ["gpu"])):
-            self.runs.policy.on_worker(id)
-            list_code(catalog, id, operators)
-            add_labels(catalog, id, labels, {"gpu": "gpu"})
-            offer(catalog, id, threads=2)
-        super().__init__(room=4, catalog=catalog, labelled_threads=lambda label: self.gpu_threads)
-
-    def waiting_for(self, id):
-        return Views(self.ledger, self.runs).get(id).durable.waiting_for
+from tools.harness.specs import add_pool, list_code, offer
 
 
 def test_a_backlog_for_a_label_holds_up_nothing():
@@ -154,11 +134,6 @@ def test_only_quick_pool_steps_are_committed_in_advance(seconds, at_once):
             stored.finish(id)
         started = stored.advance()
     assert len(started) == at_once
-
-
-def launched(stored, workers):
-    children = Children(stored.ledger, stored.runs)
-    return children, [children.launch(each, workers) for each in stored.effects if isinstance(each, Launch)]
 
 
 def test_a_queue_keeps_its_steps_on_its_label_until_that_is_removed():

@@ -4,37 +4,7 @@ import pytest
 
 from dida.protocols.wire.durable import Retry
 from dida.protocols.wire.runs import CallInfo
-from dida.scheduler.ledger.store.rows import Failure
-from tests.scheduler.ledger.test_periodic import Leader, code
-
-
-class Beat(Leader):
-    def __init__(self):
-        super().__init__(images=False)
-        self.live(0, w=code(a=1))
-
-    def next_sender(self):
-        (sender,) = self.advance(3600)
-        return sender
-
-    def send(self, sender, number=0):
-        task = self.submit(id=f"beat/{sender}/{number}", retry=True, call=CallInfo(sent_by=sender))
-        self.advance(0.1)
-        return task
-
-    def next_task(self):
-        sender = self.next_sender()
-        task = self.send(sender)
-        self.finish(sender)
-        return task
-
-    def fail(self, run):
-        self.jobs.on_failure(self.jobs.all[run], Failure("raised"), 0, 0)
-
-    @property
-    def outcome(self):
-        (shown,) = self.ledger.schedules.listing()
-        return shown["last_outcome"], shown["last_outcome_run"]
+from tests.scheduler.ledger.support import Beat
 
 
 @pytest.fixture

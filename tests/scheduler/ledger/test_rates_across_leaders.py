@@ -6,7 +6,7 @@ from dida.protocols.wire.chains import Permit
 from dida.protocols.wire.durable import ChangeQueue
 from dida.scheduler.ledger.queueing.rates import INTERVAL_FACTOR
 from dida.scheduler.ledger.store.rows import Key
-from tests.scheduler.ledger.test_sharing import OPERATORS, Tenants
+from tests.scheduler.ledger.support import OPERATORS, Tenants
 from tools.harness.leaders import LeadingScheduler
 from tools.harness.specs import list_code
 

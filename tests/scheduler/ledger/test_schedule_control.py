@@ -6,7 +6,7 @@ from dida.errors import BadRequest, Unavailable
 from dida.protocols.wire import durable
 from dida.protocols.wire.durable import ChangeSchedule
 from dida.scheduler.ledger.store.rows import Schedule
-from tests.scheduler.ledger.test_periodic_outcomes import Beat
+from tests.scheduler.ledger.support import Beat
 from tools.harness.ledgers import StoredLedger
 
 SET_AT = 1_000_000.0

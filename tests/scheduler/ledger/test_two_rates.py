@@ -6,7 +6,7 @@ import pytest
 
 from dida.protocols.wire.durable import ChangeQueue
 from dida.protocols.wire.runs import Cancel
-from tests.scheduler.ledger.test_sharing import OPERATORS, Tenants
+from tests.scheduler.ledger.support import OPERATORS, Tenants
 from tools.harness.specs import list_code
 
 

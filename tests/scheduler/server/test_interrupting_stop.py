@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.scheduler.server.test_forgetting import cluster  # noqa: F401
+from tests.scheduler.server.support import cluster  # noqa: F401
 
 
 @pytest.mark.parametrize("is_announced", [True, False])

@@ -6,7 +6,7 @@ import pytest
 
 from dida.scheduler.core.effects import AskLedger, Log
 from dida.scheduler.server.node import SchedulerNode
-from tests.scheduler.core.test_durable_steps import running
+from tests.scheduler.core.support import running
 from tools.harness.leaders import LeadingScheduler
 
 

@@ -11,34 +11,11 @@ from dida.scheduler.runs.recovery import MAX_SUSPECTED_CRASHES
 from dida.scheduler.runs.runs import Runs
 from dida.scheduler.runs.scheduling import LeastActive
 from dida.scheduler.server.keeping import open_folder
+from tests.scheduler.server.support import define
 from tests.support.fakes import refused, the_reactor, until
 
 pytestmark = pytest.mark.slow
 reactor = the_reactor()
-OPERATOR = """
-import os, time
-
-class {name}:
-    {options}
-
-    def configure_storage(self, storage):
-        self.storage = storage
-
-    def process_record(self, meta, input, previous_output):
-        with open({calls!r}, "a") as calls:
-            calls.write(input + "\\n")
-        {body}
-        return previous_output + "+"
-"""
-
-
-def define(system, name, body, options=""):
-    """Add an operator; return a function that lists the inputs it was called with."""
-    calls = Path(system.folder, f"{name}.calls")
-    calls.touch()
-    text = OPERATOR.format(name=name, options=options, calls=str(calls), body=body)
-    Path(system.folder, f"{name}.py").write_text(text)
-    return lambda: calls.read_text().split()
 
 
 def gate(system):

@@ -2,81 +2,28 @@
 
 import json
 import os
-import subprocess
-from unittest.mock import Mock
 
 import pytest
 from twisted.internet.task import Clock
-from twisted.internet.testing import StringTransport
 
 from dida.base.placement import Shards
 from dida.client.requests.health import health_of
 from dida.errors import UserError
-from dida.protocols.lines import LineServerFactory
 from dida.protocols.replication.views import Member, View
-from dida.protocols.wire import grammar
 from dida.protocols.wire.messages import Commit, Write
 from dida.storage.disk.folder import FIRST_SEGMENT, IDENTITY, TRANSACTIONS_FORMAT, DataFolder
-from dida.storage.disk.writer import FAILED, HEADER
+from dida.storage.disk.writer import FAILED
 from dida.storage.replication.base.config import Config
 from dida.storage.replication.base.entries import Began, Forgotten, Promised
 from dida.storage.replication.base.outputs import GivenUp, Persist
-from dida.storage.server.disk_log import NEVER, DiskLog, open_log
-from dida.storage.server.node import StorageNode
+from dida.storage.server.disk_log import NEVER, open_log
+from tests.storage.server import support
+from tests.storage.server.support import DISK_TIMEOUT, ME
 from tests.support.lives import write
 
-ME = Member("1:life", 1, "s1", "node:1", "folder")
+machine = support.machine
+
 PEER = Member("2:life", 2, "s2", "node:2", "other")
-DISK_TIMEOUT = 10
-
-
-class Machine(Clock):
-    """The reactor of a node, and the other end of its connection to the writer."""
-
-    def __init__(self, path, delay=0.0):
-        super().__init__()
-        self.exits = []
-        self.folder = DataFolder(str(path), "storage", ME.id)
-        self.log = DiskLog(self, self.folder, delay, DISK_TIMEOUT, self.exits.append)
-        self.recovered = self.log.recover(Config(), ME, 0.0)
-
-    def adoptStreamConnection(self, descriptor, family, factory):
-        self.writer = factory.buildProtocol(None)
-        self.writer.makeConnection(StringTransport())
-
-    def confirm(self):
-        """Confirm the batch that is under way, if any. Return True if it asked for a sync."""
-        batch = self.writer.transport.value()
-        self.writer.transport.clear()
-        if batch:
-            self.writer.dataReceived(b"done\n")
-        return bool(batch) and HEADER.unpack_from(batch)[1]
-
-    def run(self):
-        for _ in range(20):
-            self.confirm()
-            self.advance(0.02)
-
-    def serve(self):
-        self.node = StorageNode(self, ME, Config(), (), disk=(self.log, self.recovered))
-        self.node.start()
-        self.run()
-        assert self.node.replica.context.serving
-
-    def answer(self, request):
-        server, transport = LineServerFactory(self.node, self).buildProtocol(None), StringTransport()
-        server.makeConnection(transport)
-        server.dataReceived(grammar.encode(request) + b"\n")
-        self.run()
-        return transport.value().decode()
-
-
-@pytest.fixture
-def machine(tmp_path, monkeypatch, request):
-    monkeypatch.setattr(subprocess, "Popen", Mock())
-    made = Machine(tmp_path, getattr(request, "param", 0.0))
-    yield made
-    made.folder.close()
 
 
 @pytest.mark.parametrize("machine", [0.0, NEVER], indirect=True)

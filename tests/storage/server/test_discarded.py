@@ -16,7 +16,7 @@ from dida.client.requests.health import health_of
 from dida.protocols.replication.views import Member
 from dida.protocols.wire.messages import Status, Write
 from dida.storage.disk import archive
-from dida.storage.disk.checkpoint import Checkpoint, recover
+from dida.storage.disk.checkpoint import recover
 from dida.storage.disk.folder import DataFolder
 from dida.storage.disk.log import SEGMENT_BYTES, path_of
 from dida.storage.disk.writer import FAILED
@@ -25,27 +25,12 @@ from dida.storage.replication.base.outputs import Discarded, GivenUp
 from dida.storage.replication.state.room import used
 from dida.storage.server import discarded, disk_log
 from dida.storage.server.node import StorageNode
-from tests.storage.server.test_bad_disks import ME, machine  # noqa: F401
-from tests.support.lone_replica import view_of
+from tests.storage.server import support
+from tests.storage.server.support import ME, Diskless, machine  # noqa: F401
+
+full_disk = support.full_disk
 
 VERSION = {"key": "key", "version": "1.1", "value": "value"}
-
-
-class Diskless(Clock):
-    """A node without a data directory that has one record, and its reactor. Its threads run at once."""
-
-    def __init__(self):
-        super().__init__()
-        self.getThreadPool = self.addSystemEventTrigger = Mock()
-        self.node = StorageNode(self, Member("1:life", 1, "s1", "node:1"), Config(), ())
-        self.node._peers.send = Mock()
-        self.node.start()
-        self.advance(0.1)
-        self.node.cmd_write(Write("key", "value"))
-
-    def lose(self):
-        self.node.replica.membership.fence(view_of("2", era=9), self.seconds())
-        self.advance(0.1)
 
 
 @pytest.fixture
@@ -55,20 +40,6 @@ def diskless(tmp_path, monkeypatch, logged_errors):
     monkeypatch.setattr(discarded, "deferToThreadPool", lambda reactor, pool, *call: maybeDeferred(*call))
     yield Diskless()
     logged_errors.clear()
-
-
-@pytest.fixture
-def full_disk(monkeypatch):
-    """A backup fails after it has begun, until the returned list is emptied."""
-    is_full, replace = [True], Checkpoint.replace
-
-    def fail(checkpoint, *arguments):
-        if is_full:
-            raise OSError(errno.ENOSPC, "")
-        replace(checkpoint, *arguments)
-
-    monkeypatch.setattr(Checkpoint, "replace", fail)
-    return is_full
 
 
 def write_a_part(path, content):

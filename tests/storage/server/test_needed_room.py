@@ -20,8 +20,7 @@ from dida.storage.replication.base.entries import Began, Copied, Promised
 from dida.storage.replication.base.outputs import Discarded, Persist
 from dida.storage.replication.state.snapshot import parts_of
 from dida.storage.server import disk_log
-from tests.storage.server.test_bad_disks import ME, machine  # noqa: F401
-from tests.storage.server.test_discarded import Diskless, full_disk  # noqa: F401
+from tests.storage.server.support import ME, Diskless, full_disk, machine  # noqa: F401  # noqa: F401
 
 
 @pytest.fixture

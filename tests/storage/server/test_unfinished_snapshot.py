@@ -13,8 +13,7 @@ from dida.storage.disk.log import Found, Log, path_of, read, segments, truncate
 from dida.storage.replication.base.config import Config
 from dida.storage.replication.base.entries import Began, Copied, Promised
 from dida.storage.replication.state.snapshot import parts_of
-from tests.storage.server.test_bad_disks import ME
-from tests.storage.server.test_discarded import Diskless
+from tests.storage.server.support import ME, Diskless
 
 
 @pytest.fixture

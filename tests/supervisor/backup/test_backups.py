@@ -5,12 +5,10 @@ from hashlib import sha256
 from pathlib import Path
 
 import pytest
-from click.testing import CliRunner
 from msgspec import structs
 
-from dida.blobs.store import BACKUP_HOLD_PREFIX, prepare, store_at
+from dida.blobs.store import BACKUP_HOLD_PREFIX
 from dida.blobs.sweep import sweep
-from dida.cli.main import main
 from dida.errors import Damaged, Forbidden, Unavailable, UserError
 from dida.machine.cluster.generations import Generations
 from dida.machine.pcs.backups import BackupPort
@@ -18,72 +16,17 @@ from dida.machine.project.locate import SystemState
 from dida.protocols.clock import time_of_day, utc
 from dida.protocols.security import authority
 from dida.protocols.wire.backups import Generation, Secrets
-from dida.protocols.wire.messages import Ok, verb_of
-from dida.scheduler.server.backups import BlobExport
 from dida.storage.disk import archive
 from dida.supervisor import backups as schedule
 from dida.supervisor.backup import source
-from dida.supervisor.backup.creation import Creation
 from dida.supervisor.backup.encryption import decrypt, encrypt
 from dida.supervisor.backup.progress import Progress
 from dida.supervisor.backup.pruning import prune
 from dida.supervisor.backup.repository import Repository
 from dida.supervisor.settings import settings
+from tests.supervisor.backup.support import System, dida
 from tests.support.buckets import FakeS3
 from tests.support.reporter import RecordingReporter
-
-
-class System:
-    """Stands in for the connections to two storage nodes, a scheduler and a PCS."""
-
-    def __init__(self, folder):
-        self.folder = folder / "live/.dida"
-        self.folder.mkdir(parents=True)
-        self.location = prepare(str(folder / "store"))
-        self.store = store_at(self.location)
-        self.export = BlobExport(None)
-        self.views = {1: "v1", 2: "v1"}
-        self.during_snapshot = lambda: None
-        self.awaited = None
-        self.lineage = "first"
-
-    def ask(self, node, request, timeout):
-        def listed(*ports):
-            return [{"url": f"127.0.0.1:{port}"} for port in ports]
-
-        match verb_of(type(request)), getattr(request, "action", ""):
-            case "system", _:
-                return Ok((), {"storage": listed(1, 2), "schedulers": listed(3), "pcs": listed(4)})
-            case "status", _:
-                return Ok((), BackupPort(self.folder).status())
-            case "backup-setup", _:
-                return BackupPort(self.folder).setup(request.secrets)
-            case "blobs", _:
-                return Ok((), {"location": f"id@{self.folder}/not-mounted-here"})
-            case "backup-blobs", _:
-                return Ok((), self.export._perform(request, self.location))
-            case "backup-history", _:
-                return Ok((), {"archive": "", "entries": [], "cursor": 0, "more": False})
-            case "list", _:
-                self.awaited = request.after
-            case "backup-records", "next":
-                self.during_snapshot()
-            case "backup-records", _:
-                if node.port not in self.views:
-                    raise Unavailable("it is cut off")
-                position = {"view": self.views[node.port], "after": {f"stream{node.port}": 7}, "lineage": self.lineage}
-                group = {"shard": "1 of 1", "replica": 1, "records": 0, "versions": 10}
-                return Ok((), position | group | {"members": ["127.0.0.1:1", "127.0.0.1:2"]})
-        return Ok()
-
-    def close(self):
-        pass
-
-    def back_up(self, repository, scheduled=None):
-        return Creation(source.Source(self, ["127.0.0.1:4"]), repository, Progress()).run("", scheduled)
-
-    def put(self, content):
-        return self.store.put_file([content], "").digest
 
 
 @pytest.fixture
@@ -109,10 +52,6 @@ def repository(request, directory, monkeypatch):
         for name, value in s3.variables.items():
             monkeypatch.setenv(name, value)
         yield Repository("s3://backups/shop")
-
-
-def dida(*words):
-    return CliRunner().invoke(main, list(map(str, words)))
 
 
 def test_the_snapshot_waits_for_what_any_member_has_applied(system, directory):

@@ -2,7 +2,6 @@
 
 import os
 import shutil
-from itertools import count
 from pathlib import Path
 
 import pytest
@@ -14,82 +13,20 @@ from dida.blobs.sweep import sweep
 from dida.client.deploying.shipping import AppFiles, FolderFiles
 from dida.errors import Unavailable, UserError
 from dida.machine.pcs import backups as pcs
-from dida.machine.project.locate import SystemState
 from dida.protocols.clock import time_of_day
 from dida.protocols.wire.app import App
-from dida.protocols.wire.backups import BackupBlobs, Secrets
-from dida.protocols.wire.messages import Ok
-from dida.supervisor import backups
+from dida.protocols.wire.backups import Secrets
 from dida.supervisor.backup import source
 from dida.supervisor.backup.creation import Creation
 from dida.supervisor.backup.progress import Progress
 from dida.supervisor.backup.pruning import prune
 from dida.supervisor.backup.repository import Repository
 from dida.supervisor.recovery.choice import choose
-from tests.supervisor.backup.test_backups import System, dida
+from tests.supervisor.backup import support
+from tests.supervisor.backup.support import TOKEN, dida
 from tests.support.buckets import FakeS3
-from tests.support.reporter import RecordingReporter
 
-TOKEN = "0123456789abcdef"
-EVERY = 100
-
-
-class Site(System):
-    """A system in memory with its backup duty, which keeps one backup."""
-
-    def __init__(self, folder):
-        super().__init__(folder)
-        self.repository = Repository(str(folder / "backups"))
-        (self.folder.parent / "dida.toml").write_text(
-            f'[backup]\nto = "{self.repository.where}"\nevery = "{EVERY}s"\nkeep = 1\n'
-        )
-        self.now = time_of_day()
-        self.reporter = RecordingReporter()
-        self.needed_by_runs = []
-        self.records = []
-        self.grace = 0.0
-        self.restart()
-
-    def ask(self, node, request, timeout):
-        if isinstance(request, BackupBlobs) and request.action == "needed":
-            return Ok((), self.export._perform(request, self.location, self.needed_by_runs))
-        self.export._grace = self.grace
-        return super().ask(node, request, timeout)
-
-    def snapshot(self, node, id):
-        yield {"records": [("key", [(1, 1, text)]) for text in self.records]}
-
-    def restart(self, passphrase=""):
-        state = SystemState(["127.0.0.1:4"], pcs="127.0.0.1:4")
-        self.duty = backups.Schedule(self.folder, state, passphrase, self.reporter)
-
-    def problems_after(self, periods):
-        """Run the duty so many periods later, and return the problems in the status."""
-        self.now += periods * EVERY
-        self.duty.run_once(self.now)
-        return "; ".join(pcs.BackupPort(self.folder).status().get("problems", ()))
-
-    def newest(self):
-        return next(self.repository.newest_first())
-
-    def saved_files(self):
-        self.repository.verify(self.newest(), Progress())
-        return {name for name, _, _ in self.repository.read_lines(f"{self.newest().name}.blobs")}
-
-    def lose(self, pattern):
-        for path in Path(self.store.where).glob(pattern):
-            path.unlink()
-
-
-@pytest.fixture
-def site(tmp_path, monkeypatch):
-    site = Site(tmp_path)
-    monkeypatch.chdir(site.folder.parent)
-    monkeypatch.setattr(source, "FAILOVER_TIMEOUT", 0)
-    monkeypatch.setattr(source.Source, "snapshot", site.snapshot)
-    monkeypatch.setattr(backups, "Connections", lambda access: site)
-    monkeypatch.setattr(backups, "monotonic", count(0, 1000).__next__)  # Every pause is over at once.
-    return site
+site = support.site
 
 
 @pytest.fixture

@@ -11,8 +11,8 @@ from dida.protocols.wire.chains import Ended
 from dida.worker.runner import loops
 from dida.worker.runner.executor import STALL_SECONDS, Caller, SharedExecutor, current_caller, not_at_work
 from tests.support.fakes import until
-from tests.worker.test_loops import put
-from tests.worker.test_node import stage as stage
+from tests.worker.support.loops import put
+from tests.worker.support.node import stage as stage
 
 
 @pytest.fixture

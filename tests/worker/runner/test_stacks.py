@@ -9,8 +9,8 @@ from dida.protocols.deadlines import Deadlines
 from dida.worker.hosts.pool import PoolProcess
 from dida.worker.hosts.process import RunnerProcess
 from tests.support.fakes import until
-from tests.worker.runner import test_pipes
-from tests.worker.test_node import Stage
+from tests.worker.runner import support
+from tests.worker.support.node import Stage
 
 OPERATORS = """
 import asyncio, threading
@@ -45,8 +45,8 @@ async def blocks_loop() -> None:
 
 @pytest.fixture(params=[RunnerProcess, PoolProcess])
 def joined(request, tmp_path, monkeypatch):
-    monkeypatch.setattr(test_pipes, "OPERATORS", OPERATORS)
-    joined = test_pipes.Joined(request.param, tmp_path)
+    monkeypatch.setattr(support, "OPERATORS", OPERATORS)
+    joined = support.Joined(request.param, tmp_path)
     names = joined.code.find("thread").function.__globals__
     joined.entered, joined.released = names["entered"], names["released"]
     yield joined

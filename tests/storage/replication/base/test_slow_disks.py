@@ -3,7 +3,7 @@
 import pytest
 
 from dida.protocols.wire.messages import Ok, UpdateIf
-from tests.storage.replication.state.test_disks import Disks
+from tests.storage.replication.state.support import Disks
 from tests.support.examples import examples
 
 pytestmark = pytest.mark.slow

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from itertools import islice
-from typing import Any
 
 import pytest
 from attrs import evolve
@@ -37,23 +36,8 @@ from dida.storage.replication.commit import participant as locks_module
 from dida.storage.replication.records import executed as executed_module
 from dida.storage.replication.records.executed import answered, not_applied
 from dida.storage.replication.replica import Replica
+from tests.storage.replication.commit.support import KEY_AT, cluster, update
 from tests.support.simnet import Hand, Letter
-
-KEY_AT = 2
-"""The home of the key that these tests use, mostly."""
-
-
-def cluster(count: int = 3, **config: Any) -> tuple[Hand, str]:
-    """A cluster, and a key at home on replica 2 with the value `a`, everywhere."""
-    hand = Hand(count, **config)
-    key = hand.key_at(KEY_AT)
-    hand.answer(1, Write(key, "a"))
-    assert hand.run(2.0 + 2 * hand.config.gossip_delay, hand.quiet)
-    return hand, key
-
-
-def update(key: str, old: str, new: str, number: int = 1, **rest: Any) -> UpdateIf:
-    return UpdateIf(key, old, new, **{"id": f"{new}:{number}", "retry": False, **rest})
 
 
 def code(reply: Reply) -> str:

@@ -7,7 +7,7 @@ from dida.protocols.wire.messages import Commit, Ok, Write
 from dida.storage.replication.base.config import Config
 from dida.storage.replication.base.entries import Truncated
 from dida.storage.replication.state.recovery import replay
-from tests.storage.replication.state.test_disks import Disks
+from tests.storage.replication.state.support import Disks
 
 UPDATES = {"write": Write, "commit": lambda key, value: Commit(writes={key: value})}
 

@@ -7,17 +7,10 @@ from dida.protocols.replication.peers import Has
 from dida.protocols.replication.views import Flush, Level
 from dida.protocols.wire.messages import Error, Ok
 from dida.storage.replication.base.streams import commit_stream
-from tests.support.lone_replica import in_view, member, prepared_by, sent, started, view_of, write_of
+from tests.storage.replication.views.support import MISSED, OLD, PREPARED, flush
+from tests.support.lone_replica import in_view, member, sent, started, view_of, write_of
 
-OLD = view_of("123", previous="4@1:1")
-PREPARED = prepared_by("3:1")
 COMMITTED = {commit_stream("3:1"): 1}
-
-
-def flush(replica, leader, number, replicas="123"):
-    members = view_of(replicas).members
-    message = Flush(sender=leader, view=OLD.name, number=number, members=members, leaving=(replica.context.me,))
-    return replica.membership.on_flush(message, 0.0)
 
 
 # --- the leader ---------------------------------------------------------------------------------
@@ -184,8 +177,6 @@ def test_a_record_that_only_the_second_of_two_sister_views_commits_is_committed(
 
 
 # --- an install that a node missed before it restarted ------------------------------------------
-
-MISSED = view_of("123", 6, previous=OLD.name)
 
 
 def test_a_restarted_node_applies_the_install_that_it_missed():

@@ -3,24 +3,10 @@
 import pytest
 from msgspec.structs import replace
 
-from dida.protocols.replication.views import Join, Load
-from tests.models.test_tie_break_model import Model
+from dida.protocols.replication.views import Load
+from tests.models.support import Model
+from tests.storage.replication.views.support import asks, chosen
 from tests.support.lone_replica import member, started, view_of
-
-
-def asks(number, recovered=None, disk=True, **fields):
-    """Return the request of a node's second life."""
-    me = member(number, 2, disk)
-    fields = {"complete": recovered is not None, **fields}
-    return Join(cluster="dida", sender=me.component, member=me, recovered=recovered, **fields)
-
-
-def chosen(replica, now, *requests, fenced=False):
-    """Return the replicas of the view that this one begins when these others are present, such as "13"."""
-    for request in requests:
-        replica.joining.on_join(request, now)
-    members = replica.membership.first_view.members(0.0, fenced, now)
-    return "".join(str(each.replica) for each in members or ())
 
 
 def give_snapshot(replica):

@@ -5,8 +5,7 @@ from msgspec.structs import replace
 
 from dida.protocols.replication.views import Counts
 from dida.protocols.wire.messages import Create, LedgerCommit, Ok
-from tests.storage.replication.views.test_first_view import asks
-from tests.storage.replication.views.test_sides import HEARTBEAT, Daemons
+from tests.storage.replication.views.support import HEARTBEAT, Daemons, asks
 from tests.support.lone_replica import in_view, member, view_of
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from dida.protocols.wire.messages import Error, Read, Request, Watch, Write
-from tests.storage.replication.commit.test_coordinator import cluster, update
+from tests.storage.replication.commit.support import cluster, update
 from tests.support.simnet import TICK, Hand
 
 LONG = 3600.0

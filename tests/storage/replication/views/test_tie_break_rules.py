@@ -4,8 +4,8 @@ import pytest
 from msgspec.structs import replace
 
 from dida.storage.replication.views.joining import Joining
-from tests.models.test_tie_break_model import Model
-from tests.storage.replication.state.test_disks import Disks
+from tests.models.support import Model
+from tests.storage.replication.state.support import Disks
 
 
 def test_a_node_that_does_not_report_its_last_view_gets_no_vote_as_a_witness(monkeypatch):

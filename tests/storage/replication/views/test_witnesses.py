@@ -9,8 +9,8 @@ from dida.protocols.replication.views import Flush, Join, Level, Load
 from dida.protocols.wire.messages import Error, Ok, Write
 from dida.protocols.wire.servers import ServerList
 from dida.storage.replication.base.outputs import Answer
-from tests.models.test_tie_break_model import Model
-from tests.storage.replication.state.test_disks import Disks
+from tests.models.support import Model
+from tests.storage.replication.state.support import Disks
 from tools.sweeps.simulator.scenario import Simulation, plan_of
 from tools.sweeps.simulator.verdict import answers
 
