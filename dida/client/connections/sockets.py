@@ -232,6 +232,11 @@ class Connections:
             connection.close()
         return reply
 
+    @property
+    def has_idle(self) -> bool:
+        """True if the pool has a connection to reuse, which its node may have closed meanwhile."""
+        return any(self._free.get().copy().values())
+
     def close(self) -> None:
         """Close all idle connections."""
         _close_all(self._free.get())
