@@ -191,7 +191,7 @@ class NoSuchNode(_Coded, code=NO_SUCH_NODE):
 
 
 class NotHere(_Coded, code=NOT_HERE):
-    """Another shard holds the key."""
+    """Another group holds the key."""
 
 
 class Unavailable(_Coded, code=UNAVAILABLE):

@@ -44,9 +44,9 @@ from t.integration.tasks import ClassBasedAutoRetryTask
 app = TestApp(config=json.load(open("integration-tests-config.json")), enable_logging=True)
 app.register_task(ClassBasedAutoRetryTask)
 """
-SHARDS = 4
+GROUPS = 4
 """The tests mostly sleep, so each setup runs so many parts of them at once."""
-ONE_SHARD = """
+ONE_GROUP = """
 
 def pytest_collection_modifyitems(items):
     items[:] = items[{}::{}]
@@ -73,9 +73,9 @@ def _source() -> Path:
     return FOLDER / f"celery-{version('celery')}"
 
 
-def prepare(setup: str, shard: int, shards: int) -> Path:
+def prepare(setup: str, group: int, groups: int) -> Path:
     """Return a folder with a copy of the tests, which is adapted to a setup."""
-    folder = FOLDER / setup / str(shard)
+    folder = FOLDER / setup / str(group)
     tests = shutil.copytree(_source() / "t", folder / "t", ignore=shutil.ignore_patterns(*LEFT_OUT)) / "integration"
     shutil.copy(_source() / "pyproject.toml", folder)
     for file in tests.glob("*.py"):
@@ -87,7 +87,7 @@ def prepare(setup: str, shard: int, shards: int) -> Path:
         # Celery's Redis backend ignores a member of a reapplied chord that ends before the last one is sent.
         text = re.sub(r"(add\.s\(1, 2\))(, add\.s\(3, 4\)\),\s+redis_count)", r"\1.set(countdown=3)\2", text)
         if file.name == "conftest.py":
-            text += ONE_SHARD.format(shard, shards)
+            text += ONE_GROUP.format(group, groups)
         if setup == "dida" and file.stem in ("test_canvas", "test_group_chains"):  # they mostly need only a server
             text = re.sub(r"""(result_backend\.startswith\()["']redis["']\)""", r'\1("redis", "dida"))', text)
             text = text.replace("('redis', 'rpc')", "('redis', 'rpc', 'dida')")
@@ -105,9 +105,9 @@ def prepare(setup: str, shard: int, shards: int) -> Path:
     return folder
 
 
-def run(setup: str, shard: int, shards: int, selection: str) -> None:
+def run(setup: str, group: int, groups: int, selection: str) -> None:
     """Run the tests on one setup. This process must have a network namespace of its own."""
-    folder = prepare(setup, shard, shards)
+    folder = prepare(setup, group, groups)
     subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
     variables = {"TEST_BROKER": "redis://", "TEST_BACKEND": SETUPS[setup], "C_FORCE_ROOT": "1"}
     variables["PATH"] = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]])
@@ -139,8 +139,8 @@ def outcomes(setup: str) -> Outcomes:
     """Return whether each test has passed."""
     cases = (
         case
-        for shard in (FOLDER / setup).iterdir()
-        for case in ElementTree.parse(shard / "report.xml").iter("testcase")
+        for group in (FOLDER / setup).iterdir()
+        for case in ElementTree.parse(group / "report.xml").iter("testcase")
     )
     return {
         f"{case.get('classname', '').removeprefix('t.integration.')}.{case.get('name')}": not any(
@@ -193,9 +193,9 @@ def main() -> None:
     parser.add_argument("--setups", nargs="*", choices=SETUPS, default=list(SETUPS), help="reuse the others' results")
     parser.add_argument("--inside", nargs=2, help=argparse.SUPPRESS)
     options = parser.parse_args()
-    shards = 1 if options.k else SHARDS
+    groups = 1 if options.k else GROUPS
     if options.inside:
-        run(options.inside[0], int(options.inside[1]), shards, options.k)
+        run(options.inside[0], int(options.inside[1]), groups, options.k)
         return
     if not shutil.which("redis-server"):
         sys.exit("there is no redis-server: install it, since Celery's tests need it")
@@ -204,7 +204,7 @@ def main() -> None:
     processes = []
     for setup in options.setups:
         shutil.rmtree(FOLDER / setup, ignore_errors=True)
-        processes += (subprocess.Popen([*inside, "--inside", setup, str(shard)]) for shard in range(shards))
+        processes += (subprocess.Popen([*inside, "--inside", setup, str(group)]) for group in range(groups))
     statuses = [process.wait() for process in processes]
     sys.exit(any(statuses) or not compare(is_whole=not options.k))
 

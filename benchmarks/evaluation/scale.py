@@ -18,7 +18,7 @@ from random import Random
 
 from attrs import frozen
 
-from dida.base.placement import Shards
+from dida.base.placement import Groups
 from dida.protocols.wire import grammar
 from dida.protocols.wire.messages import Reply, Write
 from dida.storage.replication.base.config import Config
@@ -69,7 +69,7 @@ class _Counted(Cluster):
         self.size = 0
         self.weigh = False
         """Whether messages are encoded for their size."""
-        self.shares = Shards((address.replica for address in self.named), config.replication_factor)
+        self.shares = Groups((address.replica for address in self.named), config.replication_factor)
         numbers = [self.shares.replicas(group) for group in range(len(self.shares))]
         places = list(self.nodes.values())
         self.groups = [[places[number - 1] for number in group] for group in numbers]

@@ -25,7 +25,7 @@ from twisted.internet.testing import MemoryReactorClock
 import dida
 from benchmarks.scheduler import stand_ins
 from dida.base.addresses import Address, NodeAddress, StorageAddress
-from dida.base.placement import Shards
+from dida.base.placement import Groups
 from dida.protocols.lines import LineServerFactory
 from dida.protocols.links import LineClient, ReconnectingClient
 from dida.protocols.replication.views import Member
@@ -151,7 +151,7 @@ class Replay:
     def _start_storage(self, folder: Path, stack: ExitStack) -> LineServerFactory:
         reactor, config = self.storage.reactor, Config(majority=True, max_memory=2**30)
         me = Member("1:life", 1, "s1", str(STORAGE), folder="s1")
-        disk = disk_log.open_log(reactor, str(folder / "s1"), me, config, Shards({1}, None), 0.0, 10.0)
+        disk = disk_log.open_log(reactor, str(folder / "s1"), me, config, Groups({1}, None), 0.0, 10.0)
         stack.callback(disk[0]._folder.close)
         node = StorageNode(reactor, me, config, [], disk=disk)
         node.start()

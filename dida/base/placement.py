@@ -4,7 +4,7 @@ A ring: each name owns many points of a circle of 2^64 positions (virtual nodes,
 the first point at or after its own position. When a name goes, only its keys move. Source: Karger et al., "Consistent
 Hashing and Random Trees" (1997); hash: MurmurHash3 x64, 128 bit.
 
-Shards: the named nodes, in the order of their replica numbers, are split into groups of R; the rest joins the last
+Groups: the named nodes, in the order of their replica numbers, are split into groups of R; the rest joins the last
 group, so that no record has fewer than R copies. A node that was not named belongs to the group that its number falls
 into. A ring over the groups decides which group holds a key, and the ring over its members decides the order within the
 group. Every node that knows the named nodes and R computes the same groups.
@@ -70,7 +70,7 @@ class Ring:
                     return
 
 
-class Shards:
+class Groups:
     """Divides the storage replicas into groups, and assigns each key to a group.
 
     `factor` is the replication factor: the number of replicas in a group. The last group also takes those that are left
@@ -84,8 +84,8 @@ class Shards:
         self._ring = Ring(map(str, range(self._count)))
 
     @classmethod
-    def told(cls, groups: Sequence[Sequence[int]]) -> Shards:
-        """Build a `Shards` from the layout that a storage node reports: one list of replica numbers per group."""
+    def told(cls, groups: Sequence[Sequence[int]]) -> Groups:
+        """Build a `Groups` from the layout that a storage node reports: one list of replica numbers per group."""
         named = [replica for group in groups for replica in group]
         return cls(named, len(groups[0]) if len(groups) > 1 else None)
 

@@ -109,21 +109,21 @@ def restore(file: Path, folder: Path, id: str | None, replica: int | None) -> No
     say(_next_step(folder, None if root is None else Path(data_folder(root, made.id))))
 
 
-def _other_groups(shard: str, folder: Path) -> str:
+def _other_groups(group: str, folder: Path) -> str:
     """Return a note about the storage groups that have no directory beside the restored `folder`, if any.
 
-    `shard` is the restored group, such as `1 of 2`.
+    `group` is the restored group, such as `1 of 2`.
     """
     from dida.storage.disk import archive
     from dida.storage.disk.folder import storage_folders
 
-    count = int(shard.rpartition(" ")[2] or 1)
-    present = {shard, *map(archive.shard_of, storage_folders(folder.parent))}
+    count = int(group.rpartition(" ")[2] or 1)
+    present = {group, *map(archive.group_of, storage_folders(folder.parent))}
     lacking = [str(number) for number in range(1, count + 1) if f"{number} of {count}" not in present]
     if count == 1 or not lacking:
         return ""
     which = f"group{'s' * (len(lacking) > 1)} {', '.join(lacking)}"
-    return f"that is only group {shard}: first restore a backup of {which} too, or those records will be missing"
+    return f"that is only group {group}: first restore a backup of {which} too, or those records will be missing"
 
 
 def _project_data(folder: Path) -> str | None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from dida.base.placement import Shards
+from dida.base.placement import Groups
 from dida.errors import UserError
 from dida.machine.cluster.folder import Machine
 from dida.machine.project.config import Project
@@ -44,9 +44,9 @@ def vanished_records(project: Project, folder: Path) -> str:
 
 
 def _groups_of(project: Project) -> list[list[str]]:
-    """Return the ids of the storage nodes in each shard."""
-    shards = Shards(range(1, project.storage_nodes + 1), replication_factor(project))
-    return [[f"s{replica}" for replica in shards.replicas(group)] for group in range(len(shards))]
+    """Return the ids of the storage nodes in each group."""
+    groups = Groups(range(1, project.storage_nodes + 1), replication_factor(project))
+    return [[f"s{replica}" for replica in groups.replicas(group)] for group in range(len(groups))]
 
 
 def require_records(project: Project, folder: Path, machine: Machine | None, to_start_empty: str) -> None:

@@ -190,11 +190,11 @@ class LocalWorkers:
             case effects.Attempt():
                 return await self._attempt(effect, printed)
             case effects.Fence(request):
-                shards = await self._client.fence(request.meta.run, request.epoch, self._storage.deadline)
+                groups = await self._client.fence(request.meta.run, request.epoch, self._storage.deadline)
                 if (resume := self._resume_zombie) is not None:
                     self._resume_zombie = None
                     resume()
-                return shards
+                return groups
             case effects.Report(message):
                 self._surroundings.report(message)
             case effects.TakeTurn(turn):

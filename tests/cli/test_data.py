@@ -129,7 +129,7 @@ def test_folders_on_other_disks(folder: Path, tmp_path: Path) -> None:
 def test_a_backup_of_a_folder_that_is_known_to_be_old(folder: Path, tmp_path: Path) -> None:
     """It is made, with a warning."""
     old = shutil.copytree(folder, tmp_path / "old")
-    write(old, [Noted(View(99, ME.component, (ME,)))])
+    write(old, [Noted(View(99, ME.incarnation, (ME,)))])
     result = dida("backup", old, tmp_path / "backup")
     assert result.exit_code == 0
     assert "may be out of date: it has shut down, and s1 continued without it" in result.stderr

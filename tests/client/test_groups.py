@@ -4,7 +4,7 @@ import pytest
 from twisted.internet.defer import Deferred
 
 from dida.base.addresses import StorageAddress
-from dida.base.placement import Shards
+from dida.base.placement import Groups
 from dida.base.versions import Version
 from dida.client.requests.conversation import Conversation
 from dida.client.requests.health import health_of
@@ -28,7 +28,7 @@ from tests.support.runs import step_request
 
 MEMBERS = [StorageAddress(n, f"s{n}", address_of(f"s{n}")) for n in (1, 2, 3, 4)]
 KEYS = [f"k{number:02}" for number in range(20)]
-SECOND = next(key for key in KEYS if Shards((1, 2, 3, 4), 2).of_key(key) == 1)
+SECOND = next(key for key in KEYS if Groups((1, 2, 3, 4), 2).of_key(key) == 1)
 
 
 class Groups(MemoryNetwork):
@@ -91,7 +91,7 @@ def test_a_listing_names_the_group_that_it_cannot_reach(groups, call):
 def test_only_its_own_group_must_lack_a_version(groups, call, stopped):
     groups.stop(*stopped)
     for key in KEYS:
-        if not stopped or Shards((1, 2, 3, 4), 2).of_key(key) == 0:
+        if not stopped or Groups((1, 2, 3, 4), 2).of_key(key) == 0:
             with pytest.raises(NoSuchVersion):
                 call(Read(key, Version(99, 1)))
 
@@ -167,7 +167,7 @@ def test_a_watch_begins_while_a_group_is_down_and_lists_that_group_when_it_answe
     batches = [groups.result(driver.drive(watch.poll())) for _ in range(30)]
     ((changes, gap),) = [batch for batch in batches if batch.changes]
     assert gap
-    assert [change.key for change in changes] == [key for key in KEYS if Shards((1, 2, 3, 4), 2).of_key(key) == 1]
+    assert [change.key for change in changes] == [key for key in KEYS if Groups((1, 2, 3, 4), 2).of_key(key) == 1]
 
 
 def test_a_watch_does_not_begin_while_no_group_answers(groups, monkeypatch):

@@ -19,7 +19,7 @@ from twisted.internet.defer import Deferred
 from twisted.internet.threads import blockingCallFromThread, deferToThread
 
 import dida
-from dida.base.placement import Shards
+from dida.base.placement import Groups
 from dida.base.versions import Version
 from dida.client import connect_system
 from dida.client.outcomes import RunFailed
@@ -231,7 +231,7 @@ def changes_are_watched(d: Any, other: Client) -> None:
 
 def transactions(d, other):
     """A conflict runs the body again, and a refused commit names every stale key."""
-    t1, t2, t3 = islice(filter(Shards((1, 2), 1).of_key, (f"t{n}" for n in count())), 3)
+    t1, t2, t3 = islice(filter(Groups((1, 2), 1).of_key, (f"t{n}" for n in count())), 3)
     first = d.storage.commit({}, {t1: "0", t2: None}).versions[t1]
 
     def increment(n):

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from dida.base.placement import Shards
+from dida.base.placement import Groups
 from dida.protocols.replication.peers import PROTOCOL
 from dida.protocols.wire.grammar import quote
 from tools.harness.clusters import StorageCluster
@@ -25,7 +25,7 @@ from tools.harness.secured import SECURED
 pytestmark = pytest.mark.essential
 
 
-TWO_GROUPS = Shards(range(1, 9), 4)
+TWO_GROUPS = Groups(range(1, 9), 4)
 
 
 @pytest.fixture(scope="module", params=[1, 2], ids=["one group", "two groups"])

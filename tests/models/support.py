@@ -97,7 +97,7 @@ class Model(Cluster):
 
         def serves(group):
             view = group[0].replica.context.view
-            members = [member.component for member in view.members] if view else []
+            members = [member.incarnation for member in view.members] if view else []
             return members == [node.incarnation for node in group] and all(answers(self, node) for node in group)
 
         def is_over():

@@ -23,7 +23,7 @@ def member(number: int, life: int = 1, disk: bool = True) -> Member:
 def view_of(replicas: str, number: int = 5, disks: bool = True, **fields: Any) -> View:
     """Return a view of the first lives of these replicas, such as "134". The first of them has led the change."""
     members = tuple(member(int(each), disk=disks) for each in replicas)
-    return View(number, members[0].component, members, **fields)
+    return View(number, members[0].incarnation, members, **fields)
 
 
 def started(me: Member, count: int = 3, recovered: View | None = None, **options: Any) -> Replica:
@@ -32,7 +32,7 @@ def started(me: Member, count: int = 3, recovered: View | None = None, **options
     named = tuple(StorageAddress(n, f"s{n}", Address("node", 5000 + n)) for n in range(1, count + 1))
     on_disk = replay([], config, me, 0.0) if me.folder else None
     if recovered is not None:
-        on_disk = evolve(on_disk, component=f"{me.replica}:1", view=recovered, complete=True)
+        on_disk = evolve(on_disk, incarnation=f"{me.replica}:1", view=recovered, complete=True)
     return Replica(config, me, named, 0.0, recovered=on_disk)
 
 

@@ -300,7 +300,7 @@ def test_a_backup_under_load_begins_another_group(tmp_path: Path) -> None:
 
 
 def test_folders_of_shards(tmp_path: Path) -> None:
-    """With other shards their records would not be found. And a node of another shard has no copy of a damaged one."""
+    """With other groups their records would not be found. And a node of another group has no copy of a damaged one."""
     cluster = StorageCluster(tmp_path, 2, "--replication-factor", "1", disks=True)
     try:
         until("both logs have something", lambda: all(read(cluster.data(number)).content for number in (1, 2)))

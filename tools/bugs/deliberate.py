@@ -21,7 +21,7 @@ QUIET = {
     "max_versions": "100000",
     "session_ttl": "3600",
     "armed": "none",
-    **dict.fromkeys(("shards", "keys", "clients", "write_concern"), "1"),
+    **dict.fromkeys(("groups", "keys", "clients", "write_concern"), "1"),
     **dict.fromkeys(("disks", "deletes", "wire", "partitions"), "no"),
     **dict.fromkeys(("runs", "max_memory", "gossip_delay", "late", "reset", "stray", "odd"), "0"),
     **dict.fromkeys(("crash", "pause", "clog", "cut", "turn", "stop", "full", "slow", "outage"), "100"),

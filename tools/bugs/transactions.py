@@ -23,7 +23,7 @@ BANK = {
     "clients": "1",
     "runs": "0",
     "replicas": "3",
-    "shards": "1",
+    "groups": "1",
     "partitions": "no",
     "disks": "no",
     "gossip_delay": "0",

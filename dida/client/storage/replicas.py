@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator, Sequence
 
 from dida.base.addresses import StorageAddress
-from dida.base.placement import Ring, Shards
+from dida.base.placement import Groups, Ring
 
 MAX_DEAD_NODES = 1000
 """The most dead nodes that are remembered."""
@@ -26,7 +26,7 @@ class ReplicaDirectory:
     """
 
     def __init__(self, members: Iterable[StorageAddress] = ()) -> None:
-        self.groups = Shards((), None)
+        self.groups = Groups((), None)
         self.knows_groups = False
         """True once a storage node has reported the groups. Until then, `groups` has a single group."""
         self.label = ""
@@ -99,7 +99,7 @@ class ReplicaDirectory:
         `members` are the group's living nodes, and `dead` are the ids of its dead ones. `elsewhere` has the addresses
         of the other groups' nodes, which may or may not be alive.
         """
-        self.groups, self.knows_groups = Shards.told(groups), True
+        self.groups, self.knows_groups = Groups.told(groups), True
         group = self.groups.of_replica(members[0].replica) if members else 0
         here = {member.id for member in members}
         if view and not any(self.views.values()):
@@ -128,7 +128,7 @@ class ReplicaDirectory:
 
         No node is marked as dead.
         """
-        self.groups, self.knows_groups = Shards.told(groups), True
+        self.groups, self.knows_groups = Groups.told(groups), True
         if len(self.groups) > 1:
             for member in nodes:
                 if member.id not in self.dead and not any(each.id == member.id for each in self._members.values()):

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from dida.base.addresses import StorageAddress
-from dida.base.placement import Shards
+from dida.base.placement import Groups
 from dida.errors import UserError
 
 
@@ -26,7 +26,7 @@ class StorageGroups:
 
     def __init__(self) -> None:
         self._has_begun = False
-        self._groups: Shards | None = None
+        self._groups: Groups | None = None
         """The replica groups. None until the first node starts, or if no node of an attached system reported them."""
         self._first: dict[int, StorageAddress] = {}
         """The initial members by replica number, each with its latest address, including those that have exited."""
@@ -34,7 +34,7 @@ class StorageGroups:
     def take_up(self, groups: Sequence[Sequence[int]], first: Iterable[StorageAddress]) -> None:
         """Adopt the groups and initial members of a running system. `groups` is empty if they are unknown."""
         self._has_begun = True
-        self._groups = Shards.told(groups) if groups else None
+        self._groups = Groups.told(groups) if groups else None
         self._first = {member.replica: member for member in first}
 
     def has_first_member(self, replica: int) -> bool:
@@ -56,7 +56,7 @@ class StorageGroups:
         """
         if not self._has_begun:
             self._has_begun = True
-            self._groups = Shards((member.replica for member in running), factor)
+            self._groups = Groups((member.replica for member in running), factor)
             self._first = {member.replica: member for member in running}
         groups = self._groups
         if groups is None:
@@ -81,12 +81,12 @@ class StorageGroups:
         return [members[replica] for replica in sorted(members)]
 
 
-def _yields_groups(groups: Shards, members: Iterable[StorageAddress], factor: int | None) -> bool:
+def _yields_groups(groups: Groups, members: Iterable[StorageAddress], factor: int | None) -> bool:
     """Return True if a node with the `--storage` list `members` would compute the same replica groups as `groups`.
 
     The number of groups must be equal, and each initial member must stay in its group.
     """
-    computed = Shards((member.replica for member in members), factor)
+    computed = Groups((member.replica for member in members), factor)
     if len(computed) != len(groups):
         return False
     return all(

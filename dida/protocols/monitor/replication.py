@@ -198,7 +198,7 @@ class Replication:
     # --- failures and views ---------------------------------------------------------------------
 
     def _suspect(self, message: Suspect) -> Meaning:
-        name = self._names.of_incarnation(message.component)
+        name = self._names.of_incarnation(message.incarnation)
         line = f"suspect {name}: have you heard from it?"
         return Meaning(VIEWS, [line], lambda reply: f"last heard {reply.object['silent']:.1f} s ago")
 

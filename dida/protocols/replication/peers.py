@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import ClassVar
 
-from msgspec import Struct
+from msgspec import Struct, field
 
 from dida.base.permissions import Permission
 from dida.protocols.replication.records import PreparedId
@@ -73,7 +73,7 @@ class Has(Struct, frozen=True):
     """
 
     have: Timestamp
-    component: str = ""
+    incarnation: str = field(default="", name="component")
     """The id of the replying node's current incarnation, or empty.
 
     It is sent where the request may have been meant for another incarnation at the same URL.

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from typing import ClassVar
 
-from msgspec import Struct
+from msgspec import Struct, field
 
 from dida.protocols.replication.peers import PeerMessage
 from dida.protocols.replication.views import Heard
@@ -125,7 +125,7 @@ class LinkNews(Struct, frozen=True):
 class Suspect(PeerMessage, frozen=True):
     usage: ClassVar[str] = "suspect"
     about: ClassVar[str] = "storage nodes: confirm that a member is silent"
-    component: Name
+    incarnation: Name = field(name="component")
 
 
 class Silence(Struct, frozen=True):

@@ -61,7 +61,7 @@ NO_BALLOT = Ballot(0, "")
 class Member(Struct, frozen=True, omit_defaults=True):
     """A storage node in a view."""
 
-    component: Name
+    incarnation: Name = field(name="component")
     replica: Annotated[int, Meta(ge=0, le=MAX_REPLICA)]
     id: Name
     url: Name
@@ -74,9 +74,9 @@ class Member(Struct, frozen=True, omit_defaults=True):
     def vote(self) -> str:
         """The id under which the node votes on view changes.
 
-        This is the id of its data folder. A node without a folder uses the id of its current incarnation (`component`).
+        This is the id of its data folder. A node without a folder uses the id of its current incarnation.
         """
-        return self.folder or self.component
+        return self.folder or self.incarnation
 
 
 def votes_of(nodes: Iterable[Member]) -> set[str]:
@@ -188,7 +188,7 @@ class View(Struct, frozen=True):
         return (own, *(each for each in earlier if each != own))
 
     def member(self, incarnation: str) -> Member | None:
-        return next((m for m in self.members if m.component == incarnation), None)
+        return next((m for m in self.members if m.incarnation == incarnation), None)
 
     def life_of(self, folder: str) -> Member | None:
         """Return the member that uses the data folder with the id `folder`, or None."""

@@ -1,10 +1,10 @@
 """A run's journal: the recorded results of its storage calls, which are replayed when a step is executed again.
 
-The journal reaches the storage with the run's updates: each update carries the entries that its shard lacks.
+The journal reaches the storage with the run's updates: each update carries the entries that its group lacks.
 
 A step that is executed again must not take another path than its lost execution did, whose updates count. So each
-update carries what was delivered to the run since its last update of the same shard: reads, refusals, errors, updates
-of other shards, outputs of steps. A new execution first fences the older ones
+update carries what was delivered to the run since its last update of the same group: reads, refusals, errors, updates
+of other groups, outputs of steps. A new execution first fences the older ones
 (`dida.storage.replication.commit.fences`) and gets all those entries. From them, `resume` computes the position at
 which the run continues and the known entries. `History` answers the operator's calls from them, one by one, and fails
 if a call differs. After the last entry, calls go to the storage.
@@ -84,7 +84,7 @@ _ENTRIES = msgspec.json.Decoder(list[tuple[Any, ...]])
 
 @define(eq=False)
 class Kept:
-    """A journal entry, and the shards that have stored it."""
+    """A journal entry, and the groups that have stored it."""
 
     entry: Entry
     carried: set[int] = field(factory=set)
@@ -224,7 +224,7 @@ class History:
 
     @property
     def kept(self) -> list[Kept]:
-        """The journal entries that some storage shard has not received yet."""
+        """The journal entries that some storage group has not received yet."""
         if self._before is None:
             self._before = _kept_by(self._request)
             self._kept = list(self._before)
@@ -287,9 +287,9 @@ class History:
         self.number += 1
         return self.number
 
-    def journal(self, call: Call, shard: int) -> Journal:
-        """Return the journal data to send with an update, including the entries that its shard lacks."""
-        call.carries = [kept for kept in self.kept if shard not in kept.carried]
+    def journal(self, call: Call, group: int) -> Journal:
+        """Return the journal data to send with an update, including the entries that its group lacks."""
+        call.carries = [kept for kept in self.kept if group not in kept.carried]
         return Journal(
             self.epoch.number,
             self.epoch.by,
@@ -300,16 +300,16 @@ class History:
         )
 
     def note(
-        self, shard: int, room: int = MAX_CARRIED_BYTES, most: int = MAX_CARRIED_BYTES
+        self, group: int, room: int = MAX_CARRIED_BYTES, most: int = MAX_CARRIED_BYTES
     ) -> tuple[Journal, list[Kept]] | None:
-        """Return a batch of journal entries to send to a shard separately, before its next update.
+        """Return a batch of journal entries to send to a group separately, before its next update.
 
-        Return None if all entries that the shard lacks fit in the update itself. `room` is the space for entries in the
+        Return None if all entries that the group lacks fit in the update itself. `room` is the space for entries in the
         update, and `most` is the space in the batch. Both are approximate, in bytes.
         """
         if self.bytes <= room:
             return None
-        todo = [kept for kept in self.kept if shard not in kept.carried]
+        todo = [kept for kept in self.kept if group not in kept.carried]
         if sum(_size(kept.entry) for kept in todo) <= min(room, MAX_CARRIED_BYTES):
             return None
         some: list[Kept] = []
@@ -324,11 +324,11 @@ class History:
 
     @property
     def long(self) -> bool:
-        """True if the entries that some shard lacks are too large to travel with the request."""
+        """True if the entries that some group lacks are too large to travel with the request."""
         return self.bytes > MAX_CARRIED_BYTES and sum(_size(kept.entry) for kept in self.kept) > MAX_CARRIED_BYTES
 
     def touched(self) -> set[str]:
-        """Return the keys of the records named in the journal entries that some shard has not received yet."""
+        """Return the keys of the records named in the journal entries that some group has not received yet."""
         return {kept.entry[2] for kept in self.kept if kept.entry[0] in "rnxu"}
 
     # --- what was delivered ---------------------------------------------------------------------
@@ -375,27 +375,27 @@ class History:
             None,
         )
 
-    def updated(self, call: Call, version: Version | str, shard: int, shards: int) -> None:
-        """Record an acknowledged update, and that its shard now has the entries that it carried."""
-        self.carried(call.carries, shard)
-        kept = Kept(("u", call.number, _stored_key(call.key), call.verb, str(version), call.digest), {shard})
+    def updated(self, call: Call, version: Version | str, group: int, groups: int) -> None:
+        """Record an acknowledged update, and that its group now has the entries that it carried."""
+        self.carried(call.carries, group)
+        kept = Kept(("u", call.number, _stored_key(call.key), call.verb, str(version), call.digest), {group})
         self._count(call)
         self._memory[call.number] = kept
-        if shards > 1:
+        if groups > 1:
             self.kept.append(kept)
-        self.prune(shards)
+        self.prune(groups)
 
-    def carried(self, some: Iterable[Kept], shard: int) -> None:
-        """Record that a shard has stored the entries in `some`."""
+    def carried(self, some: Iterable[Kept], group: int) -> None:
+        """Record that a group has stored the entries in `some`."""
         for kept in some:
-            kept.carried.add(shard)
+            kept.carried.add(group)
 
-    def prune(self, shards: int) -> None:
-        """Drop the entries that all shards have."""
+    def prune(self, groups: int) -> None:
+        """Drop the entries that all groups have."""
         if self.kept:
-            self._kept = [kept for kept in self._kept if len(kept.carried) < shards]
+            self._kept = [kept for kept in self._kept if len(kept.carried) < groups]
         if self._before:
-            self._before = [kept for kept in self._before if len(kept.carried) < shards]
+            self._before = [kept for kept in self._before if len(kept.carried) < groups]
 
     def _count(self, call: Call) -> None:
         self._updates += 1
@@ -457,7 +457,7 @@ class History:
     def travelling(self) -> tuple[Any, ...]:
         """Return the journal entries to pass on in the request for the run's next step.
 
-        These are the entries that some shard still lacks. Each is paired with the shards that already have it.
+        These are the entries that some group still lacks. Each is paired with the groups that already have it.
         """
         return _travelling(self.kept) if self._before is not None else self._request.kept
 
@@ -469,13 +469,13 @@ class Hole(Exception):
     """The run cannot go on: its journal lacks what a new execution needs."""
 
 
-def borne_out(mark: Mark, shards: Sequence[Fenced]) -> bool:
+def borne_out(mark: Mark, groups: Sequence[Fenced]) -> bool:
     """Return True if the storage confirms the outcome that a worker has reported for a run.
 
     `mark` is the outcome's fingerprint, and the storage must have exactly the updates that it describes. The outcome
     then comes from the same execution as the stored updates.
     """
-    journals = [update.journal for shard in shards for update in shard.updates]
+    journals = [update.journal for group in groups for update in group.updates]
     # who was not told that an update was made did not count it
     untold = {entry[1] for journal in journals for entry in decoded(journal.entries) if entry[0] == "x"}
     updates = {journal.call: journal for journal in journals if journal.verb != "n" and journal.call not in untold}
@@ -483,27 +483,27 @@ def borne_out(mark: Mark, shards: Sequence[Fenced]) -> bool:
     return (len(made), made[-1].digest if made else 0) == (mark.updates, mark.last)
 
 
-def resume(request: Execute, shards: Sequence[Fenced]) -> tuple[Execute, dict[int, Kept]]:
+def resume(request: Execute, groups: Sequence[Fenced]) -> tuple[Execute, dict[int, Kept]]:
     """Work out from its stored journal where a run continues, after its earlier executions were fenced off.
 
     Return the request to execute, and the journal entries to replay from that request's next step on. Raises Hole.
 
-    `shards` has each shard's reply to `fence`, and the longest journal among them is used. That journal may go further
+    `groups` has each group's reply to `fence`, and the longest journal among them is used. That journal may go further
     than `request` has got. The run then continues at the first step that the journal does not show as finished.
     """
-    own = {update.journal.call: update for shard in shards for update in shard.updates if update.journal.verb != "n"}
+    own = {update.journal.call: update for group in groups for update in group.updates if update.journal.verb != "n"}
     entries: dict[int, Entry] = {}
     by = 0
-    for number, shard in enumerate(shards):
-        made = _entries_by_call(shard.updates)
+    for number, group in enumerate(groups):
+        made = _entries_by_call(group.updates)
         if max(made, default=-1) > max(entries, default=-1):
             entries, by = made, number
     entries = {number: _with_stored_version(entry, own.get(number)) for number, entry in entries.items()}
     after = request.meta.after
     highest = request.number
-    for shard in shards:
-        after = merged(after, shard.after)
-        highest = max(highest, shard.highest)
+    for group in groups:
+        after = merged(after, group.after)
+        highest = max(highest, group.highest)
     request = replace(request, ask=False, number=highest, meta=replace(request.meta, after=after))
     updates = [entry for entry in entries.values() if entry[0] == "u"]
     mark = mark_before(request)
@@ -511,7 +511,7 @@ def resume(request: Execute, shards: Sequence[Fenced]) -> tuple[Execute, dict[in
     longer = len(updates) > mark.updates or (len(updates) == mark.updates and updates and updates[-1][5] != mark.last)
     if not longer and not lost:
         return request, {}
-    return _rewound(request, entries, own, lost, by, len(shards))
+    return _rewound(request, entries, own, lost, by, len(groups))
 
 
 def _with_stored_version(entry: Entry, update: KnownUpdate | None) -> Entry:
@@ -551,7 +551,7 @@ def _outcome_entries(call: Call) -> list[Kept]:
 
 
 def _entries_by_call(updates: Sequence[KnownUpdate]) -> dict[int, Entry]:
-    """Rebuild the journal from the updates of one shard, as entries by call number."""
+    """Rebuild the journal from the updates of one group, as entries by call number."""
     found: dict[int, Entry] = {}
     for update in updates:
         journal = update.journal
@@ -576,8 +576,8 @@ def _rewound(
     entries: Mapping[int, Entry],
     own: Mapping[int, KnownUpdate],
     lost: Sequence[int],
-    shard: int,
-    shards: int,
+    group: int,
+    groups: int,
 ) -> tuple[Execute, dict[int, Kept]]:
     position = 0
     chain = list(request.chain)
@@ -605,11 +605,11 @@ def _rewound(
     if any(entry[0] == "!" for number, entry in entries.items() if number > first):
         raise Hole(JOURNAL_OVERFLOW)
     known = {
-        number: Kept(entry, {shard}, lost=entry[0] == "u" and number not in own)
+        number: Kept(entry, {group}, lost=entry[0] == "u" and number not in own)
         for number, entry in entries.items()
         if number > first
     }
-    kept = [Kept(entry[:6], {shard}) for number, entry in entries.items() if number <= first] if shards > 1 else []
+    kept = [Kept(entry[:6], {group}) for number, entry in entries.items() if number <= first] if groups > 1 else []
     meta = replace(request.meta, versions=versions_after(chain[:position]))
     again = replace(request, meta=meta, chain=tuple(chain), next=position, kept=_travelling(kept))
     return again, known
@@ -618,7 +618,7 @@ def _rewound(
 def _travelling(kept: Iterable[Kept]) -> tuple[Any, ...]:
     """Convert journal entries to the form in which an `Execute` request carries them.
 
-    An end-of-step entry is left out if no shard has it yet. It can be rebuilt from the request's `chain`.
+    An end-of-step entry is left out if no group has it yet. It can be rebuilt from the request's `chain`.
     """
     return tuple((each.entry, sorted(each.carried)) for each in kept if each.carried or not _ends_a_step(each.entry))
 

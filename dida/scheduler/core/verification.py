@@ -80,7 +80,7 @@ class Verifier:
     def _fence(self, run: RunRecord, sealed: Epoch) -> Work[list[Fenced] | DidaError]:
         """Make the storage reject a run's updates from executions before the epoch `sealed`.
 
-        Return the shards' replies, or the error.
+        Return the groups' replies, or the error.
 
         A late reply may be stale: this process may have been paused while another scheduler took over the run. The
         request is then repeated, up to `MAX_FENCES` attempts in all.
@@ -89,10 +89,10 @@ class Verifier:
         seconds = min(run.ends - now(), MAX_DEADLINE)
         for _ in range(MAX_FENCES):
             asked = now()
-            shards: list[Fenced] | DidaError = yield FenceRun(run.id, sealed, seconds)
-            if now() - asked < STALE_FENCE_SECONDS or not isinstance(shards, list):
+            groups: list[Fenced] | DidaError = yield FenceRun(run.id, sealed, seconds)
+            if now() - asked < STALE_FENCE_SECONDS or not isinstance(groups, list):
                 break
-        return shards
+        return groups
 
     def _fence_through_outages(self, run: RunRecord, sealed: Epoch) -> Work[list[Fenced] | DidaError]:
         """Make the storage reject updates from a run's earlier executions, as `_fence` does.
@@ -101,9 +101,9 @@ class Verifier:
         outcome, because a worker does not resend a refused report.
         """
         while True:
-            shards = yield from self._fence(run, sealed)
-            if not (run.parent and run.state == GOING_ON and _is_transient(shards)):
-                return shards
+            groups = yield from self._fence(run, sealed)
+            if not (run.parent and run.state == GOING_ON and _is_transient(groups)):
+                return groups
             yield Wait(seconds=POLL_SECONDS)
 
     def _verify(self, run: RunRecord, report: Ended | Failed) -> Work[Ok]:
@@ -114,21 +114,21 @@ class Verifier:
             return self._take(report, report.epoch)
         self._verifying.add(run.id)
         sealed, now = epochs.seal(self._runs, run, report.epoch), self._context.now
-        shards = None if self._context.storage.unknown else (yield from self._fence_through_outages(run, sealed))
+        groups = None if self._context.storage.unknown else (yield from self._fence_through_outages(run, sealed))
         try:
-            if isinstance(shards, DidaError) and shards.code == errors.SUPERSEDED:
-                epochs.on_superseded(self._runs, run.id, epoch_in(shards.object), now())
+            if isinstance(groups, DidaError) and groups.code == errors.SUPERSEDED:
+                epochs.on_superseded(self._runs, run.id, epoch_in(groups.object), now())
                 return SUPERSEDED
-            if run.parent and _is_transient(shards):  # the term may have ended: the worker keeps it for the next one
+            if run.parent and _is_transient(groups):  # the term may have ended: the worker keeps it for the next one
                 return Ok()
-            if isinstance(shards, DidaError) and shards.code != errors.SESSION_EXPIRED:
-                raise shards
-            if isinstance(shards, DidaError) and self._is_outlived(run, report, shards.object.get("last", 0)):
+            if isinstance(groups, DidaError) and groups.code != errors.SESSION_EXPIRED:
+                raise groups
+            if isinstance(groups, DidaError) and self._is_outlived(run, report, groups.object.get("last", 0)):
                 self._drop(run)
                 if not run.adopted:  # no worker has reported its true outcome, and its client must stop asking
                     self._runs.ids.forget(run.id, journalled=True)
                 return SUPERSEDED
-            good = not isinstance(shards, list) or borne_out(report.mark, shards)
+            good = not isinstance(groups, list) or borne_out(report.mark, groups)
             epochs.on_sealed(self._runs, run, sealed, now(), good)
             reply = self._take(report, sealed) if good else SUPERSEDED
             if reply is SUPERSEDED and run.epoch == sealed:  # the seal has fenced the execution that took its place
@@ -139,5 +139,5 @@ class Verifier:
             self._context.tasks.notify(("verified", run.id))
 
 
-def _is_transient(shards: list[Fenced] | DidaError | None) -> bool:
-    return isinstance(shards, DidaError) and shards.code in TRANSIENT_ERRORS
+def _is_transient(groups: list[Fenced] | DidaError | None) -> bool:
+    return isinstance(groups, DidaError) and groups.code in TRANSIENT_ERRORS

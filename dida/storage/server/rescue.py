@@ -68,7 +68,7 @@ def rescue(state: ReplicaState, owner: dict[str, Any], why: str, now: float, *pr
     me = state.context.me
     copy = StateCopy(state, owner, now)
     try:
-        file = copy.write(f"{me.id}-{me.component.partition(':')[2]}.backup", [*preferred, *usual_directories()])
+        file = copy.write(f"{me.id}-{me.incarnation.partition(':')[2]}.backup", [*preferred, *usual_directories()])
     except UserError as problem:
         _log.critical("{why}, and a backup failed: {problem}", why=why, problem=problem)
     else:

@@ -26,7 +26,7 @@ from secrets import token_hex
 from typing import Any, BinaryIO
 
 import msgspec
-from msgspec import Struct
+from msgspec import Struct, field
 
 from dida.base import decoding
 from dida.base.file_modes import PRIVATE_DIRECTORY
@@ -52,7 +52,7 @@ _REFUSED_OBJECT = re.compile(r"InvalidObjectState|AccessDenied|403 Forbidden")
 class Group(Struct, frozen=True):
     """A group of storage nodes at the time of its snapshot."""
 
-    shard: str
+    group: str = field(name="shard")
     replica: int
     """The lowest replica number among its members."""
     members: list[str]

@@ -45,7 +45,7 @@ class Builder:
         for index, group in enumerate(manifest.groups, 1):
             with progress.stage("restoring the records"):
                 recovered = restoring.load_records(repository, manifest, index)
-                self.write_storage(recovered, group.replica if len(manifest.groups) > 1 else self.number, group.shard)
+                self.write_storage(recovered, group.replica if len(manifest.groups) > 1 else self.number, group.group)
                 on_state(recovered.state)
 
         with progress.stage("restoring the history"):
@@ -53,7 +53,7 @@ class Builder:
             restoring.write_history(repository, manifest, folder)
             keep_history(folder, self.reporter)
 
-    def write_storage(self, recovered: Recovered, replica: int, shard: str) -> None:
+    def write_storage(self, recovered: Recovered, replica: int, group: str) -> None:
         """Prepare a storage group's state for its new life, and write the directory of its only node."""
         state, reporter = recovered.state, self.reporter
         restoring.replace_leader(state, self.scheduler)
@@ -71,7 +71,7 @@ class Builder:
                 f"timers   {overdue:,} overdue: sleeps, timeouts, delayed runs and schedules are due at dida up"
             )
 
-        owner = {"id": f"s{replica}", "replica": replica, "cluster": self.cluster, "shard": shard}
+        owner = {"id": f"s{replica}", "replica": replica, "cluster": self.cluster, "shard": group}
         restoring.write_storage(recovered, self.data / f"s{replica}", owner)
 
 

@@ -36,7 +36,7 @@ class BufferedStorage(RunStorage):
             return super().call(request)
         if isinstance(request, Commit) and self.contender and self.contender.overtaken_keys(request):
             return self._refused(Unavailable("this step has to wait for its turn"))
-        if isinstance(request, Commit) and not any(map(self._shard, (*words[0], *words[1]))):
+        if isinstance(request, Commit) and not any(map(self._group, (*words[0], *words[1]))):
             self.buffer.add(*words[:2])
             return self._answer(succeed(Committed()))
         if type(request) is not Read:

@@ -333,8 +333,8 @@ class RunStorage(AsyncStorage):
                 self.contender.on_commit(commit, overtaken or result.stale, is_atomic=bool(outcome))
             unpinned = self._has_committed(commit, call, result)
             if result and commit.writes:
-                shards = len(self._storage_client.replicas.groups)
-                self._history.updated(call, versions_text(result.versions), self._shard(key), shards)
+                groups = len(self._storage_client.replicas.groups)
+                self._history.updated(call, versions_text(result.versions), self._group(key), groups)
             else:
                 self._history.checked(call, result.stale, unpinned)
 
@@ -367,27 +367,27 @@ class RunStorage(AsyncStorage):
         return RunUpdate(
             self._history.run,
             self._history.next_number,
-            self._history.journal(call, self._shard(key)),
+            self._history.journal(call, self._group(key)),
             self._history.last,
         )
 
     def _fits(self, key: str, *values: str) -> bool:
         """Return True if an update can be sent now, with no separate message of journal entries before it.
 
-        An update carries the journal entries that its shard lacks, so they must fit in its message. An update that is
-        too long even without entries also gives True. The result is False while the shards are unknown.
+        An update carries the journal entries that its group lacks, so they must fit in its message. An update that is
+        too long even without entries also gives True. The result is False while the groups are unknown.
         """
         if not self._storage_client.replicas.knows_groups:
             return False
         room = self._room(key, *values)
         if self._history.bytes <= room or room < 0:  # below zero: the line is too long as it is, and is refused
             return True
-        return self._history.note(self._shard(key), room) is None
+        return self._history.note(self._group(key), room) is None
 
     async def _after_notes(self, work: Callable[[], Deferred[_T]], key: str, *values: str) -> _T:
         await self._storage_client.find_groups(self.deadline, self._keeps_trying)
         if not self._fits(key, *values):
-            await self._note_ahead(self._shard(key), key, self._keeps_trying, self._room(key, *values))
+            await self._note_ahead(self._group(key), key, self._keeps_trying, self._room(key, *values))
         return await work()
 
     def _room(self, *texts: str) -> int:
@@ -402,19 +402,19 @@ class RunStorage(AsyncStorage):
         return min(MAX_CARRIED_BYTES, (most - ENVELOPE_BYTES - taken) // 7)
 
     async def _note_ahead(
-        self, shard: int, key: str, keeps_trying: Callable[[], bool], room: int = MAX_CARRIED_BYTES
+        self, group: int, key: str, keeps_trying: Callable[[], bool], room: int = MAX_CARRIED_BYTES
     ) -> None:
-        while (note := self._history.note(shard, room, self._room(key))) is not None:
+        while (note := self._history.note(group, room, self._room(key))) is not None:
             journal, some = note
             ids = RunUpdate(self._history.run, self._history.next_number, journal)
             self._seen.keeps_trying = keeps_trying
             await self._storage_client.note_as(self._seen, key, self.deadline, ids)
-            self._history.carried(some, shard)
+            self._history.carried(some, group)
 
     def _updated(self, seen: _InFlight, call: Call, version: Version | None) -> None:
         if version is not None:
             self._has_updated(call, version)
-            self._history.updated(call, version, self._shard(call.key), len(self._storage_client.replicas.groups))
+            self._history.updated(call, version, self._group(call.key), len(self._storage_client.replicas.groups))
             return
         found = seen.refused
         if found is not None:
@@ -449,7 +449,7 @@ class RunStorage(AsyncStorage):
     def _in_flight(self) -> _InFlight:
         return _InFlight(self._seen.after, self._versions, self._seen.found, lost=self._seen.lost)
 
-    def _shard(self, key: str) -> int:
+    def _group(self, key: str) -> int:
         groups = self._storage_client.replicas.groups
         return groups.of_key(key) if len(groups) > 1 else 0
 
@@ -461,9 +461,9 @@ class RunStorage(AsyncStorage):
         try:
             found = self._storage_client.find_groups(self.deadline, self._may_wait)
             await self._as_wait(Deferred.fromCoroutine(found), "the storage")
-            shards = {self._shard(key): key for key in self._history.touched()}
-            for shard, key in shards.items():
-                await self._as_wait(Deferred.fromCoroutine(self._note_ahead(shard, key, self._may_wait)), "the storage")
+            groups = {self._group(key): key for key in self._history.touched()}
+            for group, key in groups.items():
+                await self._as_wait(Deferred.fromCoroutine(self._note_ahead(group, key, self._may_wait)), "the storage")
         except DidaError as problem:
             if problem.code == errors.SUPERSEDED:
                 self.superseded = epoch_of(problem)

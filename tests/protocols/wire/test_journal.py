@@ -24,11 +24,11 @@ def request(size: int = 2, **rest: Any) -> Execute:
 
 
 class Storage:
-    """What the shards keep of one run; an execution makes its calls through it."""
+    """What the groups keep of one run; an execution makes its calls through it."""
 
-    def __init__(self, shards: int = 1, shard: Callable[[str], int] = lambda key: 0) -> None:
-        self.updates: list[list[KnownUpdate]] = [[] for _ in range(shards)]
-        self.shard = shard
+    def __init__(self, groups: int = 1, group: Callable[[str], int] = lambda key: 0) -> None:
+        self.updates: list[list[KnownUpdate]] = [[] for _ in range(groups)]
+        self.group = group
 
     def read(self, history: History, key: str, value: str, version: str = "1.1") -> None:
         call = history.call("r", key)
@@ -37,11 +37,11 @@ class Storage:
 
     def write(self, history: History, key: str, value: str, version: str = "2.1", verb: str = "w") -> Journal:
         call = history.call(verb, key, value)
-        shard = self.shard(key)
-        made = history.journal(call, shard)
+        group = self.group(key)
+        made = history.journal(call, group)
         number = history.next_number()
-        self.updates[shard].append(KnownUpdate(number, Version.parse(version), key, made))
-        history.updated(call, Version.parse(version), shard, len(self.updates))
+        self.updates[group].append(KnownUpdate(number, Version.parse(version), key, made))
+        history.updated(call, Version.parse(version), group, len(self.updates))
         return made
 
     def fence(self) -> list[Fenced]:
@@ -257,14 +257,14 @@ def test_a_note_without_its_update() -> None:
 
 
 def test_several_shards() -> None:
-    """An update carries what its own shard lacks, updates of others included; the longest journal counts."""
+    """An update carries what its own group lacks, updates of others included; the longest journal counts."""
     storage, first = Storage(2, lambda key: int(key == "far")), request()
     history = History(first)
     storage.read(history, "a", "1")
     storage.write(history, "near", "x")
     made = storage.write(history, "far", "y")
     assert [entry[0] for entry in decoded(made.entries)] == ["r", "u"]
-    storage.updates[0].clear()  # its shard has lost the plain write
+    storage.updates[0].clear()  # its group has lost the plain write
     _, history = again(first, storage)
     assert history.call("r", "a").entry is not None
     lost, kept = history.call("w", "near", "x"), history.call("w", "far", "y")
@@ -275,7 +275,7 @@ def test_several_shards() -> None:
 
 
 def test_a_lost_write_that_was_made_again() -> None:
-    """Its new version counts, whatever the journal of another shard says: the old one is gone."""
+    """Its new version counts, whatever the journal of another group says: the old one is gone."""
     storage, first = Storage(2, lambda key: int(key == "far")), request(2)
     history = History(first)
     storage.write(history, "near", "x", "2.1")

@@ -99,11 +99,11 @@ def test_segments_go_when_the_checkpoint_has_them(tmp_path: Path, monkeypatch: p
 def _write_backlog(folder, count):
     """Overwrite one key in segments of about 100 kB, of which there will be so many."""
     log = Log(folder, Found(), segment=100_000)
-    view = View(1, ME.component, (ME,))
-    log.write(grammar.encode_lines([Began(ME.component, 2), Entered(ME.component, view, {}, (), "", False)]))
+    view = View(1, ME.incarnation, (ME,))
+    log.write(grammar.encode_lines([Began(ME.incarnation, 2), Entered(ME.incarnation, view, {}, (), "", False)]))
     for number in range(1, 5 * count):
-        record = Record(ME.component, number, {}, "key", number, 1, str(number).ljust(20_000))
-        log.write(grammar.encode_lines([Logged((record,)), Truncated({ME.component: number})]))
+        record = Record(ME.incarnation, number, {}, "key", number, 1, str(number).ljust(20_000))
+        log.write(grammar.encode_lines([Logged((record,)), Truncated({ME.incarnation: number})]))
         log.sync()
     log.close()
 
@@ -129,11 +129,14 @@ def test_the_memory_for_a_backlog_does_not_grow_with_it(tmp_path, reader):
 def test_a_checkpoint_does_not_stop_at_a_segment_that_a_crash_has_torn(tmp_path):
     """The next segment repeats the end of the one before it, which would then be replayed twice."""
     _write_backlog(tmp_path, 1)
-    last = Record(ME.component, 5, {}, "key", 5, 1, "last")
-    view = View(2, ME.component, (ME,))
+    last = Record(ME.incarnation, 5, {}, "key", 5, 1, "last")
+    view = View(2, ME.incarnation, (ME,))
     write(tmp_path, [Logged((last,))])
     log = Log(tmp_path, read(tmp_path))
-    ending = [Entered(ME.component, view, {ME.component: 5}, (), "", False), Logged((replace(last, seq=6, number=6),))]
+    ending = [
+        Entered(ME.incarnation, view, {ME.incarnation: 5}, (), "", False),
+        Logged((replace(last, seq=6, number=6),)),
+    ]
     log.write(grammar.encode_lines(ending))
     log.close()
     write(tmp_path, [])
@@ -243,9 +246,9 @@ def test_the_log_is_read_only_once_a_snapshot_is_complete(tmp_path: Path, monkey
     """A checkpoint is tried after each segment, so reading them all would take quadratic time."""
     reads = []
     monkeypatch.setattr(checkpoint, "read", lambda *arguments: reads.append(arguments) or read(*arguments))
-    entered = Entered(ME.component, View(1, ME.component, (ME,)), {}, (), "", False)
+    entered = Entered(ME.incarnation, View(1, ME.incarnation, (ME,)), {}, (), "", False)
     log = Log(tmp_path, Found(), segment=4000)
-    for entry in (Began(ME.component, 10), Copied({}, (), True, ""), Forgotten(()), entered, Forgotten(())):
+    for entry in (Began(ME.incarnation, 10), Copied({}, (), True, ""), Forgotten(()), entered, Forgotten(())):
         log.write(grammar.encode_lines([entry, Forgotten(("x" * 4000,))]))
         log.sync()
     log.close()
@@ -267,11 +270,11 @@ def test_a_backup_keeps_the_ledger_and_that_transactions_are_enabled(tmp_path: P
 
 def test_an_abandoned_snapshot_does_not_hold_the_checkpoint_back(tmp_path: Path) -> None:
     """The node has entered a view with its own state instead, and an earlier checkpoint has taken in its start."""
-    view = View(1, ME.component, (ME,))
+    view = View(1, ME.incarnation, (ME,))
     padding = Forgotten(("x" * 4000,))
-    abandoned = [Copied({"records": []}, (), True, ""), Entered(ME.component, view, {}, (), "", False)]
+    abandoned = [Copied({"records": []}, (), True, ""), Entered(ME.incarnation, view, {}, (), "", False)]
     log = Log(tmp_path, Found(), segment=4000)
-    for entries in ([Began(ME.component, 10)], abandoned):
+    for entries in ([Began(ME.incarnation, 10)], abandoned):
         for entry in (*entries, padding, padding):
             log.write(grammar.encode_object(entry) + b"\n")
             log.sync()

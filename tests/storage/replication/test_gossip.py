@@ -41,7 +41,7 @@ def state(number: int = 1, count: int = 3, **config: Any) -> ReplicaState:
     context.enter(View(1, "1:1", members), {})
     context.serving = True
     made = ReplicaState(context, Store(context.config.max_versions), ReplyCache())
-    live = [m.component for m in members]
+    live = [m.incarnation for m in members]
     made.install_view({}, (), live, live, 0.0)
     return made
 

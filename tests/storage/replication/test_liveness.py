@@ -23,7 +23,7 @@ def follower():
 
 
 def question(detection, suspect):
-    return Suspect(**detection.context.stamp(), component=suspect)
+    return Suspect(**detection.context.stamp(), incarnation=suspect)
 
 
 def is_watched(detection, member, now):

@@ -5,11 +5,14 @@ import os
 
 import pytest
 from twisted.internet.task import Clock
+from twisted.internet.testing import StringTransport
 
-from dida.base.placement import Shards
+from dida.base.placement import Groups
 from dida.client.requests.health import health_of
 from dida.errors import UserError
+from dida.protocols.lines import LineServerFactory
 from dida.protocols.replication.views import Member, View
+from dida.protocols.wire import grammar
 from dida.protocols.wire.messages import Commit, Write
 from dida.storage.disk.folder import FIRST_SEGMENT, IDENTITY, TRANSACTIONS_FORMAT, DataFolder
 from dida.storage.disk.writer import FAILED
@@ -48,7 +51,7 @@ def test_a_promise_is_synced_in_every_mode(machine):
     machine.confirm()
     machine.log.write(Persist(1, (Forgotten(("session",)),), True))
     assert not machine.confirm()
-    machine.log.write(Persist(2, (Promised(2, PEER.component),), True))
+    machine.log.write(Persist(2, (Promised(2, PEER.incarnation),), True))
     assert machine.confirm()
 
 
@@ -83,7 +86,7 @@ def test_a_failed_disk_ends_the_node(failure, machine, logged_errors):
 def test_a_member_that_finds_corruption_exits(machine, logged_errors):
     machine.serve()
     context = machine.node.replica.context
-    context.enter(View(2, ME.component, (ME, PEER)), {})
+    context.enter(View(2, ME.incarnation, (ME, PEER)), {})
     context.complete = True
     machine.writer.dataReceived(b"rot a segment can't be read\n")
     logged_errors.clear()
@@ -127,7 +130,7 @@ def corrupt(tmp_path):
 
 
 def start(path, replicas):
-    return open_log(Clock(), str(path), ME, Config(), Shards(replicas, None), 0.0, DISK_TIMEOUT)[0]
+    return open_log(Clock(), str(path), ME, Config(), Groups(replicas, None), 0.0, DISK_TIMEOUT)[0]
 
 
 def test_a_corrupt_directory_is_set_aside_and_the_next_one_remembers_that(corrupt, logged_errors):

@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import pytest
 from twisted.internet.task import Clock
 
-from dida.base.placement import Shards
+from dida.base.placement import Groups
 from dida.protocols.wire import grammar
 from dida.protocols.wire.messages import Write
 from dida.storage.disk import archive
@@ -49,7 +49,7 @@ def start(machine, tmp_path, monkeypatch):  # noqa: F811
     monkeypatch.setattr("fcntl.flock", lambda *arguments: None)  # the former life has not really ended
 
     def open_and_close():
-        log, _ = disk_log.open_log(Clock(), str(tmp_path), ME, Config(), Shards({1}, 1), 0.0, 10.0)
+        log, _ = disk_log.open_log(Clock(), str(tmp_path), ME, Config(), Groups({1}, 1), 0.0, 10.0)
         log._folder.close()
         return log._found
 
@@ -66,7 +66,7 @@ def attempt(start, tmp_path):
 
     def write(*entries):
         log = Log(tmp_path, start(), segment=25_000)
-        for entry in (Began(ME.component, 10), *entries):
+        for entry in (Began(ME.incarnation, 10), *entries):
             log.write(grammar.encode_lines([entry]))
             log.sync()
             log.write(b"")

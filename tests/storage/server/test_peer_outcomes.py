@@ -28,7 +28,7 @@ class Node:
 
     def ask(self, outcome, times=1, has_bytes=False):
         for _ in range(times):
-            self._peers.send(Send(URL, "2:b", Suspect(sender="1:a", component="3:c"), 2.0))
+            self._peers.send(Send(URL, "2:b", Suspect(sender="1:a", incarnation="3:c"), 2.0))
             self.clock.advance(2.0)
             if has_bytes:
                 self.link.client.heard_at = self.clock.seconds() - 1

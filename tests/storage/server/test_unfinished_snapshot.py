@@ -70,7 +70,7 @@ def test_every_vote_is_kept_once_through_crashes_and_restarts(seed, part, tmp_pa
         log = Log(tmp_path, found, segment=random.choice([30, 300, 2000]))
         batches = random.choices(["life", "vote", "vote part", "part vote", "part"], k=random.randrange(3))
         for batch in batches + random.choices(["part", "part part", ""], k=random.randrange(5)):
-            entries = {"part": part, "life": Began(ME.component, 10)}
+            entries = {"part": part, "life": Began(ME.incarnation, 10)}
             if "vote" in batch:
                 written.append(next(numbers))
                 entries["vote"] = Promised(written[-1], "2:life")

@@ -33,7 +33,7 @@ def test_a_write_on_the_disk_of_a_stopped_heir_is_not_lost():
 
 
 def test_a_write_that_is_lost_with_both_holders_and_made_again_counts_once():
-    simulation = simulation_of(0, shards="2", runs="1", gossip_delay="2", faults="4")
+    simulation = simulation_of(0, groups="2", runs="1", gossip_delay="2", faults="4")
     runs, take = simulation.runs, simulation.runs.take
     lost = []
 
@@ -43,7 +43,7 @@ def test_a_write_that_is_lost_with_both_holders_and_made_again_counts_once():
             return
         write = log[-1]
         lost.append(write)
-        cluster = simulation.clusters[runs.shard_of(write.key)]
+        cluster = simulation.clusters[runs.group_of(write.key)]
         for node in cluster.nodes.values():
             if node.replica.state.store.find(write.key, write.version):
                 cluster.at(0.0, lambda node=node: cluster.crash(node))

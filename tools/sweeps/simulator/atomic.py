@@ -106,7 +106,7 @@ class AtomicSteps:
 
         codes = errors.NO_SUCH_RECORD, errors.LOST_UPDATE
         ask = partial(Read, call[1], after=meta.after)
-        self._world.storage(self._world.shard_of(call[1]), ask, lambda reply: do(lambda: read(reply)), codes)
+        self._world.storage(self._world.group_of(call[1]), ask, lambda reply: do(lambda: read(reply)), codes)
 
     # --- the verdict ----------------------------------------------------------------------------
 

@@ -81,7 +81,7 @@ class Execution:
 
     def _ask(
         self,
-        shard: int,
+        group: int,
         request: Callable[[], Request],
         then: Callable[[Reply], None],
         *codes: str,
@@ -90,7 +90,7 @@ class Execution:
         waits: bool = False,
     ) -> None:
         self.runs.storage(
-            shard,
+            group,
             request,
             lambda reply: self._do(lambda: then(reply)),
             (errors.SUPERSEDED, errors.SESSION_EXPIRED, errors.LOST_UPDATE, errors.STORAGE_FULL, *codes),
@@ -136,7 +136,7 @@ class Execution:
             self.resume(DidaError(found.code, object=found.object))
             return
         self.log, self.mine = self._log_of_journal(found), []
-        self.until = max((each.journal.call for shard in found for each in shard.updates), default=-1)
+        self.until = max((each.journal.call for group in found for each in group.updates), default=-1)
         self.resume(found)
 
     def _secure(self, written: dict[int, str]) -> None:
@@ -154,9 +154,9 @@ class Execution:
                 self.resume(DidaError(reply.code))
 
         ask = lambda: Read(key, after=meta.after)  # noqa: E731
-        self._ask(self.runs.shard_of(key), ask, read, errors.NO_SUCH_RECORD, avoid=replica, secures=meta.run)
+        self._ask(self.runs.group_of(key), ask, read, errors.NO_SUCH_RECORD, avoid=replica, secures=meta.run)
 
-    def _log_of_journal(self, shards: list[Fenced]) -> list[Done]:
+    def _log_of_journal(self, groups: list[Fenced]) -> list[Done]:
         """Return the storage calls that the run made in its earlier steps.
 
         Each update gets the version from the storage's journal of the run. That version is new if the write was lost
@@ -165,7 +165,7 @@ class Execution:
         steps: dict[int, list[Done]] = {}  # each as a whole: a later execution may have made fewer calls
         for _, log in sorted(self.runs._finished.get(self.request.meta.run, []), key=lambda each: each[0]):
             steps.update((step, list(calls)) for step, calls in groupby(log, lambda done: done.number // MAX_CALLS))
-        made = {each.journal.call: each.version for shard in shards for each in shard.updates}
+        made = {each.journal.call: each.version for group in groups for each in group.updates}
         before = (done for step in range(self.request.next) for done in steps.get(step, ()))
         return [_with_journal_version(done, made.get(done.number)) for done in before]
 
@@ -286,12 +286,12 @@ class Execution:
 
     def _call_storage(self, call: Call, verb: str, key: str, rest: list[str]) -> None:
         run, self.asked = self.request.meta.run, self.runs.cluster.now
-        shard = self.runs.shard_of(key)
+        group = self.runs.group_of(key)
         waits = self.runs.plan.starved and self.request.parent is not None  # other plans try what a failed call leaves
         if verb == "r":
             wanted = self.versions.get(key)
             self._ask(
-                shard,
+                group,
                 lambda: Read(key, wanted, after=self.request.meta.after),
                 lambda reply: self._has_read(call, wanted, reply),
                 errors.NO_SUCH_RECORD,
@@ -300,10 +300,10 @@ class Execution:
             )
             return
         id = f"{run}:{self.history.next_number()}"
-        journal = self.history.journal(call, shard)
+        journal = self.history.journal(call, group)
         kind: Callable[..., Request] = Write if verb == "w" else UpdateIf
         self._ask(
-            shard,
+            group,
             lambda: kind(key, *rest, id=id, retry=False, journal=journal, after=self.request.meta.after),
             lambda reply: self._has_updated(call, reply),
             waits=waits,
@@ -343,7 +343,7 @@ class Execution:
         self.request.meta.after = merged(self.request.meta.after, reply.object.get("after", {}))
         if isinstance(reply, Ok):
             version = Version.parse(reply.words[0])
-            self.history.updated(call, version, self.runs.shard_of(call.key), len(self.runs.clusters))
+            self.history.updated(call, version, self.runs.group_of(call.key), len(self.runs.clusters))
             self.versions[call.key] = version
             self._executed(call, version, None)
             self.runs.on_update(self.worker, self.request.meta.run, call.number, self.asked)

@@ -93,7 +93,7 @@ class LiveClients:
             if value + 1 < OPEN:
                 self._world.cluster.at(self._rng.uniform(0, 2), partial(self._open_gate, value + 1))
 
-        self._world.storage(self._world.shard_of(GATE), lambda: UpdateIf(GATE, str(value), str(value + 1)), swapped)
+        self._world.storage(self._world.group_of(GATE), lambda: UpdateIf(GATE, str(value), str(value + 1)), swapped)
 
     # --- the verdict ----------------------------------------------------------------------------
 

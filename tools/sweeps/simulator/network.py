@@ -23,7 +23,7 @@ from attrs import evolve, frozen
 from msgspec.structs import replace
 
 from dida.base.addresses import Address, StorageAddress
-from dida.base.placement import Shards
+from dida.base.placement import Groups
 from dida.protocols.replication.keys import stored_key
 from dida.protocols.replication.messages import PEER
 from dida.protocols.replication.peers import PeerMessage
@@ -105,18 +105,18 @@ class Cluster(Events):
     """One simulated group of storage nodes, with the network between them and the event queue."""
 
     def __init__(
-        self, rng: Random, replicas: int, config: Config, network: Network, shard: int = 0, shards: int = 1
+        self, rng: Random, replicas: int, config: Config, network: Network, group: int = 0, groups: int = 1
     ) -> None:
-        """Create the `replicas` nodes of the shard number `shard`, out of `shards` in all."""
+        """Create the `replicas` nodes of the group number `group`, out of `groups` in all."""
         super().__init__()
         self.rng = rng
         self.config = config
         self.network = network
-        numbers = range(1, replicas * shards + 1)
+        numbers = range(1, replicas * groups + 1)
         self.named = tuple(StorageAddress(n, f"s{n}", Address("node", FIRST_PORT + n)) for n in numbers)
-        self.shard = shard
-        self.shards = Shards(numbers, replicas)
-        mine = self.named[replicas * shard : replicas * (shard + 1)]
+        self.group = group
+        self.groups = Groups(numbers, replicas)
+        mine = self.named[replicas * group : replicas * (group + 1)]
         self.nodes = {str(a.address): Node(a.replica, str(a.address), 1000 * rng.random()) for a in mine}
         self.last_copies = LastCopies(config, tuple(self.nodes.values()))
         self.failpoint: Callable[[str, Node], str | None] | None = None
@@ -183,7 +183,7 @@ class Cluster(Events):
         node.backlog = deque()
         node.since = self.now
         member = Member(incarnation_name(node), node.number, node.name, node.url)
-        node.begin(member.component)
+        node.begin(member.incarnation)
         recovered, config = None, evolve(self.config, day=-node.skew)
         if self.disks and not node.is_diskless:
             member = replace(member, folder=node.folder, lazy=self.network.lazy)
@@ -194,7 +194,7 @@ class Cluster(Events):
         if self.transfers is not None:
             self.transfers.observe(node.replica)
         self.on_start(node)
-        self.say(f"{node.name} STARTS as {member.component}")
+        self.say(f"{node.name} STARTS as {member.incarnation}")
         self._tick(node, node.timer)
 
     def crash(self, node: Node) -> None:
@@ -267,8 +267,8 @@ class Cluster(Events):
         return max((view for view in views if view is not None), key=lambda view: view.rank, default=None)
 
     def holds(self, key: str) -> bool:
-        """Return True if this shard holds the key."""
-        return self.shards.of_key(key) == self.shard
+        """Return True if this group holds the key."""
+        return self.groups.of_key(key) == self.group
 
     def time(self, node: Node) -> float:
         return self.now + node.skew
@@ -618,10 +618,10 @@ class Cluster(Events):
 
 
 class Beside(Cluster):
-    """The cluster of an additional shard, which shares the first cluster's clock and event queue."""
+    """The cluster of an additional group, which shares the first cluster's clock and event queue."""
 
-    def __init__(self, first: Cluster, rng: Random, replicas: int, shard: int, shards: int) -> None:
-        super().__init__(rng, replicas, first.config, first.network, shard, shards)
+    def __init__(self, first: Cluster, rng: Random, replicas: int, group: int, groups: int) -> None:
+        super().__init__(rng, replicas, first.config, first.network, group, groups)
         self._first = first
 
     @property

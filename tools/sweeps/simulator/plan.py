@@ -110,7 +110,7 @@ class Plan:
     )
     runs: int = _option("number of chains of operators, whose workers and scheduler die and pause", 0, 1000)
     turn: float = _fault("between partitions whose members change sides during view changes")
-    shards: int = _option("number of groups of storage nodes; the second one holds records of chains only", 1, 2)
+    groups: int = _option("number of groups of storage nodes; the second one holds records of chains only", 1, 2)
     disks: bool = _option("whether the storage nodes have disks: yes or no")
     sync: float = _option("mean time of a disk for a sync, in seconds", 1e-6, 1)
     lazy: bool = _option("whether updates are synced after their replies, as with --sync MS: yes or no")
@@ -168,7 +168,7 @@ class Plan:
 
     @property
     def could_be_cluster(self) -> bool:
-        return self.majority and self.disks and self.shards == 1 and self.replicas <= MAX_SERVERS
+        return self.majority and self.disks and self.groups == 1 and self.replicas <= MAX_SERVERS
 
     @property
     def cluster(self) -> bool:
@@ -266,7 +266,7 @@ class Plan:
             max_memory=0,
             runs=0,
             turn=rng.choice([1.0, 2.5, NEVER]) if partitions else NEVER,
-            shards=1,
+            groups=1,
             disks=False,
             sync=0.002,
             lazy=False,
@@ -309,7 +309,7 @@ class Plan:
         # No runs if a fork may discard updates or sessions may expire: their checks could not explain the result.
         if plan.forks or plan.session_ttl < 100 or not rng.choice([0, 5]):
             return plan._with_disks(rng)
-        return evolve(plan, runs=5, shards=2 if plan.replicas <= 5 and rng.random() < 0.4 else 1)._with_disks(rng)
+        return evolve(plan, runs=5, groups=2 if plan.replicas <= 5 and rng.random() < 0.4 else 1)._with_disks(rng)
 
     def with_checkpoints_and_rewrites(self, rng: Random) -> Plan:
         """Return a copy in which nodes start from checkpoints, and clients may delete and rewrite records.
@@ -327,7 +327,7 @@ class Plan:
         plan = evolve(self, crash=NEVER, pause=NEVER, stop=NEVER, halt=NEVER, armed=(), odd=0.0)
         plan = evolve(plan, partitions=False, clog=NEVER, cut=NEVER, turn=NEVER, late=0.0, reset=0.0)
         plan = evolve(plan, disks=True, lazy=False, power=NEVER, full=NEVER, slow=NEVER, max_memory=0)
-        return evolve(plan, strand=True, replicas=3, shards=1, runs=0, faults=15.0, max_versions=100_000)
+        return evolve(plan, strand=True, replicas=3, groups=1, runs=0, faults=15.0, max_versions=100_000)
 
     def with_lasting_links(self, rng: Random) -> Plan:
         """Return a copy in which links between storage nodes stay broken.
@@ -335,7 +335,7 @@ class Plan:
         It has no memory limit, and a high limit on waiting requests.
         """
         plan = evolve(self, partitions=True, cut=NEVER, turn=NEVER, clog=NEVER, replicas=min(max(self.replicas, 3), 7))
-        plan = evolve(plan, max_memory=0, max_waiting=10_000, write_concern=1, session_ttl=3600.0, shards=1, runs=0)
+        plan = evolve(plan, max_memory=0, max_waiting=10_000, write_concern=1, session_ttl=3600.0, groups=1, runs=0)
         return evolve(
             plan,
             links=rng.randint(1, max(1, plan.replicas - 3)),
@@ -360,7 +360,7 @@ class Plan:
         if rng.random() < 0.2:
             plan = evolve(plan, replicas=2, write_concern=min(2, plan.write_concern))
         if plan.runs and plan.replicas <= 5 and rng.random() < 0.5:
-            plan = evolve(plan, shards=2, crash=0.5)
+            plan = evolve(plan, groups=2, crash=0.5)
         if not plan.runs and rng.random() < 0.3:
             plan = evolve(plan, session_ttl=rng.choice([0.1, 0.3]))
         if not plan.disks:
@@ -422,7 +422,7 @@ class Plan:
             ping_timeout=0.5,
             all_to_all=self.all_to_all,
             max_memory=self.max_memory or None,
-            replication_factor=self.replicas if self.shards > 1 else None,
+            replication_factor=self.replicas if self.groups > 1 else None,
             start_deadline=3.0,
         )
 

@@ -78,7 +78,7 @@ class Probes:
                 if context.view is None:
                     continue
                 home = context.home(key)
-                if home.url == node.url or home.component in context.stops:  # such a home takes only forwarded ones
+                if home.url == node.url or home.incarnation in context.stops:  # such a home takes only forwarded ones
                     self._swap(node, key, served)
         self._cluster.run(self._cluster.now + ROUND)
         return served == {"write", "read", *self._values}

@@ -6,7 +6,7 @@ simulated: messages get lost and are sent again, and an operator is a generator 
 end, each run's updates must be those of the execution whose outcome was accepted, and that execution's reads must fit
 between them.
 
-With two shards, each execution fences and writes both, and they crash independently.
+With two groups, each execution fences and writes both, and they crash independently.
 
 The module is long because processes, messages and outcomes interact at every point.
 """
@@ -132,7 +132,7 @@ class SimulatedRuns:
         self.bank = bank
         self.clusters = clusters
         self.cluster = clusters[0]
-        """The first shard's cluster, which owns the clock and the event queue."""
+        """The first group's cluster, which owns the clock and the event queue."""
         self.plan = plan
         self.rng = rng
         self.wrong = wrong
@@ -187,8 +187,8 @@ class SimulatedRuns:
         initial = self.initial if self._count else {}
         self._unwritten = len(initial)
         for key, value in initial.items():
-            shard = self.shard_of(key)
-            self.storage(shard, lambda k=key, v=value: Write(k, v, concern="all"), written)  # type: ignore[misc]
+            group = self.group_of(key)
+            self.storage(group, lambda k=key, v=value: Write(k, v, concern="all"), written)  # type: ignore[misc]
 
     @property
     def _count(self) -> int:
@@ -332,7 +332,7 @@ class SimulatedRuns:
         key = self.rng.choice(["a", "b", "c", "d", "missing"])
         value = f"other.{self.rng.random():.6f}"
         if not self.calm:
-            self.storage(self.shard_of(key), lambda: Write(key, value), lambda reply: None)
+            self.storage(self.group_of(key), lambda: Write(key, value), lambda reply: None)
 
     def _new_state(self, worker: Process) -> WorkerState:
         return WorkerState(worker.name, worker.incarnation, lambda: self.cluster.now, Outcomes(), deltas=Deltas(long=1))
@@ -565,13 +565,13 @@ class SimulatedRuns:
             for url in cluster.nodes:
                 cluster.at(0.25, partial(cluster.ask, url, Forget((run,)), ("run", 0)))
 
-    def shard_of(self, key: str) -> int:
-        """Return the shard that holds a key."""
-        return self.cluster.shards.of_key(key)
+    def group_of(self, key: str) -> int:
+        """Return the group that holds a key."""
+        return self.cluster.groups.of_key(key)
 
     def store_of(self, key: str) -> Store:
-        """Return the store of a running replica in the key's shard."""
-        nodes = self.clusters[self.shard_of(key)].nodes.values()
+        """Return the store of a running replica in the key's group."""
+        nodes = self.clusters[self.group_of(key)].nodes.values()
         return next(node.replica.state.store for node in nodes if node.replica is not None)
 
     def fence(
@@ -581,9 +581,9 @@ class SimulatedRuns:
         ask: Callable[[int, Callable[[], Request], Callable[[Reply], None]], None],
         found: tuple[Fenced, ...] = (),
     ) -> None:
-        """Fence a run in each shard in sequence, and call `then` with their replies or the first error.
+        """Fence a run in each group in sequence, and call `then` with their replies or the first error.
 
-        `ask(shard, request, then)` sends one request.
+        `ask(group, request, then)` sends one request.
         """
 
         def fenced(reply: Reply) -> None:
@@ -625,7 +625,7 @@ class SimulatedRuns:
 
     def storage(
         self,
-        shard: int,
+        group: int,
         request: Callable[[], Request],
         then: Callable[[Reply], None],
         codes: tuple[str, ...] = (),
@@ -636,7 +636,7 @@ class SimulatedRuns:
         secures: str = "",
         source: str = "",
     ) -> None:
-        """Send a request to a storage shard with retries, and pass the final reply to `then`.
+        """Send a request to a storage group with retries, and pass the final reply to `then`.
 
         The retries end on a reply that is not an error, or on an error whose code is in `codes`. If `codes` is given
         and faults are active, they also end with an error `STORAGE_CALL_TIMEOUT` seconds after `began`, which defaults
@@ -662,7 +662,7 @@ class SimulatedRuns:
                 self.cluster.at(
                     RESEND_PAUSE_SECONDS,
                     lambda: self.storage(
-                        shard, request, then, codes, uncertain or unsure, began, alive, avoid, secures, source
+                        group, request, then, codes, uncertain or unsure, began, alive, avoid, secures, source
                     ),
                 )
 
@@ -675,7 +675,7 @@ class SimulatedRuns:
         self._asks[token] = replied
         if secures:
             self._securing[token] = secures
-        cluster = self.clusters[shard]
+        cluster = self.clusters[group]
         nodes = [node for node in cluster.nodes.values() if node.number != avoid]
         url = self._choose(self.links.reached(source, nodes) or nodes).url
         if self.slowness.reaches_storage(is_child(secures)):
@@ -708,7 +708,7 @@ class SimulatedRuns:
         wrong = []
         for run, told in self.told.items():
             if told.state != DONE:
-                # an update does not outlive what its run has read before it, unless in another shard
+                # an update does not outlive what its run has read before it, unless in another group
                 discarded = "discarded" in told.output and self.plan.max_versions > 1000 and len(self.clusters) == 1
                 stuck = (STUCK in told.output and run not in self._unwanted) or "did not get the request" in told.output
                 stuck |= told.output.endswith(f"the {MAX_REWINDS + 1}th time")  # far more often than nodes crash

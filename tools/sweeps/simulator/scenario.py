@@ -149,10 +149,10 @@ class Simulation:
 
     def __init__(self, seed: int, trace: Callable[[str], None] | None = None, plan: Plan | None = None) -> None:
         self.plan = plan or plan_of(seed)
-        size, shards = self.plan.replicas, self.plan.shards
+        size, groups = self.plan.replicas, self.plan.groups
         config, network = self.plan.config(), self.plan.network()
-        self.cluster = Cluster(Random(f"{seed} network"), size, config, network, shards=shards)
-        beside = [Beside(self.cluster, Random(f"{seed} shard {n}"), size, n, shards) for n in range(1, shards)]
+        self.cluster = Cluster(Random(f"{seed} network"), size, config, network, groups=groups)
+        beside = [Beside(self.cluster, Random(f"{seed} shard {n}"), size, n, groups) for n in range(1, groups)]
         self.clusters = [self.cluster, *beside]
         self.wrong: list[str] = []
         dice, fast = Random(f"{seed} clients"), Random(f"{seed} fast path")
@@ -163,7 +163,7 @@ class Simulation:
         self.checkpoints = CheckpointStarts(Random(f"{seed} checkpoints"), self.plan.checkpoints, self.wrong)
         self.transfers = Transfers(self.wrong)
         self.faults = [Faults(self.cluster, self.plan, Random(f"{seed} faults"))]
-        self.faults += [Faults(each, self.plan, Random(f"{seed} faults {each.shard}")) for each in beside]
+        self.faults += [Faults(each, self.plan, Random(f"{seed} faults {each.group}")) for each in beside]
         self.admins = Admins(self.faults[0], Random(f"{seed} servers"))
         self.outages = Outages(self.faults[0], Random(f"{seed} outages"))
         self.links = LastingLinks(self.faults[0], self.outages, Random(f"{seed} lasting links"))
@@ -240,7 +240,7 @@ class Simulation:
         if node.name in self.outages.stopping:
             self.outages.left(node)
         else:
-            self.faults[cluster.shard].left(node)
+            self.faults[cluster.group].left(node)
 
     def run(self) -> list[str]:
         """Run the simulation, and return a message for each violated guarantee."""

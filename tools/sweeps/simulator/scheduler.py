@@ -117,7 +117,7 @@ class World(Workers, Protocol):
     ) -> None: ...
     def storage(
         self,
-        shard: int,
+        group: int,
         request: Callable[[], Request],
         then: Callable[..., None],
         codes: tuple[str, ...],
@@ -128,7 +128,7 @@ class World(Workers, Protocol):
     def receive(self, worker: Process, request: Execute) -> Reply: ...
     def answer_turn(self, worker: Process, turn: Turn, then: Callable[..., None]) -> None: ...
     def take(self, scheduler: Scheduler, run: RunRecord, log: list[Done]) -> None: ...
-    def shard_of(self, key: str) -> int: ...
+    def group_of(self, key: str) -> int: ...
     def forget(self, run: str) -> None: ...
     def on_ledger(self, request: Request, reply: Reply | None) -> None: ...
 
@@ -383,7 +383,7 @@ class Scheduler(Process):
             case effects.ReadVersion(key):
                 check = Commit({key: None})
                 self._ask_storage(
-                    world.shard_of(key), lambda: check, lambda it: self.tasks.resume(effect, _version(it))
+                    world.group_of(key), lambda: check, lambda it: self.tasks.resume(effect, _version(it))
                 )
             case effects.FenceRun(run, epoch, seconds):
                 resume = partial(self.tasks.resume, effect)
@@ -440,13 +440,13 @@ class Scheduler(Process):
     def _later(self, seconds: float, work: Callable[[], None]) -> None:
         self.world.cluster.at(seconds, partial(self.do, self.life, work))
 
-    def _ask_storage(self, shard: int, request: Callable[[], Request], then: Callable[[Reply], None]) -> None:
+    def _ask_storage(self, group: int, request: Callable[[], Request], then: Callable[[Reply], None]) -> None:
         if (self.name, STORAGE) in self.world.cut:
             self._later(REPORT_TIMEOUT, partial(then, Error(errors.UNAVAILABLE)))
         else:
             life = self.life
             self.world.storage(
-                shard, request, lambda reply: self.do(life, lambda: then(reply)), FINAL, source=self.name
+                group, request, lambda reply: self.do(life, lambda: then(reply)), FINAL, source=self.name
             )
 
     def _stored(self, query: effects.AskLedger, reply: Reply) -> None:

@@ -125,8 +125,8 @@ class Witness:
             newest = None
         living = {n.incarnation: n.replica for n in self.cluster.nodes.values() if n.replica is not None}
         for member in view.members if view is not None else ():
-            replica = living.get(member.component)
-            if newest is not None and newest.member(member.component) is None:
+            replica = living.get(member.incarnation)
+            if newest is not None and newest.member(member.incarnation) is None:
                 continue
             if replica is not None and not self._has(replica.state, event.key, value, version):
                 self._report(f"{event}: acknowledged as held by all, but {member.id} lacks it")

@@ -17,7 +17,7 @@ from twisted.python.failure import Failure
 import dida.protocols.clock
 import dida.protocols.links
 from dida.base.addresses import Address, NodeAddress, StorageAddress
-from dida.base.placement import Shards
+from dida.base.placement import Groups
 from dida.client.requests.conversation import Conversation
 from dida.client.system_client import Connections
 from dida.http.guard import Guard
@@ -119,9 +119,9 @@ class World(Network):
 
     def keys_of_one_group(self, prefix: str, number: int) -> list[str]:
         """Return keys that a transaction may change together."""
-        shards = Shards(range(1, len(self.storage) + 1), GROUP_SIZE)
+        groups = Groups(range(1, len(self.storage) + 1), GROUP_SIZE)
         keys = (f"{prefix}{each}" for each in count())
-        return list(islice((key for key in keys if shards.of_key(key) == self.groups - 1), number))
+        return list(islice((key for key in keys if groups.of_key(key) == self.groups - 1), number))
 
     @property
     def leader(self) -> str:

@@ -14,7 +14,7 @@ class Config:
     cluster: str = "dida"
     gossip_delay: float = 0.0
     replication_factor: int | None = None
-    """The number of replicas in each group (shard), or None if all replicas form one group.
+    """The number of replicas in each group, or None if all replicas form one group.
 
     The last group also takes the replicas that are left over.
     """

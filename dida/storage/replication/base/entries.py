@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from msgspec import Struct
+from msgspec import Struct, field
 
 from dida.protocols.replication.records import Prepared, PreparedId, Record
 from dida.protocols.replication.views import View
@@ -15,9 +15,9 @@ from dida.protocols.wire.messages import Counter, Epoch, Timestamp
 
 
 class Began(Struct, frozen=True, tag="life"):
-    """Records that the node has started or rejoined, under the new incarnation name in `component`."""
+    """Records that the node has started or rejoined, under the new incarnation name in `incarnation`."""
 
-    component: str
+    incarnation: str = field(name="component")
     versions: int
     """How many versions of each record the node retains from here on."""
 
@@ -96,7 +96,7 @@ class Promised(Struct, frozen=True, tag="promise"):
 class Entered(Struct, frozen=True, tag="view"):
     """Records that this replica has entered a new membership view."""
 
-    component: str
+    incarnation: str = field(name="component")
     """The name of this replica's incarnation in the new view."""
     view: View
     base: Timestamp

@@ -37,7 +37,7 @@ class Forwards:
             self.give_id(waiting, now)
         op = waiting.op
         self._last += 1
-        self._forwarded[self._last] = waiting, home.component
+        self._forwarded[self._last] = waiting, home.incarnation
         message = Forward(
             **self._context.stamp(),
             verb=op.verb,

@@ -292,13 +292,13 @@ class Coordinator:
         for member in self.context.others():
             self._send_releases(member)
             self._send_rounds(member, gathered)
-            if self._notices.needs_message(member.component, self.state.sender.urgent_commit, is_tick):
+            if self._notices.needs_message(member.incarnation, self.state.sender.urgent_commit, is_tick):
                 self._send_prepare(member, ())
         self._gathered = []
         self.wants_flush = False
 
     def _send_rounds(self, member: Member, gathered: Collection[OpenTransaction]) -> None:
-        peer = member.component
+        peer = member.incarnation
         wanted = []
         needed: Timestamp = {}
         for txn in gathered:
@@ -315,8 +315,8 @@ class Coordinator:
 
     def _send_prepare(self, member: Member, keys: tuple[Wanted, ...], ranges: tuple[Range, ...] = ()) -> None:
         """Ask a member to lock and prepare these keys, and announce the commits that it lacks."""
-        base = self._notices.confirmed_by(member.component)
-        commits = self._notices.announce(member.component, base)
+        base = self._notices.confirmed_by(member.incarnation)
+        commits = self._notices.announce(member.incarnation, base)
         message = Prepare(
             **self.context.stamp(),
             base=base,
@@ -634,13 +634,13 @@ class Coordinator:
         after = after_of(answer) if isinstance(answer, No) else {}
         if words and len(words[-1]) > SHORT:
             words = words[:1]
-        peers = {m.component for m in self.context.others()}
+        peers = {m.incarnation for m in self.context.others()}
         if peers:
             self._releases.add(Ended(txn.number, txn.op.key, txn.op.id, words, after), peers)
             self.wants_flush = True
 
     def _send_releases(self, member: Member) -> None:
-        for some in batches(self._releases.announce(member.component), _bytes):
+        for some in batches(self._releases.announce(member.incarnation), _bytes):
             self.context.send(member, Release(**self.context.stamp(), keys=tuple(some)))
 
     def on_released(self, peer: str, message: Release, arrived: bool, now: float) -> None:

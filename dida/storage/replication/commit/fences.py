@@ -82,7 +82,7 @@ class Fences:
         if refusal := self._promise(request.run, request.epoch, now):
             self.context.answer(waiting.token, refusal)
             return
-        missing = {member.component for member in self.context.others()}
+        missing = {member.incarnation for member in self.context.others()}
         fencing = _Fencing(waiting, request.run, request.epoch, request.from_, missing)
         self._open.append(fencing)
         self._ask(fencing)
@@ -100,9 +100,9 @@ class Fences:
 
     def _ask(self, fencing: _Fencing) -> None:
         for member in self.context.others():
-            if member.component in fencing.missing and member.component not in fencing.asked:
+            if member.incarnation in fencing.missing and member.incarnation not in fencing.asked:
                 message = FenceRun(**self.context.stamp(), run=fencing.run, epoch=fencing.epoch)
-                fencing.asked[member.component] = message
+                fencing.asked[member.incarnation] = message
                 self.context.send(member, message)
 
     def _known(self, run: str) -> tuple[Timestamp, int]:

@@ -78,9 +78,9 @@ class LinkRule:
         self._apart_until[member.url] = now + UNREACHED_TIMEOUTS * self.context.reply_time
 
     def _unreached_by(self, member: Member) -> Collection[str]:
-        if member.component == self.context.incarnation:
+        if member.incarnation == self.context.incarnation:
             return self.report() or ()
-        return self._reports.get(member.component, ())
+        return self._reports.get(member.incarnation, ())
 
     # --- the choice -----------------------------------------------------------------------------
 
@@ -99,11 +99,11 @@ class LinkRule:
         self._apart_until = {url: until for url, until in self._apart_until.items() if now < until}
 
         members = [context.me, *heard]
-        choice = self._choose([member for member in members if member.component not in context.stops], hub)
+        choice = self._choose([member for member in members if member.incarnation not in context.stops], hub)
         if not context.leaves:  # a change would wait in vain for an unreached member that is shutting down
             unreached = self._unreached_by(context.me)
-            choice |= {member.component for member in heard if member.url in unreached} & context.stops.keys()
-        if hub is not None and hub.component not in (context.incarnation, *choice):
+            choice |= {member.incarnation for member in heard if member.url in unreached} & context.stops.keys()
+        if hub is not None and hub.incarnation not in (context.incarnation, *choice):
             choice = frozenset()  # a hub that stays decides alone
 
         if choice != self._choice:
@@ -111,7 +111,7 @@ class LinkRule:
             context.cut_off &= choice
         elif choice != context.cut_off and self._is_choice_stable(heard.values(), now):
             context.cut_off = choice
-            ids = ", ".join(member.id for member in members if member.component in choice)
+            ids = ", ".join(member.id for member in members if member.incarnation in choice)
             reasons = ", ".join(f"{one.id} cannot reach {other.id}" for one, other in self._links_among(members))
             context.note(f"{ids} must leave the view: {reasons}")
 
@@ -136,9 +136,9 @@ class LinkRule:
         if self.needs_earlier_voters and not self._leaves_quorum(members, out):
             out = next((other for other in alternatives(ends) if self._leaves_quorum(members, other)), out)
         leader = min((member for member in members if member.replica not in out), key=lambda member: member.replica)
-        if leader is not self.context.me and leader.component not in self._reports:
+        if leader is not self.context.me and leader.incarnation not in self._reports:
             return frozenset()  # it knows of no broken link yet, so it would not take the lead
-        return frozenset(member.component for member in members if member.replica in out)
+        return frozenset(member.incarnation for member in members if member.replica in out)
 
     @property
     def needs_earlier_voters(self) -> bool:
@@ -183,11 +183,11 @@ class LinkRule:
         forces this node to leave too.
         """
         cut_off = self.context.cut_off
-        if member.component not in cut_off or self.context.incarnation in cut_off:
+        if member.incarnation not in cut_off or self.context.incarnation in cut_off:
             return False
         return member.url in self._unreached_by(self.context.me)
 
     def bars(self, joiner: Member, report: Collection[str], heard: Iterable[Member]) -> bool:
         """Return True if a broken link is reported between a joining node and a member that stays."""
-        staying = (member for member in (self.context.me, *heard) if not self.context.rank(member.component))
+        staying = (member for member in (self.context.me, *heard) if not self.context.rank(member.incarnation))
         return any(member.url in report or joiner.url in self._unreached_by(member) for member in staying)

@@ -108,7 +108,7 @@ class ReplicaRequest(Struct, frozen=True, kw_only=True, gc=False):
 class Obstacle(Enum):
     """A reason why a replica cannot answer a client's request by itself right now."""
 
-    OTHER_SHARD = auto()
+    OTHER_GROUP = auto()
     VIEW_CHANGE = auto()
     NO_LEASE = auto()
     OUTVOTED = auto()

@@ -49,7 +49,7 @@ class Recovered:
     """
 
     state: ReplicaState
-    component: str = ""
+    incarnation: str = ""
     """The node's incarnation name in its last view, or empty if it was in none."""
     view: View | None = None
     """The last view that the node was in, or None if it was in none."""
@@ -113,7 +113,7 @@ class Recovery:
         """Make the recovered view, if there is one, the current view for the entries that follow."""
         view = self.recovered.view
         if view is not None:
-            self._context.me = view.member(self.recovered.component) or self._me
+            self._context.me = view.member(self.recovered.incarnation) or self._me
             self._context.enter(view, self.recovered.base)
 
     def take(self, entry: Entry) -> None:
@@ -143,7 +143,7 @@ class Recovery:
                 state.collect(entry.keys)
             case Began():
                 self.end()
-                self.life = entry.component
+                self.life = entry.incarnation
                 recovered.state.store.keep(entry.versions)
             case Promised():
                 recovered.promised = max(recovered.promised, Ballot(entry.number, entry.leader))
@@ -180,14 +180,19 @@ class Recovery:
         if copy is not None and entry.copied == recovered.copied:  # else it began with what it had itself
             recovered.state = copy
             self.replaced = self.replaced or self._whole
-        if entry.component == self.life:
+        if entry.incarnation == self.life:
             self._coming = None  # else the life before has entered a view, and the parts go on to come
         self._copy = recovered.copy = None
-        recovered.component, recovered.view, recovered.base, recovered.noted = entry.component, view, entry.base, None
+        recovered.incarnation, recovered.view, recovered.base, recovered.noted = (
+            entry.incarnation,
+            view,
+            entry.base,
+            None,
+        )
         recovered.complete = len(view.members) == 1
         recovered.promised = max(recovered.promised, view.ballot)
         self.go_on()
-        live = [member.component for member in view.members]
+        live = [member.incarnation for member in view.members]
         recovered.state.transactions |= view.transactions
         recovered.state.install_view(entry.base, entry.found, live, (), self._now, keep=entry.keep)
         recovered.state.committed.clear()

@@ -155,7 +155,7 @@ class ReplicaState:
         """Log and apply a plain write or a commit of this replica. `write_answer` makes its reply."""
         if self.context.disk is not None:
             self._persist(record)
-        if record.stream != self.context.me.component and not all(map(_is_ledger_key, record.keys)):
+        if record.stream != self.context.me.incarnation and not all(map(_is_ledger_key, record.keys)):
             self.sender.on_urgent_commit(record.seq)
         self.log.append(record)
         self.prepared.on_logged(record)

@@ -81,7 +81,7 @@ class FirstView:
 
     def returning(self) -> frozenset[str]:
         """Return the incarnations of the chosen members that were also members of the previous view."""
-        return frozenset(member.component for member in self._holders)
+        return frozenset(member.incarnation for member in self._holders)
 
     def voters(self) -> tuple[Voters, ...]:
         """Return the groups of voters that must each approve the new view by a quorum.
@@ -312,7 +312,7 @@ class FirstView:
             if joiner is None or joiner.request is not request:
                 joiner = joiners.add(request, now)
             joiners.give_snapshot(joiner, now)
-        return [member for member in joiners.ready() if member.component in self.joining.witnesses]
+        return [member for member in joiners.ready() if member.incarnation in self.joining.witnesses]
 
     def _lead(self, holders: Sequence[Join]) -> tuple[Member, ...] | None:
         """Return the senders of `holders` as the new view's members, or None if this node is not their leader.

@@ -14,7 +14,7 @@ from attrs import Factory, frozen
 from dida.base.timestamps import Timestamp, covers, merged
 from dida.protocols.replication.views import View
 
-UNSHARDED = "1 of 1"
+ONLY_GROUP = "1 of 1"
 UNCLEAN = "the last system here did not stop cleanly, so its nodes' records may differ"
 
 
@@ -30,7 +30,7 @@ class Copy:
     earlier_updates: Timestamp = Factory(dict)
     has_left: bool = False
     """True if the group continued without this node, because the node had shut down or a link was broken."""
-    shard: str = UNSHARDED
+    group: str = ONLY_GROUP
     is_readable: bool = True
     prepared: frozenset[object] = frozenset()
     """The names of the commits that the node has prepared without knowing their outcome."""
@@ -58,11 +58,11 @@ class Refusal:
     """Advice for the user. It is empty if the remedy is simply to start and stop all nodes once more."""
 
 
-def plan_shrinking(copies: Sequence[Copy], staying: Collection[str], shards: int, is_clean: bool) -> Plan | Refusal:
-    """Plan a start with only the `staying` nodes, in `shards` shards. `is_clean` is True if the last stop was clean."""
+def plan_shrinking(copies: Sequence[Copy], staying: Collection[str], groups: int, is_clean: bool) -> Plan | Refusal:
+    """Plan a start with only the `staying` nodes, in `groups` groups. `is_clean` is True if the last stop was clean."""
     current = _current(copies, staying)
-    if any(each.shard != UNSHARDED for each in current):
-        return _plan_shards(copies, staying, shards, is_clean)
+    if any(each.group != ONLY_GROUP for each in current):
+        return _plan_groups(copies, staying, groups, is_clean)
     if _can_resume(current, staying):
         return Plan(tuple(each.name for each in current if each.name not in staying)) if is_clean else Plan()
     if not current and all(each.is_readable for each in copies):
@@ -76,7 +76,7 @@ def plan_shrinking(copies: Sequence[Copy], staying: Collection[str], shards: int
 def plan_founding(copies: Sequence[Copy], first: str) -> Plan | Refusal:
     """Plan how the node `first` begins a cluster with the records of a system that has stopped cleanly."""
     for each in copies:
-        if each.shard != UNSHARDED:
+        if each.group != ONLY_GROUP:
             return _partial(each)
     names = tuple(each.name for each in copies)
     if len(copies) == 1 or all(each.is_readable and each.view is None for each in copies):
@@ -85,14 +85,14 @@ def plan_founding(copies: Sequence[Copy], first: str) -> Plan | Refusal:
     return source if isinstance(source, Refusal) else Plan(names, source.name)
 
 
-def _plan_shards(copies: Sequence[Copy], staying: Collection[str], shards: int, is_clean: bool) -> Plan | Refusal:
-    """Plan the start of a sharded system, and refuse unless each shard keeps a node with all its updates.
+def _plan_groups(copies: Sequence[Copy], staying: Collection[str], groups: int, is_clean: bool) -> Plan | Refusal:
+    """Plan the start of a system with several groups, and refuse unless each group keeps a node with all its updates.
 
-    Records never move between shards.
+    Records never move between groups.
     """
-    for shard in sorted({each.shard for each in copies if each.view}):
-        current = _current([each for each in copies if each.shard == shard], staying)
-        if not shard.endswith(f" of {shards}"):
+    for group in sorted({each.group for each in copies if each.view}):
+        current = _current([each for each in copies if each.group == group], staying)
+        if not group.endswith(f" of {groups}"):
             return _partial(current[0])
         if _can_resume(current, staying):
             continue

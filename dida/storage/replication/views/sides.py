@@ -35,7 +35,7 @@ def are_rivals(one: View, other: View) -> bool:
     A member that has merely missed some view changes has not diverged, even if it has an unreplicated write. Clients
     may have been told that this write is lost.
     """
-    if any(other.member(each.component) is not None for each in one.members):
+    if any(other.member(each.incarnation) is not None for each in one.members):
         return False
     return one.era != other.era or are_unrelated(one, other)
 
@@ -77,7 +77,7 @@ def side_counts(state: ReplicaState) -> Counts:
     """
     counts = own_counts(state)
     for member in state.context.others():
-        reported = state.table.known[member.component]
+        reported = state.table.known[member.incarnation]
         merge_into(counts.total, {stream: count for stream, count in reported.items() if not is_commit(stream)})
     return counts
 

@@ -92,7 +92,7 @@ def test_the_former_life_enters_a_view_amid_a_copy() -> None:
     first = next(at for at, entry in enumerate(entries) if isinstance(entry, Copied))
     assert isinstance(entries[first + 1], Copied)
     (entered,) = (entry for entry in entries if isinstance(entry, Entered))
-    former = replace(entered, component="3:1", copied="", base={}, found=())
+    former = replace(entered, incarnation="3:1", copied="", base={}, found=())
     entries.insert(first + 1, former)
     recovered = replay(entries, Config(), three.replica.context.me, 0.0)
     assert [recovered.state.store.newest(f"key{number}") is not None for number in range(5)] == [True] * 5
@@ -1161,9 +1161,9 @@ def test_a_late_join_of_a_dead_incarnation_does_not_make_requests_wait_for_its_u
     assert disks.serve(leader, other, restarted)
     disks.run(0.5)
     now = disks.cluster.time(leader)
-    leader.replica.on_peer("token", Join(cluster="dida", sender=former.component, member=former), now)
+    leader.replica.on_peer("token", Join(cluster="dida", sender=former.incarnation, member=former), now)
     leader.replica.joining.load_joiners(now)
-    assert former.component in leader.replica.state.table.known
+    assert former.incarnation in leader.replica.state.table.known
     disks.cluster.ask(leader.url, Read("key", after=seen), "read")
     disks.run(0.05)
     assert isinstance(disks.replies.get("read"), Ok)

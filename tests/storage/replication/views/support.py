@@ -24,7 +24,7 @@ def asks(number, recovered=None, disk=True, **fields):
     """Return the request of a node's second life."""
     me = member(number, 2, disk)
     fields = {"complete": recovered is not None, **fields}
-    return Join(cluster="dida", sender=me.component, member=me, recovered=recovered, **fields)
+    return Join(cluster="dida", sender=me.incarnation, member=me, recovered=recovered, **fields)
 
 
 def chosen(replica, now, *requests, fenced=False):

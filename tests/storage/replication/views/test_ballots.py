@@ -29,7 +29,7 @@ def test_a_reply_to_an_earlier_ballot_or_from_a_later_life_does_not_count(leader
     message = sent(leader, Flush)[0].message
     leader.membership.on_flushed("2:1", message, Has({}), 0.0)
     leader.membership.on_flushed("3:1", replace(message, number=message.number - 1), Has({}), 0.0)
-    leader.membership.on_flushed("3:1", message, Has({}, component="3:2"), 0.0)
+    leader.membership.on_flushed("3:1", message, Has({}, incarnation="3:2"), 0.0)
     leader.membership.on_flushed("3:1", message, None, 0.0)
     assert leader.context.view == OLD
     leader.membership.on_flushed("3:1", message, Has({}), 0.0)

@@ -43,7 +43,7 @@ def test_after_a_crash_no_commit_is_applied_that_may_have_been_refused(first, se
         ([copy(1), Copy("s2", is_readable=False)], "s2 cannot be read"),
         ([copy(1), copy(2, "2", lineage="b")], "different groups"),
         ([copy(1, "123"), copy(2, "23", view=2, has_left=True)], "is missing"),
-        ([copy(1, "1", shard="1 of 2"), copy(2, "2", shard="2 of 2")], "replication-factor"),
+        ([copy(1, "1", group="1 of 2"), copy(2, "2", group="2 of 2")], "replication-factor"),
     ],
 )
 def test_a_choice_that_could_lose_updates_is_refused(copies, reason):
@@ -60,13 +60,13 @@ def test_a_node_that_already_served_alone_keeps_its_records(leftover):
 
 
 def test_a_shard_can_lose_a_spare_node_unless_that_is_ahead():
-    staying = [copy(1, "1", shard="1 of 2"), copy(2, "23", shard="2 of 2")]
-    assert plan_shrinking([*staying, copy(3, "23", shard="2 of 2")], BOTH, 2, True) == Plan()
-    assert "s3 has updates" in plan_shrinking([*staying, copy(3, "3", 2, shard="2 of 2")], BOTH, 2, True).reason
+    staying = [copy(1, "1", group="1 of 2"), copy(2, "23", group="2 of 2")]
+    assert plan_shrinking([*staying, copy(3, "23", group="2 of 2")], BOTH, 2, True) == Plan()
+    assert "s3 has updates" in plan_shrinking([*staying, copy(3, "3", 2, group="2 of 2")], BOTH, 2, True).reason
 
 
 def test_after_a_crash_a_shard_loses_no_node_that_is_ahead():
-    staying = [copy(1, "1", shard="1 of 2"), copy(2, "23", shard="2 of 2")]
-    assert plan_shrinking([*staying, copy(3, "23", shard="2 of 2")], BOTH, 2, False) == Plan()
-    ahead = copy(3, "23", shard="2 of 2", updates={"x": 1})
+    staying = [copy(1, "1", group="1 of 2"), copy(2, "23", group="2 of 2")]
+    assert plan_shrinking([*staying, copy(3, "23", group="2 of 2")], BOTH, 2, False) == Plan()
+    ahead = copy(3, "23", group="2 of 2", updates={"x": 1})
     assert "s3 has updates" in plan_shrinking([*staying, ahead], BOTH, 2, False).reason

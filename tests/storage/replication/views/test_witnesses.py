@@ -214,7 +214,7 @@ def test_a_member_that_has_stopped_its_view_gives_no_snapshot_to_a_node_with_a_l
     leader, member = (cluster.all[number].replica.context for number in "12")
     assert isinstance(reply_of(cluster, "2", Flush(**leader.stamp(), number=9, members=member.view.members)), Ok)
     later = replace(member.view, number=9, members=(leader.me,))
-    restarted = replace(leader.me, component="1:2")
+    restarted = replace(leader.me, incarnation="1:2")
     join = Join(**(leader.stamp() | {"sender": "1:2"}), member=restarted, recovered=later, last_view=later.rank)
     assert "view" not in reply_of(cluster, "2", join).object
     assert not cluster.all["2"].replica.joining.joiners
