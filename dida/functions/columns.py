@@ -1,7 +1,7 @@
 """Fast checks of large values, which let the encoder skip its slower item-by-item walk.
 
 The checks work on columns, such as one field of all records in a list. A column is examined in C, whereas a walk runs
-Python for each part. In case of doubt a check returns False, and leaves the decision to that walk. Both checks expect a
+Python for each part. In case of doubt a check returns False, and leaves the decision to that walk. All checks expect a
 value that has been written as JSON, and so does not contain itself.
 """
 
@@ -42,6 +42,25 @@ def is_written_as_is(value: Any) -> bool:
                 if _is_transparent(kind):
                     below += _inner_columns(kind, parts)
                 elif not is_leaf(kind) or hasattr(kind, "get_secret_value"):
+                    return False
+            level = _joined(below)
+    except AttributeError:  # a record lacks a field
+        return False
+    return True
+
+
+def has_keys_of_one_type(value: Any) -> bool:
+    """Return True if no mapping anywhere in a value has keys of several classes."""
+    level = [[value]]
+    try:
+        while level:
+            below: list[Column] = []
+            for kind, parts in _groups(level):
+                if kind is dict and len(set(map(type, chain.from_iterable(parts)))) > 1:
+                    return False
+                if _is_transparent(kind):
+                    below += _inner_columns(kind, parts)
+                elif not is_leaf(kind):
                     return False
             level = _joined(below)
     except AttributeError:  # a record lacks a field

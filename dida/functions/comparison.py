@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Collection, Container, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping
 from datetime import UTC, datetime, time
 from functools import lru_cache
 from types import UnionType
@@ -12,7 +12,7 @@ from typing import Any, NamedTuple, Union, get_args, get_origin
 from dida.functions.annotations import annotation_of, fields_of, is_model, reachable, unwrap
 from dida.functions.columns import are_identical
 from dida.functions.json_text import SCALARS, builtin, dump, is_plain
-from dida.functions.leaves import JSON_LEAVES, is_leaf
+from dida.functions.leaves import JSON_LEAVES, is_leaf, zone_name
 
 MIN_ITEMS_FOR_COLUMNS = 10
 """The minimum length of a container for which the fast comparison `are_identical` is tried first."""
@@ -72,15 +72,18 @@ class Difference(NamedTuple):
         return are_times and _same_time(self.sent, self.received)
 
 
-def differences(sent: Any, received: Any, annotation: Any, classes: Container[type]) -> Iterator[Difference]:
+def differences(
+    sent: Any, received: Any, annotation: Any, classes: Container[type], keeps_zones: bool = False
+) -> Iterator[Difference]:
     """Yield the parts of a value that differ between what was sent and what would be received.
 
     `classes` are the record classes in the annotation. An instance of one of them must not turn into an unrelated
     class.
 
     Fields that are `Field.local` are skipped. A value and its JSON form, such as a UUID and its string, normally count
-    as the same.
+    as the same. Set `keeps_zones` if the names of time zones reach the receiver beside the JSON.
     """
+    is_unchanged = _is_unchanged_but_for_zone if keeps_zones else _is_unchanged
     # One iterator for each level, since an entry for each item of a long list would keep the garbage collector busy.
     # Each level also has the number of times that `are_identical` has failed above it.
     levels: list[tuple[Iterator[_Pair], int]] = [(iter([(None, (annotation, ""), sent, received)]), 0)]
@@ -96,15 +99,15 @@ def differences(sent: Any, received: Any, annotation: Any, classes: Container[ty
             same = sent == received
         elif type(sent) is not type(received) and _is_other_member(place, sent, received):
             same = False
-        elif tries < MAX_NESTED_TRIES and _is_long(sent) and are_identical(sent, received, _is_unchanged):
+        elif tries < MAX_NESTED_TRIES and _is_long(sent) and are_identical(sent, received, is_unchanged):
             continue
         elif (parts := _parts(sent, received, place, classes)) is not None:
             if _is_long(sent):
                 tries += 1
-            levels.append((_parts_to_compare(parts, path, place, received), tries))
+            levels.append((_parts_to_compare(parts, path, place, received, is_unchanged), tries))
             continue
         else:
-            same = _same_leaf(builtin(sent), received)
+            same = _same_leaf(builtin(sent), received) or (keeps_zones and _is_same_in_named_zone(sent, received))
         if not same:
             yield _difference(path, sent, received)
 
@@ -113,12 +116,14 @@ def _is_long(value: Any) -> bool:
     return type(value) in (list, tuple, dict) and len(value) >= MIN_ITEMS_FOR_COLUMNS
 
 
-def _parts_to_compare(parts: _Parts, path: _Path, place: _Place, owner: Any) -> Iterator[_Pair]:
+def _parts_to_compare(
+    parts: _Parts, path: _Path, place: _Place, owner: Any, is_unchanged: Callable[[Any, Any], bool]
+) -> Iterator[_Pair]:
     """Yield the parts of a container or record that need a closer comparison, skipping the plainly unchanged ones."""
     for key, sent, received in parts:
         kind = type(sent)
         if kind is type(received):
-            is_same = sent == received if kind in JSON_LEAVES else _is_unchanged(sent, received)
+            is_same = sent == received if kind in JSON_LEAVES else is_unchanged(sent, received)
             if is_same:
                 continue
         inner = (type(owner), key) if isinstance(key, str) else place
@@ -136,6 +141,16 @@ def _is_unchanged(sent: Any, received: Any) -> bool:
     if not is_leaf(kind) or (isinstance(sent, (datetime, time)) and _has_zone_rules(sent)):
         return False
     return is_plain(sent, received)
+
+
+def _is_unchanged_but_for_zone(sent: Any, received: Any) -> bool:
+    return _is_same_in_named_zone(sent, received) or _is_unchanged(sent, received)
+
+
+def _is_same_in_named_zone(sent: Any, received: Any) -> bool:
+    """Return True if a time in a named zone would arrive as the same moment."""
+    are_times = isinstance(sent, datetime) and isinstance(received, datetime)
+    return are_times and bool(zone_name(sent)) and _same_time(sent, received)
 
 
 def _parts(sent: Any, received: Any, place: _Place, classes: Container[type]) -> _Parts | None:

@@ -10,9 +10,9 @@ import pydantic
 import pytest
 
 from dida.errors import InvalidValue
-from dida.functions import columns, comparison, json_text
+from dida.functions import columns, comparison, encoding, json_text
 from dida.functions.comparison import differences
-from dida.functions.encoding import codec
+from dida.functions.encoding import Codec, codec
 from dida.functions.json_text import to_json
 
 
@@ -92,3 +92,45 @@ def test_many_classes_are_sorted_out_in_one_pass(monkeypatch):
     monkeypatch.setattr(columns, "compress", pytest.fail)
     assert columns.is_written_as_is(records) and columns.are_identical(records, deepcopy(records), pytest.fail)
     assert not columns.are_identical(records, [*records[:-1], kinds[-1](0)], pytest.fail)
+
+
+@dataclass
+class Visit:
+    at: datetime
+
+
+def visits(count):
+    return [Visit(datetime(2026, 10, 25, 1, 30, fold=at % 2, tzinfo=ZoneInfo("Europe/Lisbon"))) for at in range(count)]
+
+
+@pytest.mark.parametrize("role", ["is_argument", "is_result"])
+def test_times_whose_zones_travel_in_a_shape_need_no_walk(monkeypatch, role):
+    monkeypatch.setattr(comparison, "_parts", pytest.fail)
+    assert Codec(list[Visit], **{role: True}).encode(visits(50), "it").endswith('01:30:00Z"}]')
+
+
+def test_a_zone_that_no_shape_carries_is_still_noted(monkeypatch):
+    noted = []
+    monkeypatch.setattr(encoding, "_note_time_zone", lambda where, zone: noted.append(zone))
+    Codec(list[Visit]).encode(visits(50), "it")
+    assert noted == ["Europe/Lisbon"] * 50
+
+
+def test_a_zoned_time_that_would_arrive_as_another_moment_still_differs():
+    sent = visits(50)
+    received = [Visit(datetime.fromisoformat(each.at.isoformat())) for each in sent]
+    received[7] = received[6]
+    assert [each.path for each in differences(sent, received, list[Visit], (), keeps_zones=True)] == ["[7].at"]
+
+
+def test_the_search_for_colliding_keys_reads_a_table_by_columns(monkeypatch):
+    monkeypatch.setattr(encoding, "records_in", pytest.fail)
+    rows = [{"id": number, "at": datetime(2026, 1, 1), "item": Item(number, more={1: 2})} for number in range(50)]
+    assert Codec(list[dict[str, Any]], is_result=True).encode(rows, "it").endswith('{"1":2}}}]')
+
+
+@pytest.mark.parametrize("odd", [{1: 0, "1": 0}, ({1: 0, "1": 0},), Item(0, more={1: 0, "1": 0})])
+def test_colliding_keys_in_one_row_of_a_table_are_refused(odd):
+    rows = [{"more": {number: 0}} for number in range(50)] + [{"more": odd}]
+    with pytest.raises(InvalidValue, match="two keys"):
+        Codec(list[dict[str, Any]], is_result=True).encode(rows, "it")
