@@ -30,8 +30,8 @@ from dida.protocols.lines import LineServerFactory
 from dida.protocols.links import LineClient, ReconnectingClient
 from dida.protocols.replication.views import Member
 from dida.scheduler.archive.history import Archive
-from dida.scheduler.runs.runs import Runs
-from dida.scheduler.runs.scheduling import LeastActive
+from dida.scheduler.executions.executions import Executions
+from dida.scheduler.executions.scheduling import LeastActive
 from dida.scheduler.server import archiving
 from dida.scheduler.server.node import SchedulerNode
 from dida.storage.replication.base.config import Config
@@ -161,7 +161,7 @@ class Replay:
         node = SchedulerNode(
             self.leader.reactor,
             NodeAddress("sc1", LEADER),
-            Runs(LeastActive(), "life"),
+            Executions(LeastActive(), "life"),
             [NodeAddress(f"simulated{n}", Address(HOST, n)) for n in range(1, WORKERS + 1)],
             [StorageAddress(1, "s1", STORAGE)],
             archive=stack.enter_context(closing(Archive(folder, 1e9, 2**40))),

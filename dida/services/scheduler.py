@@ -19,8 +19,8 @@ from dida.errors import DidaError, plain
 from dida.machine.project.files import StateFolder
 from dida.protocols import tls
 from dida.protocols.wire.settings import parse_duration
-from dida.scheduler.runs.runs import Runs
-from dida.scheduler.runs.scheduling import POLICIES
+from dida.scheduler.executions.executions import Executions
+from dida.scheduler.executions.scheduling import POLICIES
 from dida.scheduler.server.blobs import GRACE
 from dida.scheduler.server.node import SchedulerNode
 from dida.scheduler.server.overflow import DEFAULT_OVERFLOW_MIB
@@ -128,24 +128,24 @@ class Options(NodeOptions):
 def makeService(options: Options, reactor: Any = None) -> NodeService:
     """Create the scheduler's service from its options, and bind its port."""
     reactor = default_reactor(reactor, options)
-    runs = Runs(
+    executions = Executions(
         options["policy"](),
         suffix="".join(secrets.choice(string.ascii_letters + string.digits) for _ in range(RUN_ID_SUFFIX_LENGTH)),
         deadline=float(options["run-deadline"]),
         keep=int(options["keep-runs"]),
     )
     if options["blobs"]:
-        runs.catalog.blobs = _blob_store(options)
+        executions.catalog.blobs = _blob_store(options)
     node = SchedulerNode(
         reactor,
         NodeAddress(options["id"], options.address),
-        runs,
+        executions,
         workers=options.workers,
         storage=options.storage,
         start_deadline=float(options["start-deadline"]),
         max_line=int(options["max-line"]),
         debug=bool(options["debug"]),
-        keeping=_keeping(options, runs, reactor) if options["data"] is not None else None,
+        keeping=_keeping(options, executions, reactor) if options["data"] is not None else None,
         on_end=tracing(options["id"], reactor),
         max_backlog=int(options["max-backlog"]),
         failover=bool(options["failover"]),
@@ -194,9 +194,9 @@ def _blob_store(options: Options) -> str:
         fail(options.command, f"--blobs: {plain(problem)}")
 
 
-def _keeping(options: Options, runs: Runs, reactor: Any) -> Keeping:
+def _keeping(options: Options, executions: Executions, reactor: Any) -> Keeping:
     """Load the runs saved in `--data` into `runs`, and return the object that saves runs there."""
     from dida.scheduler.server.keeping import open_folder  # a scheduler without --data starts without SQLite
 
     with options.opening("data"):
-        return open_folder(options["data"], options["id"], runs, reactor)
+        return open_folder(options["data"], options["id"], executions, reactor)

@@ -14,7 +14,7 @@ from twisted.logger import Logger
 from dida import __version__
 from dida.protocols.tracing import context_of, flush, hashed_id, new_provider, step_traceparent
 from dida.protocols.wire.records import Step
-from dida.scheduler.runs.run_view import Lineage, RunView
+from dida.scheduler.executions.run_view import Lineage, RunView
 
 _log = Logger()
 

@@ -8,15 +8,15 @@ from dida.protocols.wire.history import DeleteRuns
 from dida.protocols.wire.messages import Ok, Reply, Request
 from dida.protocols.wire.results import GetResults
 from dida.protocols.wire.runs import TASK_ID, ListRuns, Result
+from dida.scheduler.executions.executions import Executions
 from dida.scheduler.ledger.store.rows import FAILED
-from dida.scheduler.runs.runs import Runs
 
 
 class UnseenFailures:
     """Tracks the replies that a test receives, to find the failed runs that it never looked at."""
 
-    def __init__(self, runs: Runs) -> None:
-        self._runs = runs
+    def __init__(self, executions: Executions) -> None:
+        self._executions = executions
         self._seen_runs: set[str] = set()
         self._seen_result_keys: set[str] = set()
 
@@ -37,7 +37,7 @@ class UnseenFailures:
 
         It reads only the first page of the listing, which has at most the newest 1,000 failed runs.
         """
-        listing: dict[str, Any] = self._runs.listing(ListRuns(phase="failed", expected=False), None)
+        listing: dict[str, Any] = self._executions.listing(ListRuns(phase="failed", expected=False), None)
         unseen = [run for run in reversed(listing["runs"]) if not self._is_seen(run)]
         return [f"run {run['run']} failed: {run['reason']}" for run in unseen]
 

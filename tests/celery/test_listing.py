@@ -12,7 +12,7 @@ from dida.console.run_report import Outcome, run_report
 from dida.console.tables import runs_table
 from dida.protocols.wire.grammar import structure
 from dida.protocols.wire.runs import ListRuns, Result
-from dida.scheduler.runs import archived
+from dida.scheduler.executions import archived
 
 NAME = "shop.notifications.tasks.send_the_receipt"
 
@@ -87,7 +87,7 @@ def test_an_archived_task_hides_its_arguments(runs, dida_client, is_from_0_4):
 
 
 def entry_of(client, run):
-    return archived.entry_of(client.system.durable.runs.shown(run.run), 0, 0.0, keyed=False)
+    return archived.entry_of(client.system.durable.executions.shown(run.run), 0, 0.0, keyed=False)
 
 
 def test_a_report_has_the_traceback_once_and_keeps_other_output(runs, dida_client):

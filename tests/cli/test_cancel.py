@@ -13,8 +13,8 @@ from dida.cli.main import main
 from dida.client.results import RunInfo
 from dida.errors import NoSuchRun
 from dida.protocols.wire.runs import EPILOGUE, CallInfo, Cancel
+from dida.scheduler.executions.run_view import summary
 from dida.scheduler.ledger.leading.views import Views
-from dida.scheduler.runs.run_view import summary
 from tests.support.release_daemons import Daemons
 from tools.harness.ledgers import StoredLedger
 from tools.harness.nodes import ROOT, until
@@ -157,7 +157,7 @@ def test_the_run_that_records_a_celery_tasks_ending_is_spared_unless_it_is_named
     it = StoredLedger()
     task = it.submit(call=CallInfo(epilogue="record", sensitive=True))
     it.answer(Cancel(task))
-    ending = RunInfo(summary(Views(it.ledger, Mock(children={})).get(it.jobs.all[task].epilogue)))
+    ending = RunInfo(summary(Views(it.ledger, Mock(of_jobs={})).get(it.jobs.all[task].epilogue)))
     plan = plan_cancellation([ending], Mock(), is_named)
     assert (plan.runs, len(plan.warnings())) == (([ending], 0) if is_named else ([], 1))
 

@@ -6,20 +6,20 @@ import dida
 from dida.cli import down
 from dida.cli.down import _is_busy, _report
 from dida.errors import Forbidden
-from dida.scheduler.runs import endings, placement
+from dida.scheduler.executions import endings, placement
 from dida.testing import local_client
 
 
 def test_a_running_run_is_seen_behind_any_number_of_newer_ones():
     with local_client() as d:
-        runs = d.system.durable.runs
-        runs.max_looked = 2
-        running = placement.start_run(runs, "", ["Slow"], {}, {"w1": ("h", 1)}, 0.0)
+        executions = d.system.durable.executions
+        executions.max_looked = 2
+        running = placement.start_run(executions, "", ["Slow"], {}, {"w1": ("h", 1)}, 0.0)
         for _ in range(5):
-            run = placement.start_run(runs, "", ["Fast"], {}, {"w1": ("h", 1)}, 0.0)
-            endings.on_ended(runs, run.id, run.chain, {}, 0.0)
+            run = placement.start_run(executions, "", ["Fast"], {}, {"w1": ("h", 1)}, 0.0)
+            endings.on_ended(executions, run.id, run.chain, {}, 0.0)
         assert _is_busy(d)
-        endings.on_ended(runs, running.id, running.chain, {}, 0.0)
+        endings.on_ended(executions, running.id, running.chain, {}, 0.0)
         assert not _is_busy(d)
 
 

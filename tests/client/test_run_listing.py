@@ -33,7 +33,7 @@ def inputs(page):
 
 
 def test_a_page_is_filled_however_far_apart_the_runs_are(d):
-    d.system.durable.runs.max_looked = 2
+    d.system.durable.executions.max_looked = 2
     for text in ("bad", *"abcde", "bad", *"fghij", "bad", *"klmno"):
         d.run(text, [check])
     assert len(d.runs(ListRuns(state="failed")).runs) == 3

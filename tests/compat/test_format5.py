@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from dida.scheduler.archive.history import Archive
+from dida.scheduler.executions.trends import Trends
 from dida.scheduler.ledger.store.rows import DeclaredSchedule, Job, Queue
 from dida.scheduler.ledger.store.table import Table
-from dida.scheduler.runs.trends import Trends
 from dida.storage.disk.archive import settled
 from tests.compat.support import run_on_sample, unpack
 

@@ -9,9 +9,9 @@ from dida.protocols.wire.durable import Signal, Tree
 from dida.protocols.wire.flows import Command
 from dida.protocols.wire.grammar import structure
 from dida.protocols.wire.records import Step
+from dida.scheduler.executions.run_index import RunIndex
+from dida.scheduler.executions.run_view import outcome
 from dida.scheduler.ledger.leading.views import Views
-from dida.scheduler.runs.run_index import RunIndex
-from dida.scheduler.runs.run_view import outcome
 from tools.harness.ledgers import StoredLedger
 from tools.harness.specs import list_code
 

@@ -19,9 +19,9 @@ from dida.protocols.wire.history import ListFailures
 from dida.protocols.wire.rejections import without_value
 from dida.scheduler.core import figures
 from dida.scheduler.core.ended import Ended
-from dida.scheduler.runs import endings, placement, recovery, reported
-from dida.scheduler.runs.kept_run import kept, restored
-from dida.scheduler.runs.run_view import RunView, summary
+from dida.scheduler.executions import endings, placement, recovery, reported
+from dida.scheduler.executions.kept_run import kept, restored
+from dida.scheduler.executions.run_view import RunView, summary
 from dida.worker.core.reports import RESERVED_LINE_BYTES, Outcomes
 from tests.console.support import REASONS
 from tools.harness.leaders import LeadingScheduler
@@ -145,11 +145,11 @@ def test_a_compensating_flow_has_the_parts_of_its_reason(dida_client, no_parsing
 
 def lost_run():
     leader = LeadingScheduler()
-    run = placement.start_run(leader.runs, "in", ["a"], {}, leader.workers.reachable, 0.0)
+    run = placement.start_run(leader.executions, "in", ["a"], {}, leader.workers.reachable, 0.0)
     for _ in range(recovery.MAX_LOSSES):
-        reported.on_holding(leader.runs, run.current.worker, run.id, 100.0, True, 0.0)
-        recovery.on_lost(leader.runs, run, leader.workers.reachable, 0.0)
-    return leader.runs, run
+        reported.on_holding(leader.executions, run.current.worker, run.id, 100.0, True, 0.0)
+        recovery.on_lost(leader.executions, run, leader.workers.reachable, 0.0)
+    return leader.executions, run
 
 
 def test_the_parts_of_a_schedulers_own_reason_survive_its_restart(no_parsing):
@@ -159,19 +159,19 @@ def test_the_parts_of_a_schedulers_own_reason_survive_its_restart(no_parsing):
 
 
 def test_the_parts_are_kept_only_while_a_reason_is_extended(no_parsing):
-    runs, run = lost_run()
-    endings.amend(runs, run, run.reason + ", and more")
+    executions, run = lost_run()
+    endings.amend(executions, run, run.reason + ", and more")
     assert shown(summary(RunView.of(run))).startswith("was lost: ")
-    endings.amend(runs, run, "another reason, which is long enough to reach beyond the former subject")
+    endings.amend(executions, run, "another reason, which is long enough to reach beyond the former subject")
     assert shown(summary(RunView.of(run))) == run.reason
 
 
 @pytest.mark.parametrize(("unassigned", "start"), [(False, "was not confirmed"), (True, "no worker that has")])
 def test_a_late_run_has_parts_only_if_its_reason_names_a_step(no_parsing, unassigned, start):
     leader = LeadingScheduler()
-    run = placement.start_run(leader.runs, "in", ["a"], {}, leader.workers.reachable, 0.0)
+    run = placement.start_run(leader.executions, "in", ["a"], {}, leader.workers.reachable, 0.0)
     run.unassigned = unassigned
-    endings.expire(leader.runs, run.ends)
+    endings.expire(leader.executions, run.ends)
     assert shown(summary(RunView.of(run))).startswith(start)
 
 

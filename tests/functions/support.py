@@ -11,8 +11,8 @@ from dida.protocols.wire.runs import ListRuns
 from dida.protocols.wire.sensitive import for_viewer
 from dida.scheduler.core import figures
 from dida.scheduler.core.ended import Ended
+from dida.scheduler.executions.run_view import brief, result, still_running
 from dida.scheduler.ledger.store.rows import Format
-from dida.scheduler.runs.run_view import brief, result, still_running
 from dida.testing import local_client
 
 
@@ -65,7 +65,7 @@ def shown(d):
     machine = d.system.durable.machine
     ended = Ended(machine)
     seen = [d.runs()]
-    for run in [*machine.runs.newest_first(), *d.system.durable.ledger.jobs.all.values()]:
+    for run in [*machine.executions.newest_first(), *d.system.durable.ledger.jobs.all.values()]:
         view = machine.view_of(run)
         if ended.has(run):
             seen += [ended.entry(run), for_viewer(result(view, detail=True))]

@@ -5,7 +5,7 @@ import pytest
 import dida
 from dida.errors import BadRequest
 from dida.protocols.wire.history import DeleteRuns
-from dida.scheduler.runs import kept_run
+from dida.scheduler.executions import kept_run
 from dida.testing import local_client
 
 
@@ -54,7 +54,7 @@ def test_an_expected_error_is_marked_and_retried_only_if_retry_on_names_it(d, du
     attempts = []
     run = d.options(durable=durable).submit(raising(problem, attempts, expected=SoldOut, retries=2, **options), 7)
     assert (is_marked(run), len(attempts)) == (marked, count)
-    assert d.system.durable.runs.outcomes.totals["expected"] == marked
+    assert d.system.durable.executions.outcomes.totals["expected"] == marked
     assert [bool(each.expected) for each in d.runs().runs] == [marked]
     assert len(d.runs(expected=False).runs) == len(d.runs(cause=run.status().cause).runs) == (not marked)
     assert len(d.runs(cause=run.status().cause, expected=True).runs) == 1
@@ -118,7 +118,7 @@ def test_a_flow_is_marked_if_nothing_else_has_gone_wrong(d, how, marked, atomic)
 
 def test_a_plain_run_keeps_its_mark_on_disk(d):
     run = d.submit(raising(SoldOut(), expected=SoldOut), 7)
-    text = kept_run.encoded(kept_run.kept(d.system.durable.runs[run.id]))
+    text = kept_run.encoded(kept_run.kept(d.system.durable.executions[run.id]))
     assert kept_run.restored(kept_run.decoded(text), 0.0).expected
 
 

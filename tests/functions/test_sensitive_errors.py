@@ -16,8 +16,8 @@ from dida.protocols.gate import Caller
 from dida.protocols.wire.flows import Command
 from dida.protocols.wire.hidden_errors import hide_reason, hide_traceback
 from dida.protocols.wire.runs import Result
+from dida.scheduler.executions.run_view import result
 from dida.scheduler.ledger.replay.turns import Turns
-from dida.scheduler.runs.run_view import result
 from dida.worker.server.flow_events import FlowEvents
 from tests.functions import support
 from tests.functions.support import MARKER, refund, refuse, shown
@@ -190,7 +190,7 @@ def test_a_page_lacks_the_message_even_for_a_runner(d):
     call = filtered(route(), Caller(frozenset({Permission.VIEWER, Permission.RUNNER})))
     next(call)
     with pytest.raises(StopIteration) as end:
-        call.send(result(d.system.durable.machine.runs.shown(run.id)))
+        call.send(result(d.system.durable.machine.executions.shown(run.id)))
     assert "ValueError" in repr(end.value.value) and MARKER not in repr(end.value.value)
 
 

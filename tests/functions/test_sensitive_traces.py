@@ -21,7 +21,7 @@ def test_a_span_has_the_message_unless_the_run_is_sensitive(dida_client, sensiti
     exporter = in_memory.InMemorySpanExporter()
     provider = sdk.TracerProvider(id_generator=traces._PresetIds(), shutdown_on_exit=False)
     provider.add_span_processor(export.SimpleSpanProcessor(exporter))
-    traces._export(provider, provider.get_tracer("test"), dida_client.system.durable.runs.shown(run.id))
+    traces._export(provider, provider.get_tracer("test"), dida_client.system.durable.executions.shown(run.id))
     spans = "".join(span.to_json() for span in exporter.get_finished_spans())
     assert "ValueError" in spans
     assert ("hunter2" in spans) != sensitive

@@ -17,7 +17,7 @@ from dida.functions.encoding import codec
 from dida.functions.parameters import Parameters
 from dida.functions.value_shapes import read_value, shape_of_value
 from dida.protocols.wire.sensitive import without_values
-from dida.scheduler.runs.run_view import outcome
+from dida.scheduler.executions.run_view import outcome
 from dida.testing import every_crash
 from dida.testing.chains import operator_for, target_of
 from dida.testing.debugging.execution import execute
@@ -290,7 +290,7 @@ def test_hiding_the_values_of_a_run_hides_their_shapes(dida_client):
 
     run = same.enqueue(NINE)
     run.value()
-    status = outcome(dida_client.system.durable.runs.shown(run.id), detail=True)
+    status = outcome(dida_client.system.durable.executions.shown(run.id), detail=True)
     shapes = {"input_form", "output_shape"}
     assert shapes <= status.keys()
     assert not shapes & without_values(status).keys()

@@ -9,7 +9,7 @@ import pytest_twisted
 from twisted.internet.threads import deferToThread
 
 from dida.base.addresses import NodeAddress, StorageAddress
-from dida.scheduler.runs import placement
+from dida.scheduler.executions import placement
 from dida.services.node import Listening
 from dida.services.scheduler import Options, makeService
 from tests.support.fakes import the_reactor
@@ -42,8 +42,8 @@ def test_options() -> None:
     )
     service = makeService(options, the_reactor())
     node: Any = service.node
-    assert node.runs.policy.name == "round-robin"
-    assert (node.runs.deadline, node.runs.keep, node.workers.start_deadline) == (5.0, 50, 1.5)
+    assert node.executions.policy.name == "round-robin"
+    assert (node.executions.deadline, node.executions.keep, node.workers.start_deadline) == (5.0, 50, 1.5)
     assert list(node.storage_client.replicas.living) == [
         StorageAddress.parse("1=s1@localhost:5001"),
         StorageAddress.parse("2=s2@localhost:5002"),
@@ -60,8 +60,8 @@ def test_run_ids_differ_between_lives() -> None:
     for _ in range(2):
         service = makeService(parsed("--id", "sc1", "--url", f"127.0.0.1:{free_port()}"), the_reactor())
         node: Any = service.node
-        node.runs.policy.on_worker("w")
-        ids.add(placement.start_run(node.runs, "13", ["A"], {}, {"w": ("localhost", 1)}, 0.0).id)
+        node.executions.policy.on_worker("w")
+        ids.add(placement.start_run(node.executions, "13", ["A"], {}, {"w": ("localhost", 1)}, 0.0).id)
         children: list[Any] = list(service)
         children[0]._socket.close()
     assert len(ids) == 2

@@ -19,9 +19,9 @@ from dida.protocols.wire import grammar
 from dida.protocols.wire.flows import Turn
 from dida.protocols.wire.records import short_id
 from dida.scheduler.archive.history import Archive
+from dida.scheduler.executions.executions import Executions
+from dida.scheduler.executions.scheduling import LeastActive
 from dida.scheduler.ledger.store.slices import finish
-from dida.scheduler.runs.runs import Runs
-from dida.scheduler.runs.scheduling import LeastActive
 from dida.scheduler.server.node import SchedulerNode
 
 COUNTED = tuple(str(Path(package.__file__).parent) for package in (dida.scheduler, sortedcontainers))
@@ -80,7 +80,7 @@ class BackloggedLeader(replay.Replay):
         self.node = SchedulerNode(
             self.leader.reactor,
             NodeAddress("sc1", replay.LEADER),
-            Runs(LeastActive(), "life"),
+            Executions(LeastActive(), "life"),
             [NodeAddress(f"simulated{n}", Address(replay.HOST, n)) for n in range(1, replay.WORKERS + 1)],
             [StorageAddress(1, "s1", replay.STORAGE)],
             archive=stack.enter_context(closing(Archive(folder, 1e9, 2**40))) if self._has_archive else None,
@@ -153,7 +153,7 @@ class BackloggedLeader(replay.Replay):
         return {
             "sender": lambda: self.sender,
             "fan_out": lambda: self.fan_out,
-            "change": lambda: self.node.runs.changed.number - 1,
+            "change": lambda: self.node.executions.changed.number - 1,
             "old": lambda: self.old,
             "short": lambda: short_id(self.old),
             "number": lambda: self.old.partition("-")[0],

@@ -51,10 +51,10 @@ class Fleet(LeadingScheduler):
         self.workers.reachable = self.workers.there = places
         for worker in places:
             self._queued[worker], self._busy[worker] = deque(), 0
-            self.runs.policy.on_worker(worker)
-            list_code(self.runs.catalog, worker, ["a"], threads=PLACES)
+            self.executions.policy.on_worker(worker)
+            list_code(self.executions.catalog, worker, ["a"], threads=PLACES)
             if case.kind != "threads":
-                add_pool(self.runs.catalog, worker, PLACES, ["a"])
+                add_pool(self.executions.catalog, worker, PLACES, ["a"])
         self.tick()
 
     def _perform(self, effect):
@@ -131,9 +131,9 @@ class Fleet(LeadingScheduler):
         for number in range(case.tasks):
             self.clock.callLater(time, self.send, str(number))
             time += self.rng.expovariate(rate)
-        self.run(10_000, lambda: self.runs.done + self.runs.failed == case.tasks)
-        assert self.runs.done + self.runs.failed == case.tasks
-        return self.runs.failed, self.now() - began
+        self.run(10_000, lambda: self.executions.done + self.executions.failed == case.tasks)
+        assert self.executions.done + self.executions.failed == case.tasks
+        return self.executions.failed, self.now() - began
 
 
 def main():

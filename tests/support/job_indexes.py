@@ -1,10 +1,10 @@
 """Compares the ledger's indexes of runs with a scan of all its rows."""
 
 from dida.protocols.wire.records import short_id
+from dida.scheduler.executions.archived import position
 from dida.scheduler.ledger.store.job_index import SECTIONS, task_id_of
 from dida.scheduler.ledger.store.origins import source_of
 from dida.scheduler.ledger.store.rows import ENDED
-from dida.scheduler.runs.archived import position
 
 NEWEST = (2**80, "")
 

@@ -21,8 +21,8 @@ from dida.protocols.wire.history import DELETED
 from dida.protocols.wire.records import short_id
 from dida.scheduler.archive.history import MAX_CALLS, Archive
 from dida.scheduler.archive.trends import load_buckets
-from dida.scheduler.runs.archived import term
-from dida.scheduler.runs.trends import Trends
+from dida.scheduler.executions.archived import term
+from dida.scheduler.executions.trends import Trends
 from tools.harness.clusters import StorageCluster
 from tools.harness.history import failure, fill, order
 from tools.harness.netcat import object_of

@@ -1,4 +1,4 @@
-"""The policies on real workers: see `make makespan`. The short form is tests/scheduler/runs/test_scheduling.py."""
+"""The policies on real workers (`make makespan`). The short form is tests/scheduler/executions/test_scheduling.py."""
 
 from __future__ import annotations
 

@@ -8,7 +8,7 @@ import pytest
 from click.testing import CliRunner
 
 from dida.cli.main import main
-from dida.scheduler.ledger.leading.children import WITH_ITS_FLOW
+from dida.scheduler.ledger.leading.step_executions import WITH_ITS_FLOW
 from dida.scheduler.ledger.replay.atomic import RAN_AHEAD
 from tests.support.apps import write
 from tools.harness.netcat import ask, object_of

@@ -10,7 +10,7 @@ import pytest
 from dida.errors import UserError
 from dida.machine.project.config import Project, load, resolved
 from dida.protocols.wire.app import App
-from dida.scheduler.runs.catalog import Catalog
+from dida.scheduler.executions.catalog import Catalog
 from dida.worker.core.effects import NotLoaded
 from dida.worker.runner.code.app import AppCode
 from dida.worker.runner.code.loading import AmbiguousOperator, NoSuchOperator

@@ -7,7 +7,7 @@ from twisted.internet.defer import Deferred
 from twisted.internet.task import Clock
 
 from dida.functions.flows.sessions import Sessions
-from dida.protocols.wire.chains import Execute, Parent
+from dida.protocols.wire.chains import DurableStep, Execute
 from dida.protocols.wire.flows import TURN_WAIT, Event, Turn, Turned
 from dida.protocols.wire.records import NO_MARK, Assignment, Meta
 from dida.worker.core.effects import Outcome, Report, TakeTurn
@@ -28,7 +28,7 @@ def after_the_step(worker, left):
         chain=(Assignment("step", 0, "w1", "localhost", 2),),
         left=left,
         flexible=True,
-        parent=Parent(run="child", position=0, previous="", term=1, turn=turn),
+        durable_step=DurableStep(run="child", position=0, previous="", term=1, turn=turn),
     )
     worker.on_execute(request)
     work = StepMachine(worker, request, 0.0, str).run()

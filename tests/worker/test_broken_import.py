@@ -24,7 +24,7 @@ def failure_of(error, *, is_durable=True, deployment="", attempt=1):
     task._outlast_code = AsyncMock()
     task._driver.versions.run = AsyncMock(side_effect=lambda *_: find_target(code, "greet", deployment))
     request = Mock(call=None, code=deployment, assignment=SimpleNamespace(attempt=attempt))
-    request.parent = SimpleNamespace() if is_durable else None
+    request.durable_step = SimpleNamespace() if is_durable else None
     with pytest.raises(StepFailed) as failure:
         StepTask._attempt(task, Mock(request=request)).send(None)
     return failure.value
@@ -57,7 +57,7 @@ def test_the_first_turn_of_a_flow_waits_too():
 
 @pytest.mark.parametrize(("position", "waits"), [(0, True), (1, False)])
 def test_a_short_deadline_does_not_fail_a_run_that_has_not_executed(position, waits):
-    request = SimpleNamespace(parent=SimpleNamespace(position=position))
+    request = SimpleNamespace(durable_step=SimpleNamespace(position=position))
     budget = Mock(exempt=False, stopping=False, left=lambda now: 1.0)
     failure = NotLoaded("why")
     with nullcontext() if waits else pytest.raises(NotLoaded, match="past the run's deadline"):

@@ -31,7 +31,7 @@ def test_only_steps_that_cannot_run_again_outlast_the_limit(was_drained):
 
 def test_a_stop_names_drain_once_and_waits_for_as_long_as_it_lasts():
     clock = Clock()
-    step = SimpleNamespace(assignment=SimpleNamespace(operator="mail"), place=("r1", 0), parent=object())
+    step = SimpleNamespace(assignment=SimpleNamespace(operator="mail"), place=("r1", 0), durable_step=object())
     draining = Draining(clock, "w1", None, lambda: False, lambda: 1, lambda: None, running=lambda: [step])
     lines = []
     watch = DrainWatch(SimpleNamespace(id="w1", pid=7), Awaited.ALL, lines.append, 0.0)

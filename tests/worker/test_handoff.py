@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from dida.errors import TimedOut, Unavailable, Unreachable
-from dida.protocols.wire.chains import Completed, Execute, Parent, Reassign, ReportTo
+from dida.protocols.wire.chains import Completed, DurableStep, Execute, Reassign, ReportTo
 from dida.protocols.wire.messages import FIRST, Epoch, Fenced, Ok
 from dida.protocols.wire.records import NO_MARK, Assignment, Meta
 from dida.worker.core.effects import Ask, Fence, Offer, Outcome, Report
@@ -66,13 +66,15 @@ def test_a_worker_follows_the_highest_term_and_refuses_lower_ones(worker):
         worker.leader.on_report(ReportTo(url, term=term))
     assert worker.leader.url == "new:1"
     with pytest.raises(Unavailable):
-        worker.on_execute(replace(REQUEST, parent=Parent("r1", term=1)))
-    assert worker.on_execute(replace(REQUEST, parent=Parent("r1", term=2)))[1] is not None
+        worker.on_execute(replace(REQUEST, durable_step=DurableStep("r1", term=1)))
+    assert worker.on_execute(replace(REQUEST, durable_step=DurableStep("r1", term=2)))[1] is not None
 
 
 def test_a_step_whose_journal_has_expired_fails_instead_of_repeating_its_updates(worker):
-    parent = Parent("r1", term=1, updates=1)
-    request = replace(REQUEST, next=0, size=1, chain=CHAIN[:1], epoch=Epoch(1, "sc"), ask=True, parent=parent)
+    durable_step = DurableStep("r1", term=1, updates=1)
+    request = replace(
+        REQUEST, next=0, size=1, chain=CHAIN[:1], epoch=Epoch(1, "sc"), ask=True, durable_step=durable_step
+    )
     worker.on_execute(request)
     work = StepMachine(worker, request, 0.0, str).run()
     assert isinstance(next(work), Fence)

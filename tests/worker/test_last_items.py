@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from twisted.internet.defer import Deferred
 from twisted.internet.task import deferLater
 
-from dida.protocols.wire.chains import Parent
+from dida.protocols.wire.chains import DurableStep
 from dida.protocols.wire.live import Emit
 from dida.protocols.wire.messages import Ok, vocabulary
 from dida.worker.core import outbox
@@ -44,7 +44,7 @@ async def test_an_outcome_is_reported_only_after_the_last_item_is_stored(tmp_pat
     leader = Leader()
     with closing(Stage(tmp_path, told=leader)) as stage:
         stage.put(OPERATOR)
-        await stage.send(replace(stage.request("talk@w1", input=""), parent=Parent("r1", term=1)))
+        await stage.send(replace(stage.request("talk@w1", input=""), durable_step=DurableStep("r1", term=1)))
         await until(lambda: leader.unstored or leader.outcomes)
         await deferLater(the_reactor(), 0.1)  # time for a report that comes too early
         assert not leader.outcomes

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from twisted.internet.defer import Deferred
 from twisted.internet.task import Clock
 
-from dida.protocols.wire.chains import MAX_LINGER_SECONDS, Parent
+from dida.protocols.wire.chains import MAX_LINGER_SECONDS, DurableStep
 from dida.protocols.wire.records import Meta
 from dida.worker.core.budget import Budget
 from dida.worker.hosts.connection import Connection
@@ -20,7 +20,7 @@ from tests.support.runs import step_request
 
 
 def request_of(exclusive=True):
-    return replace(step_request(Meta("r1~0.0", "host:2")), parent=Parent("r1", 0, exclusive=exclusive))
+    return replace(step_request(Meta("r1~0.0", "host:2")), durable_step=DurableStep("r1", 0, exclusive=exclusive))
 
 
 @pytest.mark.parametrize("stops", [True, False])

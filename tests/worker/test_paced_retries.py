@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 from twisted.internet.task import Clock
 
-from dida.protocols.wire.chains import Parent, ReportTo
+from dida.protocols.wire.chains import DurableStep, ReportTo
 from dida.protocols.wire.messages import Ok
 from dida.protocols.wire.records import Meta
 from dida.worker.core.attempts import Attempts
@@ -18,7 +18,7 @@ from tests.support.runs import step_request
 
 def fail_once(paced=False, leaving=False, kind=StepFailed):
     """Return what the worker does after an attempt has failed with a backoff of 0.1 s."""
-    request = replace(step_request(Meta("r1", "host:2")), parent=Parent("r1", 1, paced=paced))
+    request = replace(step_request(Meta("r1", "host:2")), durable_step=DurableStep("r1", 1, paced=paced))
     worker = WorkerState("w1", "life", lambda: 0.0, Mock(), leaving=leaving)
     work = Attempts(worker, request, Budget(request, 0.0)).execute()
     next(work)
@@ -47,9 +47,9 @@ def test_a_runner_that_a_stop_ends_is_not_counted_in_the_ledger():
     assert fail_once(leaving=True, kind=RunnerLost) == Pause(0.0)
 
 
-def begin(now=lambda: 0.0, failures=0, **parent):
+def begin(now=lambda: 0.0, failures=0, **durable_step):
     request = step_request(Meta("r1", "host:2"))
-    request = replace(request, parent=Parent("r1", 1, **parent), failures=failures)
+    request = replace(request, durable_step=DurableStep("r1", 1, **durable_step), failures=failures)
     worker = WorkerState("w1", "life", now, Mock())
     work = Attempts(worker, request, Budget(request, 0.0)).execute()
     next(work)

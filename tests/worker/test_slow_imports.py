@@ -53,7 +53,12 @@ def start_step(site):
     operators = SimpleNamespace(runner_settings=site.runners._settings, folder=None, loader=None)
     budget = Budget(
         SimpleNamespace(
-            flexible=True, left=10.0, failures=0, parent=None, call=None, assignment=SimpleNamespace(operator="task")
+            flexible=True,
+            left=10.0,
+            failures=0,
+            durable_step=None,
+            call=None,
+            assignment=SimpleNamespace(operator="task"),
         ),
         0.0,
     )

@@ -20,4 +20,4 @@ def test_a_speculated_step_has_the_rules_of_its_flow(rules):
 
     worker = SimpleNamespace(id="w1", now=float, slow={})
     work = run_ahead(worker, replace(query.request, rules=rules), Turned([Command("call", "a", atomic=True)]))
-    assert next(work).request.parent.rules == rules
+    assert next(work).request.durable_step.rules == rules

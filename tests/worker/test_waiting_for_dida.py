@@ -13,7 +13,7 @@ from twisted.internet.task import Clock, deferLater
 
 from dida.errors import DidaError, Unavailable
 from dida.protocols.links import ReconnectingClient
-from dida.protocols.wire.chains import CancelStep, Ended, Failed, Parent
+from dida.protocols.wire.chains import CancelStep, DurableStep, Ended, Failed
 from dida.protocols.wire.live import NO_ROOM
 from dida.protocols.wire.messages import Error, Fence, Read, Write
 from dida.worker.core import attempts, effects, step
@@ -101,7 +101,7 @@ def test_defaults_wait_for_an_absent_leader_but_not_for_one_that_refuses_them(co
 
 
 def test_an_absent_leader_is_awaited_for_a_permit_until_the_run_is_cancelled():
-    request = request_of(parent=Parent("r1", 1, limited=True), failures=1)
+    request = request_of(durable_step=DurableStep("r1", 1, limited=True), failures=1)
     budget = Budget(request, 0.0)
     work = attempts.Attempts(WorkerState("w1", "life", lambda: 0.0, Mock()), request, budget).execute()
     assert isinstance(next(work), effects.Ask)

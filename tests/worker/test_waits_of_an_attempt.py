@@ -11,7 +11,7 @@ from twisted.internet.task import Clock
 
 from dida.base.conflicts import OUTDATED
 from dida.functions.middleware import Middleware
-from dida.protocols.wire.chains import Parent
+from dida.protocols.wire.chains import DurableStep
 from dida.protocols.wire.journal import History
 from dida.protocols.wire.messages import Write
 from dida.testing.memory import MemoryClient, MemoryStorage
@@ -94,7 +94,7 @@ async def test_middleware_does_not_take_an_outage_for_a_timeout(stage, monkeypat
 @pytest_twisted.ensureDeferred
 async def test_an_atomic_step_joins_the_line_of_a_reserved_record_without_using_a_retry(stage):  # noqa: F811
     put(stage, "atomic=True, retries=2", "ctx.state.update('k', int, lambda n: n + 1, default=0)")
-    request = replace(durable(stage, left=30.0), parent=Parent("r1", term=1, reserved_keys=("k",)))
+    request = replace(durable(stage, left=30.0), durable_step=DurableStep("r1", term=1, reserved_keys=("k",)))
     failed = await stage.outcome(request)
     assert (failed.awaited, failed.postponement.failures) == ({"k": OUTDATED}, 0)
     assert (stage.folder / "bodies").read_text() == "x"

@@ -11,17 +11,18 @@ from msgspec.structs import replace
 from dida.functions import fences
 from dida.protocols.wire import exemptions
 from dida.scheduler.core.machine import SchedulerMachine
+from dida.scheduler.executions.reservations import Reservations
 from dida.scheduler.ledger import ledger as ledger_module
 from dida.scheduler.ledger.declared.schedules import Schedules
-from dida.scheduler.ledger.leading.children import Children
 from dida.scheduler.ledger.leading.leadership import Leadership
+from dida.scheduler.ledger.leading.step_executions import StepExecutions
 from dida.scheduler.ledger.ledger import Ledger
 from dida.scheduler.ledger.life.cancellation import Cancellation
 from dida.scheduler.ledger.life.jobs import Jobs
 from dida.scheduler.ledger.life.retries import Retries
 from dida.scheduler.ledger.queueing.key_rates import KeyRates
 from dida.scheduler.ledger.queueing.labels import LabelledSteps
-from dida.scheduler.ledger.queueing.lines import ArrivalLine, KeyTurns
+from dida.scheduler.ledger.queueing.lines import ArrivalLine, KeyOrder
 from dida.scheduler.ledger.queueing.queues import Backlog
 from dida.scheduler.ledger.queueing.rates import Starts
 from dida.scheduler.ledger.queueing.rotation import Rotation
@@ -31,7 +32,6 @@ from dida.scheduler.ledger.store.effects import Acknowledge, Launch, Release
 from dida.scheduler.ledger.store.rows import CANCELLED, COMPENSATING, Postponed, Schedule
 from dida.scheduler.ledger.workflows.compensations import Compensations
 from dida.scheduler.ledger.workflows.history import History
-from dida.scheduler.runs.reservations import Reservations
 from dida.storage.replication.records.executed import ReplyCache
 from tools.bugs.deliberate import QUIET, Bug, around
 from tools.bugs.transactions import BANK
@@ -64,8 +64,8 @@ def _before_the_commit(kind: type, pause: Any, machine: SchedulerMachine) -> Non
     pause(machine)
 
 
-def _first_epoch(launch: Any, children: Children, effect: Launch, workers: Any) -> Any:
-    return launch(children, replace(effect, inherited=False), workers)
+def _first_epoch(launch: Any, step_executions: StepExecutions, effect: Launch, workers: Any) -> Any:
+    return launch(step_executions, replace(effect, inherited=False), workers)
 
 
 def _ids_are_forgotten(forget: Any, cache: ReplyCache, name: str, ended: bool = True) -> None:
@@ -112,8 +112,8 @@ def _newest_first(backlog: Backlog) -> None:
             line._entries = sorted((rank, -job.number, ticket, job) for rank, _, ticket, job in line)
 
 
-def _keeps_its_turn(remove: Any, turns: KeyTurns, job: Any, has_started: bool) -> None:
-    remove(turns, job, False)
+def _keeps_its_position(remove: Any, key_order: KeyOrder, job: Any, has_started: bool) -> None:
+    remove(key_order, job, False)
 
 
 def _fewest_running_first(rotation: Rotation, backlogs: Any, room: int, now: float) -> Iterator[Any]:
@@ -192,7 +192,7 @@ LEDGER_BUGS = tuple(
         ("acknowledged before the commit", _early(Acknowledge), FAILOVERS),
         ("dispatched before the commit", _early(Launch), FAILOVERS),
         ("forgotten before the commit", _early(Release), FAILOVERS),
-        ("a successor uses the first epoch", around(Children, "launch", _first_epoch), FAILOVERS),
+        ("a successor uses the first epoch", around(StepExecutions, "launch", _first_epoch), FAILOVERS),
         ("outcomes do not depend on writes", ((Ledger, "depend", lambda *rest: None),), LAGGING),
         ("a forgotten id is accepted", around(ReplyCache, "forget", _ids_are_forgotten), FAILOVERS),
         ("open steps are not inherited", around(Jobs, "load", _nothing_inherited), FAILOVERS),
@@ -205,7 +205,7 @@ LEDGER_BUGS = tuple(
         ("the order is not inherited", _loaded(_newest_first), FAILOVERS),
         ("queues do not take turns", ((Rotation, "take", _fewest_running_first),), TASKS),
         ("a successor has a full bucket", _loaded(lambda backlog: backlog.starts.set("", 0.0)), BACKLOG),
-        ("keys do not take turns", around(KeyTurns, "remove", _keeps_its_turn), TASKS),
+        ("keys do not take turns", around(KeyOrder, "remove", _keeps_its_position), TASKS),
         ("the rates of keys are ignored", ((KeyRates, "is_used_up", lambda *rest: False),), TASKS),
         ("the rates of operators are ignored", ((LabelledSteps, "rate_of", lambda *rest: None),), TASKS),
         ("reservations are ignored", ((Reservations, "serves", lambda *rest: True),), TASKS | {"reserved": "yes"}),

@@ -14,6 +14,7 @@ from dida.scheduler.core.dispatch import Dispatcher
 from dida.scheduler.core.durable import Term
 from dida.scheduler.core.live import LiveRequests
 from dida.scheduler.core.plain import PlainRuns
+from dida.scheduler.executions import adoption, endings
 from dida.scheduler.ledger.belongings.streams import Streams
 from dida.scheduler.ledger.ended.retention import Retention
 from dida.scheduler.ledger.leading import leadership
@@ -23,7 +24,6 @@ from dida.scheduler.ledger.replay.turns import Turns
 from dida.scheduler.ledger.steps.attempts import Attempts
 from dida.scheduler.ledger.steps.waiters import Waiters
 from dida.scheduler.ledger.store.effects import Streamed
-from dida.scheduler.runs import adoption, endings
 from dida.worker.core.reports import Outcomes
 from dida.worker.core.write_buffer import WriteBuffer
 from tools.bugs.deliberate import QUIET, Bug, around
@@ -50,7 +50,7 @@ def _taken_as_sent(refused: Any, dispatcher: Dispatcher, run: Any, *rest: Any) -
 
 
 def _announced_at_once(plain: PlainRuns, run: Any, seconds: float = 0.0) -> None:
-    endings.finalize(plain._runs, run)
+    endings.finalize(plain._executions, run)
     plain.on_ended(run)
 
 
@@ -58,7 +58,9 @@ def _unfenced(term: Any, run: Any) -> Any:
     """The journal is read correctly, but nothing is promised."""
     nodes = [node for cluster in term._context.workers.world.clusters for node in cluster.nodes.values()]
     found = [each for node in nodes if node.replica for each in node.replica.state.executed.updates_of(run.id, 0)]
-    term.children.on_fenced(run, run.epoch, [Fenced(updates=tuple({each.number: each for each in found}.values()))])
+    term.step_executions.on_fenced(
+        run, run.epoch, [Fenced(updates=tuple({each.number: each for each in found}.values()))]
+    )
     yield from ()
 
 

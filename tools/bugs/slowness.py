@@ -6,7 +6,7 @@ from typing import Any
 
 from dida.scheduler.core import dispatch
 from dida.scheduler.core.patience import Patience
-from dida.scheduler.runs.roll_call import RollCall
+from dida.scheduler.executions.roll_call import RollCall
 from dida.worker.core import outages
 from tools.bugs.deliberate import QUIET, Bug, around
 

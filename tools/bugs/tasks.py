@@ -6,13 +6,13 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from dida.scheduler.executions.catalog import Catalog
+from dida.scheduler.executions.pools import Pools
 from dida.scheduler.ledger.ended.results import Results
 from dida.scheduler.ledger.ledger import Ledger
 from dida.scheduler.ledger.life.jobs import Jobs
 from dida.scheduler.ledger.life.tasks import Tasks
 from dida.scheduler.ledger.queueing.labels import LabelledSteps
-from dida.scheduler.runs.catalog import Catalog
-from dida.scheduler.runs.pools import Pools
 from tools.bugs.deliberate import Bug, around
 from tools.bugs.ledger import TASKS
 

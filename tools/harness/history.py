@@ -10,8 +10,8 @@ from dida.protocols.wire.history import Entry
 from dida.protocols.wire.records import Assignment, Step
 from dida.protocols.wire.run_ids import computed
 from dida.scheduler.archive.history import Archive
-from dida.scheduler.runs.archived import entry_of
-from dida.scheduler.runs.run_view import Durable, RunFailure, RunView
+from dida.scheduler.executions.archived import entry_of
+from dida.scheduler.executions.run_view import Durable, RunFailure, RunView
 from dida.storage.disk.folder import DataFolder
 
 BATCH = 20_000

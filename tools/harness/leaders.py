@@ -14,8 +14,8 @@ from dida.scheduler.core import effects
 from dida.scheduler.core.context import Context, FixedStorage
 from dida.scheduler.core.machine import SchedulerMachine
 from dida.scheduler.core.tasks import Tasks
-from dida.scheduler.runs.runs import Runs
-from dida.scheduler.runs.scheduling import LeastActive
+from dida.scheduler.executions.executions import Executions
+from dida.scheduler.executions.scheduling import LeastActive
 from dida.testing.memory import ADDRESS, MemoryClient, MemoryStorage, driven
 from tools.harness.specs import list_code
 
@@ -57,14 +57,14 @@ class LeadingScheduler:
         self.clock.advance(10 * life)
         self.effects, self.to_storage = [], []
         self.is_delayed = lambda query: False
-        self.runs = Runs(LeastActive(), f"life{life}")
+        self.executions = Executions(LeastActive(), f"life{life}")
         for worker in self.workers.reachable:
-            self.runs.policy.on_worker(worker)
-            list_code(self.runs.catalog, worker, ["a", "b", "main"], flows=["main"], threads=4)
+            self.executions.policy.on_worker(worker)
+            list_code(self.executions.catalog, worker, ["a", "b", "main"], flows=["main"], threads=4)
         self.tasks = Tasks(self._perform)
         me, ids = NodeAddress("sc1", Address("sc1", 1)), (f"life{life}.{number}" for number in count())
         storage = FixedStorage([ADDRESS])
-        context = Context(me, self.runs, self.workers, storage, self.tasks, self.now, self.wall, ids.__next__)
+        context = Context(me, self.executions, self.workers, storage, self.tasks, self.now, self.wall, ids.__next__)
         self.machine = SchedulerMachine(context, failover=True, on_disk=self._on_disk)
         presence = {"ledger": [], "membership": "majority"}
         self.machine.election.on_presence(Ok((), presence))

@@ -296,6 +296,7 @@ def shape_table(name: str) -> list[str]:
                 (f.encode_name, f.default if f.default_factory is msgspec.NODEFAULT else f.default_factory())
                 for f in msgspec.structs.fields(kind)
             ]
+            hints = {f.encode_name: hints[f.name] for f in msgspec.structs.fields(kind)}
         else:
             fields = [
                 (a.name, a.default.factory() if isinstance(a.default, attrs.Factory) else a.default)  # type: ignore[arg-type]

@@ -13,7 +13,7 @@ import tempfile
 import time
 from pathlib import Path
 
-from dida.scheduler.runs.scheduling import POLICIES
+from dida.scheduler.executions.scheduling import POLICIES
 from tools.harness.nodes import NodeProcess, free_port
 
 WORKERS = 4

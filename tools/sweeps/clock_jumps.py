@@ -134,7 +134,7 @@ class Scheduler:
         ended: Any = SimpleNamespace(wall=machine.wall, clock=self.environment.clock, packs=lambda newest: [])
         self._archiver = archiving.Archiver(reactor, machine.archive, ended, list)
         catalog = SimpleNamespace(blobs="blobs")
-        whole: Any = SimpleNamespace(runs=SimpleNamespace(catalog=catalog), election=self)
+        whole: Any = SimpleNamespace(executions=SimpleNamespace(catalog=catalog), election=self)
         self._sweeper = blobs.Sweeper(reactor, whole, blobs.GRACE, machine.wall)
 
     def step(self) -> None:

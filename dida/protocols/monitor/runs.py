@@ -53,7 +53,7 @@ def _batch(request: StartRuns | RelayRuns) -> Meaning:
 def _execute(request: Execute) -> Meaning:
     index = request.next - request.base
     step = request.chain[index]
-    parent = f", for {word(request.parent.run)}" if request.parent else ""
+    parent = f", for {word(request.durable_step.run)}" if request.durable_step else ""
     line = f"execute {word(request.meta.run)} position {request.next}: {step.operator}{parent}"
     if versions := request.meta.versions:
         passed_on = (f"{word(key)} at {version}" for key, version in versions.items())

@@ -15,8 +15,8 @@ from dida.base.adapters import ADAPTERS
 _FRAME = re.compile(r'(?: +\| )?  File "([^"]+)", line \d+, in (\S+)')
 _INSTALLED = re.compile(r".*/(?:site|dist)-packages/(.+)")
 _ADAPTED = [adapter.package.rpartition(".")[2] for adapter in ADAPTERS]
-_PACKAGES = "base|blobs|client|functions|protocols|pydantic_ai|scheduler/runs|sql|testing|worker"
-_FORMER_PACKAGES = "chains|engines|flows|runner|wire"
+_PACKAGES = "base|blobs|client|functions|protocols|pydantic_ai|scheduler/executions|sql|testing|worker"
+_FORMER_PACKAGES = "chains|engines|flows|runner|scheduler/runs|wire"
 """DIDA's former package names. Stored tracebacks contain them, and the ids of their failure causes must not change."""
 _OWN = "|".join((*_ADAPTED, _PACKAGES, _FORMER_PACKAGES))
 _PLATFORM = re.compile(rf"^<|/lib(64)?/python3[.\dt]*/|/Lib/|/dida/({_OWN})/")

@@ -10,7 +10,7 @@ from typing import Any
 Flags = dict[str, Any]
 
 EXECUTE: Flags = {"upgraded": True}
-PARENT: Flags = {"live": True, "decides": True, "lines": True}
+DURABLE_STEP: Flags = {"live": True, "decides": True, "lines": True}
 LEADER: Flags = {"upgraded": True, "may_postpone": True, "confirms_reads": True}
 OFFER: Flags = {"deployable": True, "apps": True, "blobs": True, "semantics": 1}
 

@@ -16,9 +16,9 @@ from dida.base import decoding
 from dida.errors import Unavailable
 from dida.protocols.wire.history import ENDINGS
 from dida.scheduler.archive.old_errors import shown_summary
-from dida.scheduler.runs.archived import EXPECTED, MAX_CAUSES, Search, failure_group, term, with_cause
-from dida.scheduler.runs.causes import Cause, whole_cause
-from dida.scheduler.runs.failing_workers import MAX_EXAMINED_RUNS, FailedStep
+from dida.scheduler.executions.archived import EXPECTED, MAX_CAUSES, Search, failure_group, term, with_cause
+from dida.scheduler.executions.causes import Cause, whole_cause
+from dida.scheduler.executions.failing_workers import MAX_EXAMINED_RUNS, FailedStep
 
 FAILED = ENDINGS.index("failed")
 MAX_CLASSIFIED_PER_CALL = 2000

@@ -1,4 +1,4 @@
-"""The archive's table for the time buckets of the dashboard's charts (`dida.scheduler.runs.trends`).
+"""The archive's table for the time buckets of the dashboard's charts (`dida.scheduler.executions.trends`).
 
 Earlier releases ignore it.
 """
@@ -10,7 +10,7 @@ from collections.abc import Sequence
 
 import msgspec
 
-from dida.scheduler.runs.trends import MAX_BUCKETS, Bucket
+from dida.scheduler.executions.trends import MAX_BUCKETS, Bucket
 
 _CREATE = """
 CREATE TABLE IF NOT EXISTS trends (

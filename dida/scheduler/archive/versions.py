@@ -6,7 +6,7 @@ import sqlite3
 
 from msgspec import json
 
-from dida.scheduler.runs.archived import term
+from dida.scheduler.executions.archived import term
 
 BATCH = 2000
 

@@ -8,12 +8,12 @@ from operator import itemgetter
 from dida.blobs.references import digests_in
 from dida.protocols.wire.runs import DONE
 from dida.scheduler.core.machine import SchedulerMachine
+from dida.scheduler.executions.execution_record import ExecutionRecord
 from dida.scheduler.ledger.ended.retention import MAX_AGE
 from dida.scheduler.ledger.store.rows import Job
-from dida.scheduler.runs.run_record import RunRecord
 
 
-def _of_plain(run: RunRecord) -> set[str]:
+def _of_plain(run: ExecutionRecord) -> set[str]:
     outputs = [step.output for step in run.chain] + [step.output for step in run.steps]
     return digests_in(run.input).union(*map(digests_in, outputs))
 
@@ -24,9 +24,9 @@ def named_blobs(machine: SchedulerMachine, ended_too: bool = False) -> set[str]:
     With `ended_too`, all runs in memory count.
     """
     named: set[str] = set()
-    for run in machine.runs.open:
+    for run in machine.executions.open:
         named |= _of_plain(run)
-    for run in machine.runs.newest_first():
+    for run in machine.executions.newest_first():
         if ended_too or run.state != DONE:
             named |= _of_plain(run)
     if (ledger := machine.election.state.ledger) is not None:
@@ -46,7 +46,7 @@ def result_blobs(machine: SchedulerMachine) -> set[str]:
     needed, so this function skips those older than `MAX_AGE`, the age limit of durable runs.
     """
     oldest, texts = machine.election.environment.clock.earliest() - MAX_AGE, []
-    for run in machine.runs.newest_first():
+    for run in machine.executions.newest_first():
         if run.state == DONE and run.start + run.ms / 1000 > oldest:
             texts += [run.input, *(step.output for step in run.steps[-1:])]
     if (ledger := machine.election.state.ledger) is not None:
@@ -63,7 +63,7 @@ def last_uses(machine: SchedulerMachine, ids: Collection[str]) -> dict[str, floa
     instead, if that flow has finished. Runs that are no longer in memory are ignored.
     """
     uses: list[tuple[float, set[str]]] = []
-    uses += ((run.start + run.ms / 1000, _of_plain(run)) for id in ids if (run := machine.runs.get(id)))
+    uses += ((run.start + run.ms / 1000, _of_plain(run)) for id in ids if (run := machine.executions.get(id)))
     if (ledger := machine.election.state.ledger) is not None:
         jobs = ledger.jobs
         for job in filter(None, map(jobs.all.get, ids)):

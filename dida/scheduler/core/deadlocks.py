@@ -15,9 +15,9 @@ from typing import Literal, NamedTuple
 from dida.protocols.wire.run_ids import is_run_id
 from dida.scheduler.core.loans import MAX_DEPTH, Loans
 from dida.scheduler.core.waits import OpenRun, Waits
+from dida.scheduler.executions.execution_record import ExecutionRecord
 from dida.scheduler.ledger.queue_load import is_waiting
 from dida.scheduler.ledger.store.rows import Job
-from dida.scheduler.runs.run_record import RunRecord
 
 SEARCH_INTERVAL_SECONDS = 1.0
 REPORT_AFTER = 3.0
@@ -47,7 +47,7 @@ class Deadlocks:
     def __init__(self, waits: Waits, loans: Loans) -> None:
         self._waits = waits
         self._loans = loans
-        self._runs = waits.runs
+        self._executions = waits.executions
         self._searched_at = -inf
         self._confirmed_at = -inf
         """The time of the last search that counts towards a deadlock's duration.
@@ -56,7 +56,7 @@ class Deadlocks:
         So a search counts only if there has been a chance to lend since the previous search.
         """
         self._ledger_ticks = 0
-        self._stuck_since: dict[RunRecord, float] = {}
+        self._stuck_since: dict[ExecutionRecord, float] = {}
 
     def tick(self, now: float) -> None:
         """Search for deadlocks, unless the last search is less than `SEARCH_INTERVAL_SECONDS` old."""
@@ -70,7 +70,7 @@ class Deadlocks:
             self._confirmed_at = now
         self._ledger_ticks = jobs.ticks if jobs is not None else 0
 
-    def has(self, waiter: RunRecord) -> bool:
+    def has(self, waiter: ExecutionRecord) -> bool:
         """Return True if the last search has found a step stuck."""
         return waiter in self._stuck_since
 
@@ -94,7 +94,7 @@ class Deadlocks:
         advice = "cancel one, and wait in a workflow with flow.call instead"
         return [f"tasks are deadlocked ({', '.join(waits)}), because {cause}: {advice}"]
 
-    def _stuck_waiters(self) -> list[RunRecord]:
+    def _stuck_waiters(self) -> list[ExecutionRecord]:
         dependents: defaultdict[_Node, list[_Node]] = defaultdict(list)
         moving: list[_Node] = []
         unvisited: list[_Node] = [*self._waits.waiters]
@@ -121,9 +121,9 @@ class Deadlocks:
             return self._holders(node)
         return self._needed_by_job(node) if isinstance(node, Job) else self._needed_by_step(node)
 
-    def _needed_by_step(self, run: RunRecord) -> Collection[_Node]:
+    def _needed_by_step(self, run: ExecutionRecord) -> Collection[_Node]:
         if run.queued is not None:
-            if self._runs.pools.is_needed_by(run):
+            if self._executions.pools.is_needed_by(run):
                 return [_Shared("processes", run.label)]
             return [_Shared("threads", run.active_worker)]
         if run.wait is None or not run.wait.runs or run.wait.is_assumed or run in self._loans.active:
@@ -135,7 +135,7 @@ class Deadlocks:
         may_be_unsent = not any(map(is_run_id, run.wait.runs))
         return awaited or ([_Shared("due runs")] if may_be_unsent else [])
 
-    def _is_blocked_on(self, run: OpenRun, step: RunRecord) -> bool:
+    def _is_blocked_on(self, run: OpenRun, step: ExecutionRecord) -> bool:
         """Return True if `run` is waiting for `step`, directly or through other runs.
 
         Only the calls of workflows, and waits without a timeout, are followed.
@@ -179,11 +179,11 @@ class Deadlocks:
         return [_Shared("slots", job.queue)] if backlog.is_full else ()
 
     def _holders(self, shared: _Shared) -> Collection[_Node]:
-        jobs, pools = self._waits.jobs, self._runs.pools
+        jobs, pools = self._waits.jobs, self._executions.pools
         if shared.kind == "threads":
             return [run for run in self._executing() if run.active_worker == shared.name and run not in pools.workers]
         if shared.kind == "processes":
-            workers = self._runs.catalog.with_label(shared.name, dict.fromkeys(pools.workers.values(), ("", 0)))
+            workers = self._executions.catalog.with_label(shared.name, dict.fromkeys(pools.workers.values(), ("", 0)))
             return [run for run, worker in pools.workers.items() if worker in workers]
         if jobs is None:
             return ()
@@ -194,5 +194,5 @@ class Deadlocks:
         due: list[_Node] = [*(job for backlog in jobs.active for job in backlog.first_due()), *pools.waiting]
         return [*due, *self._executing()] if due else ()
 
-    def _executing(self) -> Iterator[RunRecord]:
-        return (run for run in chain(self._runs.open, self._runs.children.values()) if not is_waiting(run))
+    def _executing(self) -> Iterator[ExecutionRecord]:
+        return (run for run in chain(self._executions.open, self._executions.of_jobs.values()) if not is_waiting(run))

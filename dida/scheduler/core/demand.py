@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection
 
+from dida.scheduler.executions.executions import Executions
 from dida.scheduler.ledger.ledger import Ledger
 from dida.scheduler.ledger.queue_load import QueueLoad
 from dida.scheduler.ledger.store.rows import Queue
-from dida.scheduler.runs.runs import Runs
 
 
 def due_runs(ledger: Ledger) -> dict[str, int]:
@@ -30,14 +30,16 @@ def waiting_without_slot(ledger: Ledger) -> Counter[str]:
 
 
 def has_waiting_work(
-    runs: Runs, ledger: Ledger | None, workers: Collection[str], with_limited_queues: bool = True
+    executions: Executions, ledger: Ledger | None, workers: Collection[str], with_limited_queues: bool = True
 ) -> bool:
     """Return True if some work is due that none of `workers` has been given.
 
     Delayed runs, sleeping flows and runs that a paused queue holds back do not count. Without `with_limited_queues`,
     neither do the runs waiting in a queue with a concurrency or rate limit.
     """
-    if any(run.unassigned or (run.current is not None and run.current.worker not in workers) for run in runs.open):
+    if any(
+        run.unassigned or (run.current is not None and run.current.worker not in workers) for run in executions.open
+    ):
         return True
     if ledger is None:
         return False

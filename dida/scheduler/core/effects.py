@@ -13,9 +13,9 @@ from msgspec import Struct
 from dida.base.timestamps import Timestamp
 from dida.protocols.wire.chains import ReportTo
 from dida.protocols.wire.messages import Epoch, Reply, Request
+from dida.scheduler.executions.execution_record import ExecutionRecord
 from dida.scheduler.ledger.store.effects import Release
 from dida.scheduler.ledger.store.rows import Job
-from dida.scheduler.runs.run_record import RunRecord
 
 
 class Query(Struct, eq=False):
@@ -83,7 +83,7 @@ class ReadVersion(Query, eq=False):
 class SaveRun(Query, eq=False):
     """Store a plain run on the scheduler's disk."""
 
-    run: RunRecord
+    run: ExecutionRecord
 
 
 class Wait(Query, eq=False):
@@ -141,7 +141,7 @@ class DropRun(Struct):
 class RunEnded(Struct):
     """Announce that a run's outcome is stored, so that clients may receive it."""
 
-    run: RunRecord | Job
+    run: ExecutionRecord | Job
 
 
 class NewRole(Struct):

@@ -17,12 +17,12 @@ from dida.protocols.wire.history import OperatorTimes
 from dida.protocols.wire.operator_times import TimesPage
 from dida.protocols.wire.runs import DONE, FAILED, ListRuns
 from dida.scheduler.core.ended import Ended
-from dida.scheduler.runs.archived import MAX_CAUSES, failure_group
-from dida.scheduler.runs.causes import Cause, whole_cause
-from dida.scheduler.runs.failing_workers import MAX_EXAMINED_RUNS, FailedStep
-from dida.scheduler.runs.run_index import matches
-from dida.scheduler.runs.run_record import cut
-from dida.scheduler.runs.run_view import MAX_REASON, RunFailure
+from dida.scheduler.executions.archived import MAX_CAUSES, failure_group
+from dida.scheduler.executions.causes import Cause, whole_cause
+from dida.scheduler.executions.execution_record import cut
+from dida.scheduler.executions.failing_workers import MAX_EXAMINED_RUNS, FailedStep
+from dida.scheduler.executions.run_index import matches
+from dida.scheduler.executions.run_view import MAX_REASON, RunFailure
 
 Scan = Generator[None, None, dict[str, Any]]
 

@@ -13,21 +13,21 @@ from dida.scheduler.core.context import Context
 from dida.scheduler.core.effects import AskWorker, Wait
 from dida.scheduler.core.election import Election
 from dida.scheduler.core.tasks import Work
+from dida.scheduler.executions.execution_record import ExecutionRecord
 from dida.scheduler.ledger.leading.leadership import POLL_SECONDS
 from dida.scheduler.ledger.ledger import Ledger
-from dida.scheduler.runs.run_record import RunRecord
 
 
-def may_linger(step: RunRecord) -> bool:
+def may_linger(step: ExecutionRecord) -> bool:
     """Return True if an unsuccessful step counts against a limit, and its code may still be running.
 
     A worker reports a failed attempt at such a step only once the code has stopped.
     """
     is_reported = bool(step.failed_attempt) or step.postponement is not None
-    return step.parent is not None and step.parent.exclusive and not is_reported
+    return step.durable_step is not None and step.durable_step.exclusive and not is_reported
 
 
-def only_worker(step: RunRecord) -> str | None:
+def only_worker(step: ExecutionRecord) -> str | None:
     """Return the only worker that can have executed a step, "" if none can have, or None if that is unknown."""
     is_only_execution = step.sealed and step.epoch == FIRST and not step.adopted
     return step.chain[0].worker if is_only_execution else None
@@ -45,7 +45,7 @@ class LingeringSteps:
         self._election = election
         self._ledger = ledger
 
-    def wait(self, step: RunRecord, worker: str | None) -> Work[None]:
+    def wait(self, step: ExecutionRecord, worker: str | None) -> Work[None]:
         """Wait until a step's code has stopped on `worker`, or on every worker if that is None.
 
         The wait also ends with the term, and after `MAX_LINGER_SECONDS`. A worker that is cut off is not awaited.
@@ -66,7 +66,7 @@ class LingeringSteps:
     def _may_wait(self, ends: float) -> bool:
         return self._election.state.ledger is self._ledger and self._context.now() < ends
 
-    def _may_be_running(self, step: RunRecord, worker: str) -> Work[bool]:
+    def _may_be_running(self, step: ExecutionRecord, worker: str) -> Work[bool]:
         reply = yield AskWorker(worker, CancelStep(step.id), HOP_TIMEOUT)
         if not isinstance(reply, Ok):
             return reply.code in (errors.UNAVAILABLE, errors.TIMED_OUT)
@@ -74,5 +74,5 @@ class LingeringSteps:
             return False
         if self._ledger.lingering.get(step.id) != worker:
             self._ledger.lingering[step.id] = worker
-            self._context.runs.changed.note(step.public_id)
+            self._context.executions.changed.note(step.public_id)
         return True

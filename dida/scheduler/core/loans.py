@@ -18,10 +18,10 @@ from typing import NamedTuple
 from dida.protocols.wire.chains import Holding
 from dida.scheduler.core.stopping_workers import StoppingWorkers
 from dida.scheduler.core.waits import MAX_EXAMINED_RUNS, OpenRun, Waits
+from dida.scheduler.executions import placement
+from dida.scheduler.executions.execution_record import ExecutionRecord
 from dida.scheduler.ledger.life.jobs import Jobs
 from dida.scheduler.ledger.store.rows import Job
-from dida.scheduler.runs import placement
-from dida.scheduler.runs.run_record import RunRecord
 
 MAX_DEPTH = 8
 """The limit on nested loans of one slot. Loans nest when a borrower lends the slot to yet another run."""
@@ -33,7 +33,7 @@ class Loan(NamedTuple):
     `depth` counts the nested loans of this slot. It is 1 if the lender has not borrowed the slot itself.
     """
 
-    lender: RunRecord
+    lender: ExecutionRecord
     borrower: OpenRun
     depth: int
 
@@ -45,16 +45,16 @@ class Loans:
     """
 
     def __init__(self, waits: Waits, stopping: StoppingWorkers) -> None:
-        self.offers: dict[RunRecord, None] = {}
+        self.offers: dict[ExecutionRecord, None] = {}
         """The steps that are waiting for a queued run, and offer their slot so that it can start."""
-        self.active: set[RunRecord] = set()
+        self.active: set[ExecutionRecord] = set()
         """The waiters that have made a loan since the last search for deadlocks."""
         self._waits = waits
         self._stopping = stopping
         self._by_borrower: dict[str, Loan] = {}
-        self._by_lender: dict[RunRecord, Loan] = {}
+        self._by_lender: dict[ExecutionRecord, Loan] = {}
 
-    def on_waiting(self, waiters: list[RunRecord]) -> None:
+    def on_waiting(self, waiters: list[ExecutionRecord]) -> None:
         """Try to lend each waiting step's slot to a run that the step is waiting on.
 
         A step that is already launched but lacks a thread gets the slot at once. If an awaited run is still queued, the
@@ -70,7 +70,7 @@ class Loans:
                 self._lend_to_step(waiter, self._holders(queued, slot_holders))
                 self.offers[waiter] = None  # the awaited run gets the slot or the key that the holder frees
 
-    def _lend_to_step(self, waiter: RunRecord, runs: Iterable[OpenRun]) -> bool:
+    def _lend_to_step(self, waiter: ExecutionRecord, runs: Iterable[OpenRun]) -> bool:
         """Lend a waiter's slot to the first of `runs` that needs it, and return True if there was one.
 
         A run needs the slot if its step is already launched, but cannot execute without the loan.
@@ -83,16 +83,16 @@ class Loans:
                 self._lend(waiter, run)
                 return True
             if (execution.unassigned or execution.redispatch_reason) and run in self._stopping.last_resorts:
-                placement.withdraw(self._waits.runs, execution)
+                placement.withdraw(self._waits.executions, execution)
                 self._lend(waiter, run)
                 return True
         return False
 
-    def _lacks_thread(self, execution: RunRecord | None) -> bool:
+    def _lacks_thread(self, execution: ExecutionRecord | None) -> bool:
         return (
             execution is not None
             and execution.queued is not None
-            and not self._waits.runs.pools.is_needed_by(execution)
+            and not self._waits.executions.pools.is_needed_by(execution)
         )
 
     def _holders(self, queued: list[Job], slot_holders: Callable[[str], list[Job]]) -> Iterator[OpenRun]:
@@ -145,7 +145,7 @@ class Loans:
                     yield job
                     break
 
-    def _due_for(self, waiter: RunRecord, jobs: Jobs) -> list[Job]:
+    def _due_for(self, waiter: ExecutionRecord, jobs: Jobs) -> list[Job]:
         """Return the queued runs that are ready to start and would help a waiting step to continue.
 
         The runs that the step needs come first. Such a run may be blocked by a workflow that holds the same queue key.
@@ -156,7 +156,7 @@ class Loans:
         calls = [run for run in islice(self._waits.with_calls(workflows), MAX_EXAMINED_RUNS) if isinstance(run, Job)]
         return [job for job in (*needed, *calls) if jobs.backlogs[job.queue].is_due(job)]
 
-    def lender_of(self, id: str) -> RunRecord | None:
+    def lender_of(self, id: str) -> ExecutionRecord | None:
         """Return the step whose slot a run has borrowed."""
         loan = self._by_borrower.get(id)
         return loan.lender if loan is not None and self._is_in_use(loan) else None
@@ -165,10 +165,10 @@ class Loans:
         """Return the ids of the steps in a worker's report that have borrowed a slot, but have no thread yet."""
         if not self._by_borrower:
             return []
-        queued = (self._waits.runs.get(id) for id, _, is_queued in report.steps if is_queued)
+        queued = (self._waits.executions.get(id) for id, _, is_queued in report.steps if is_queued)
         return [run.id for run in queued if run is not None and self.lender_of(run.public_id)]
 
-    def depth_of(self, run: RunRecord) -> int:
+    def depth_of(self, run: ExecutionRecord) -> int:
         """Return the number of loans through which a step has got its slot, or 0 if the slot is its own."""
         loan = self._by_borrower.get(run.public_id)
         return loan.depth if loan else 0
@@ -181,17 +181,17 @@ class Loans:
             if not self._is_in_use(loan):
                 self._remove(loan)
 
-    def _candidates(self, waiter: RunRecord) -> list[OpenRun]:
+    def _candidates(self, waiter: ExecutionRecord) -> list[OpenRun]:
         """Return the runs to which a waiter may lend its slot now."""
         if self._is_lending(waiter) or not self._waits.is_open(waiter) or self.depth_of(waiter) >= MAX_DEPTH:
             return []
         return [run for run in self._waits.needed_by(waiter) if not self.lender_of(run.id)]
 
-    def _is_lending(self, waiter: RunRecord) -> bool:
+    def _is_lending(self, waiter: ExecutionRecord) -> bool:
         loan = self._by_lender.get(waiter)
         return loan is not None and self._is_in_use(loan)
 
-    def _lend(self, lender: RunRecord, borrower: OpenRun) -> None:
+    def _lend(self, lender: ExecutionRecord, borrower: OpenRun) -> None:
         if earlier := self._by_lender.get(lender):
             self._remove(earlier)
         if earlier := self._by_borrower.get(borrower.id):
@@ -206,9 +206,11 @@ class Loans:
 
     def _is_in_use(self, loan: Loan) -> bool:
         run, jobs = loan.borrower, self._waits.jobs
-        if isinstance(run, RunRecord):
+        if isinstance(run, ExecutionRecord):
             return self._waits.is_open(run)
         backlog = jobs.backlogs.get(run.queue) if jobs else None
         if backlog is None or run not in backlog.started:
             return False
-        return run in backlog.running or (run.child in self._waits.runs.children and run in self._stopping.last_resorts)
+        return run in backlog.running or (
+            run.execution_id in self._waits.executions.of_jobs and run in self._stopping.last_resorts
+        )

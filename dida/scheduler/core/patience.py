@@ -19,8 +19,8 @@ from dida.protocols.wire.runs import GOING_ON
 from dida.scheduler.core.context import Context
 from dida.scheduler.core.effects import AskWorker, Wait
 from dida.scheduler.core.tasks import Work
-from dida.scheduler.runs import epochs
-from dida.scheduler.runs.run_record import RunRecord
+from dida.scheduler.executions import epochs
+from dida.scheduler.executions.execution_record import ExecutionRecord
 
 MAX_ASKS = 24
 """The most times that a slow worker is asked whether it has a step. Each try waits up to `HOP_TIMEOUT`.
@@ -49,24 +49,27 @@ class Patience:
     """
 
     def __init__(
-        self, context: Context, request: Callable[[RunRecord], Execute], is_verifying: Callable[[RunRecord], bool]
+        self,
+        context: Context,
+        request: Callable[[ExecutionRecord], Execute],
+        is_verifying: Callable[[ExecutionRecord], bool],
     ) -> None:
         self._context = context
-        self._runs = context.runs
+        self._executions = context.executions
         self._workers = context.workers
         self._request = request
         self._is_verifying = is_verifying
-        self._asking: set[RunRecord] = set()
+        self._asking: set[ExecutionRecord] = set()
         self._ticked = context.now()
 
     # --- repetition -----------------------------------------------------------------------------
 
-    def is_spared(self, run: RunRecord) -> bool:
+    def is_spared(self, run: ExecutionRecord) -> bool:
         """Return True if a durable step must not count as lost yet, although its worker is unreachable.
 
         That is so while its worker may still be connecting, or its outcome is being verified.
         """
-        if run.parent is None:
+        if run.durable_step is None:
             return False
         is_connecting = not self._workers.all_reported and run.active_worker not in self._workers.lost_at
         return is_connecting or self._is_verifying(run)
@@ -77,23 +80,23 @@ class Patience:
         A worker that is not available is not asked.
         """
         lost_at, there = self._workers.lost_at, self._workers.there
-        for run in list(self._runs.children.values()):
+        for run in list(self._executions.of_jobs.values()):
             if run.state != GOING_ON or run.redispatch_reason or (step := run.current) is None:
                 continue
-            loss, doubt = run.doubtful_since(lost_at), self._runs.doubts.get(run.id)
+            loss, doubt = run.doubtful_since(lost_at), self._executions.doubts.get(run.id)
             if loss is not None and now < loss + RECOVERY_DELAY:
                 loss = None  # a step that was lost with its worker must be counted as that first
             if loss is None and (doubt is None or now < doubt[1] + RECOVERY_DELAY):
                 continue
             if step.worker in there and self._workers.has(step):
-                self._runs.doubts.pop(run.id, None)
+                self._executions.doubts.pop(run.id, None)
                 run.handled_loss_at = loss or run.handled_loss_at
                 if run not in self._asking:
                     self._context.tasks.start(self._ask(run))
             elif doubt is not None and self.is_spared(run):
-                self._runs.await_confirmation(run, doubt[0], now)
+                self._executions.await_confirmation(run, doubt[0], now)
 
-    def _ask(self, run: RunRecord) -> Work[None]:
+    def _ask(self, run: ExecutionRecord) -> Work[None]:
         """Ask a worker whether it has received a step.
 
         The step is sent again, unless the worker confirms that it has the step or reports the step's outcome.
@@ -117,16 +120,16 @@ class Patience:
         self._asking.remove(run)
         if is_open() and (has_ended or not isinstance(reply, Ok)):
             if self._is_verifying(run):
-                self._runs.await_confirmation(run, question.next, self._context.now())
+                self._executions.await_confirmation(run, question.next, self._context.now())
             else:
-                epochs.start_new_epoch(self._runs, run)
+                epochs.start_new_epoch(self._executions, run)
                 run.redispatch_reason = "no worker confirmed that it has the step"
 
     # --- deadlines ------------------------------------------------------------------------------
 
     def on_stall(self, seconds: float) -> None:
         """Extend the default deadlines of all open runs by the `seconds` for which this scheduler was stalled."""
-        for run in self._runs.open:
+        for run in self._executions.open:
             _extend_deadlines(run, seconds)
         self._ticked += seconds
 
@@ -139,15 +142,15 @@ class Patience:
         """
         seconds, self._ticked = max(0.0, now - self._ticked), now
         is_absent = not (is_leading and self._workers.all_reported)
-        for run in self._runs.children.values():
+        for run in self._executions.of_jobs.values():
             if is_absent or (not run.sealed and self._is_verifying(run)) or (self._asking and run in self._asking):
                 _extend_deadlines(run, seconds)
             if now >= run.ends and run.flexible and not run.is_overdue and run.active_worker in self._workers.there:
                 run.ends, run.is_overdue = run.ends + OUTCOME_GRACE_SECONDS, True
 
 
-def _extend_deadlines(run: RunRecord, seconds: float) -> None:
+def _extend_deadlines(run: ExecutionRecord, seconds: float) -> None:
     if run.flexible:
         run.ends += seconds
-    if run.unassigned and run.parent:  # it has that much longer for a worker with its operator to appear
+    if run.unassigned and run.durable_step:  # it has that much longer for a worker with its operator to appear
         run.started += seconds

@@ -9,13 +9,13 @@ from collections.abc import Iterable, Iterator
 from operator import attrgetter
 from typing import Literal, NamedTuple
 
+from dida.scheduler.executions.execution_record import ExecutionRecord
+from dida.scheduler.executions.executions import Executions
 from dida.scheduler.ledger.ledger import Ledger
 from dida.scheduler.ledger.life.jobs import Jobs
 from dida.scheduler.ledger.queue_load import QueueLoad, is_waiting
 from dida.scheduler.ledger.queueing.queues import Backlog
 from dida.scheduler.ledger.store.effects import LedgerEnvironment
-from dida.scheduler.runs.run_record import RunRecord
-from dida.scheduler.runs.runs import Runs
 
 MAX_NOTES = 5
 WAITER_STALL_SECONDS = 20.0
@@ -37,7 +37,7 @@ class _Task(NamedTuple):
     place: _Place
 
 
-def stall_notes(runs: Runs, ledger: Ledger | None, environment: LedgerEnvironment) -> list[str]:
+def stall_notes(executions: Executions, ledger: Ledger | None, environment: LedgerEnvironment) -> list[str]:
     """Return up to `MAX_NOTES` status notes, each naming the oldest task behind a stalled queue.
 
     A queue is left out if that task has not been running for long. `ledger` is None unless this scheduler leads.
@@ -46,15 +46,15 @@ def stall_notes(runs: Runs, ledger: Ledger | None, environment: LedgerEnvironmen
     stalled: dict[str | None, set[_Place]] = {}
     if ledger is not None:
         for backlog in _stalled_queues(ledger, now, limit):
-            stalled[backlog.settings.id] = _lacking_places(runs, ledger.jobs, backlog)
-    if lacking := _lacking_for_plain_runs(runs, environment.now() - limit):
+            stalled[backlog.settings.id] = _lacking_places(executions, ledger.jobs, backlog)
+    if lacking := _lacking_for_plain_runs(executions, environment.now() - limit):
         stalled[None] = lacking
     if not stalled:
         return []
 
-    tasks = list(_plain_tasks(runs, environment))
+    tasks = list(_plain_tasks(executions, environment))
     if ledger is not None:
-        tasks += _durable_tasks(runs, ledger.jobs)
+        tasks += _durable_tasks(executions, ledger.jobs)
 
     notes = []
     for queue, places in stalled.items():
@@ -98,47 +98,51 @@ def _stalled_queues(ledger: Ledger, now: float, limit: float) -> Iterator[Backlo
             yield backlog
 
 
-def _lacking_places(runs: Runs, jobs: Jobs, backlog: Backlog) -> set[_Place]:
+def _lacking_places(executions: Executions, jobs: Jobs, backlog: Backlog) -> set[_Place]:
     """Return the kinds of worker capacity ("thread" or "process") that a queue's runs are waiting for.
 
     Runs outside the queue may be using that capacity.
     """
-    places = _awaited_places(runs, filter(None, map(jobs.tasks.execution_of, backlog.running)))
+    places = _awaited_places(executions, filter(None, map(jobs.tasks.execution_of, backlog.running)))
     for need in filter(None, map(jobs.labels.need_of, backlog.set_aside())):
         if not jobs.labels.has_place(need):
             places.add("process" if need.pool else "thread")
     return places
 
 
-def _lacking_for_plain_runs(runs: Runs, since: float) -> set[_Place]:
+def _lacking_for_plain_runs(executions: Executions, since: float) -> set[_Place]:
     """Return the kinds of worker capacity ("thread" or "process") that non-durable runs are waiting for.
 
     Only waits that had begun by the time `since` count. The set is empty if any non-durable run has ended after that
     time.
     """
-    if runs.last_plain_end > since:
+    if executions.last_plain_end > since:
         return set()
-    return _awaited_places(runs, (run for run in runs.open if run.parent is None and run.current_since <= since))
+    return _awaited_places(
+        executions, (run for run in executions.open if run.durable_step is None and run.current_since <= since)
+    )
 
 
-def _awaited_places(runs: Runs, executions: Iterable[RunRecord]) -> set[_Place]:
-    return {_place_of(runs, each) for each in executions if each.queued is not None}
+def _awaited_places(executions: Executions, records: Iterable[ExecutionRecord]) -> set[_Place]:
+    return {_place_of(executions, each) for each in records if each.queued is not None}
 
 
-def _place_of(runs: Runs, execution: RunRecord | None) -> _Place:
-    return "process" if execution is not None and runs.pools.is_needed_by(execution) else "thread"
+def _place_of(executions: Executions, execution: ExecutionRecord | None) -> _Place:
+    return "process" if execution is not None and executions.pools.is_needed_by(execution) else "thread"
 
 
-def _plain_tasks(runs: Runs, environment: LedgerEnvironment) -> Iterator[_Task]:
+def _plain_tasks(executions: Executions, environment: LedgerEnvironment) -> Iterator[_Task]:
     to_time_of_day = environment.wall() - environment.now()
-    for run in runs.open:
-        if run.parent is None and run.current is not None and not is_waiting(run):
-            yield _Task(run.current_since + to_time_of_day, run.id, run.current.operator, None, _place_of(runs, run))
+    for run in executions.open:
+        if run.durable_step is None and run.current is not None and not is_waiting(run):
+            yield _Task(
+                run.current_since + to_time_of_day, run.id, run.current.operator, None, _place_of(executions, run)
+            )
 
 
-def _durable_tasks(runs: Runs, jobs: Jobs) -> Iterator[_Task]:
+def _durable_tasks(executions: Executions, jobs: Jobs) -> Iterator[_Task]:
     for backlog in jobs.active:
         for job in backlog.running - backlog.in_line:
             execution = jobs.tasks.execution_of(job)
             if not job.flow and not is_waiting(execution):
-                yield _Task(job.began, job.id, job.operator, job.queue, _place_of(runs, execution))
+                yield _Task(job.began, job.id, job.operator, job.queue, _place_of(executions, execution))

@@ -11,10 +11,10 @@ from itertools import islice
 from dida.protocols.wire.chains import Holding
 from dida.protocols.wire.run_ids import own_run
 from dida.protocols.wire.runs import GOING_ON
+from dida.scheduler.executions.execution_record import ExecutionRecord
+from dida.scheduler.executions.executions import Executions
 from dida.scheduler.ledger.life.jobs import Jobs
 from dida.scheduler.ledger.store.rows import ENDED, Job
-from dida.scheduler.runs.run_record import RunRecord
-from dida.scheduler.runs.runs import Runs
 
 WAIT_EXPIRY_SECONDS = 10.0
 """The seconds without a report after which a wait counts as over. Workers report it several times a second."""
@@ -24,25 +24,25 @@ MAX_EXAMINED_RUNS = 32
 The calls of workflows count too, and a workflow may have thousands.
 """
 
-OpenRun = Job | RunRecord
+OpenRun = Job | ExecutionRecord
 """A durable run or a plain one."""
 
 
 class Waits:
-    """Tracks the steps that are waiting for other runs, and finds those runs. Each wait is in `RunRecord.wait`."""
+    """Tracks the steps that wait for other runs, and finds those runs. Each wait is in `ExecutionRecord.wait`."""
 
-    def __init__(self, runs: Runs) -> None:
-        self.runs = runs
+    def __init__(self, executions: Executions) -> None:
+        self.executions = executions
         self.jobs: Jobs | None = None
         """The ledger's runs, while this scheduler leads."""
-        self.waiters: dict[RunRecord, float] = {}
+        self.waiters: dict[ExecutionRecord, float] = {}
         """The waiting steps, each with the time at which its wait was last reported."""
 
-    def on_report(self, report: Holding, now: float) -> list[RunRecord]:
+    def on_report(self, report: Holding, now: float) -> list[ExecutionRecord]:
         """Update the waits from a worker's report of its steps, and return the steps that are waiting."""
         found = []
         for id, _, _ in report.steps:
-            run = self.runs.get(id)
+            run = self.executions.get(id)
             if run is None or run.active_worker != report.worker:
                 continue
             run.wait = report.awaits.get(id)
@@ -60,11 +60,11 @@ class Waits:
                 run.wait = None
                 del self.waiters[run]
 
-    def is_open(self, run: RunRecord) -> bool:
+    def is_open(self, run: ExecutionRecord) -> bool:
         """Return True if a run has not ended, and this scheduler has not left it to another leader."""
-        return run.state == GOING_ON and self.runs.get(run.id) is run
+        return run.state == GOING_ON and self.executions.get(run.id) is run
 
-    def awaited_by(self, waiter: RunRecord) -> list[OpenRun]:
+    def awaited_by(self, waiter: ExecutionRecord) -> list[OpenRun]:
         """Return the open runs for which a step is waiting.
 
         The step's own run is left out if the step only polls it, or waits for it with a timeout.
@@ -74,7 +74,7 @@ class Waits:
         found = [run for run in map(self.find, waiter.wait.runs) if run is not None]
         return [run for run in found if not (waiter.wait.is_bounded and run.id == waiter.public_id)]
 
-    def needed_by(self, waiter: RunRecord) -> list[OpenRun]:
+    def needed_by(self, waiter: ExecutionRecord) -> list[OpenRun]:
         """Return the runs for which a step is waiting, and their open calls, up to `MAX_EXAMINED_RUNS` in all."""
         return list(islice(self.with_calls(self.awaited_by(waiter)), MAX_EXAMINED_RUNS))
 
@@ -88,7 +88,7 @@ class Waits:
     def find(self, name: str) -> OpenRun | None:
         """Return the open run with a given run id or framework task id, or None."""
         id = own_run(name)
-        if (plain := self.runs.get(id)) and plain.state == GOING_ON:
+        if (plain := self.executions.get(id)) and plain.state == GOING_ON:
             return plain
         if self.jobs is None:
             return None
@@ -96,6 +96,6 @@ class Waits:
         job = self.jobs.all.get(joined or id) or self.jobs.tasks.open_run(name)
         return job if job is not None and job.phase not in ENDED else None
 
-    def execution_of(self, run: OpenRun) -> RunRecord | None:
+    def execution_of(self, run: OpenRun) -> ExecutionRecord | None:
         """Return the record that tracks a run's current step, or None if that step has not been launched."""
-        return run if isinstance(run, RunRecord) else self.runs.children.get(run.child)
+        return run if isinstance(run, ExecutionRecord) else self.executions.of_jobs.get(run.execution_id)

@@ -6,14 +6,14 @@ from collections import defaultdict
 from collections.abc import Collection
 from typing import Any
 
+from dida.scheduler.executions.execution_record import ExecutionRecord
 from dida.scheduler.ledger.life.jobs import Jobs
 from dida.scheduler.ledger.queueing.queues import Backlog
 from dida.scheduler.ledger.replay.turns import Turns
 from dida.scheduler.ledger.store.rows import Job
-from dida.scheduler.runs.run_record import RunRecord
 
 
-def is_waiting(execution: RunRecord | None) -> bool:
+def is_waiting(execution: ExecutionRecord | None) -> bool:
     """Return True if a launched step lacks a worker, a process or a thread."""
     if execution is None:
         return False

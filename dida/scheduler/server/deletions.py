@@ -56,5 +56,5 @@ class Deletions:
         if (first := requests.first_replies.find(request)) is not None:
             return expect_ok(first)
         reply = await self._history.delete(request.at(election.environment.wall()))
-        self._machine.runs.changed.note_deletion()
+        self._machine.executions.changed.note_deletion()
         return await self._driver.run(requests.keep_deletion(request, reply))

@@ -19,12 +19,12 @@ from dida.scheduler.core import figures
 from dida.scheduler.core.blobs import last_uses
 from dida.scheduler.core.ended import Ended
 from dida.scheduler.core.machine import SchedulerMachine
+from dida.scheduler.executions import archived
+from dida.scheduler.executions.archived import Position
+from dida.scheduler.executions.failing_workers import MIN_FAILED_RUNS, FailedStep, usual_worker
+from dida.scheduler.executions.run_index import listed, matches
+from dida.scheduler.executions.run_view import RunView
 from dida.scheduler.ledger.store.slices import finish
-from dida.scheduler.runs import archived
-from dida.scheduler.runs.archived import Position
-from dida.scheduler.runs.failing_workers import MIN_FAILED_RUNS, FailedStep, usual_worker
-from dida.scheduler.runs.run_index import listed, matches
-from dida.scheduler.runs.run_view import RunView
 from dida.scheduler.server.archiving import Archiver
 from dida.scheduler.server.blobs import Sweeper
 from dida.scheduler.server.driver import Driver
@@ -78,7 +78,7 @@ class History:
         self._sweeper = sweeper
         self.archiver = archiver
         self._machine = machine
-        self._runs = machine.runs
+        self._executions = machine.executions
         self._driver = driver
         self._ended = ended
         self._saved = saved
@@ -116,7 +116,7 @@ class History:
             entry = await self.archiver.read(self.archiver.archive.get, run.id, False)
             if entry and entry.ending == DELETED and entry.place >= archived.position(run.start, run.id)[0]:
                 raise NoSuchRun(run.id)
-        if (current := self._runs.shown(run.id)) is None:
+        if (current := self._executions.shown(run.id)) is None:
             raise NoSuchRun(run.id)
         return current
 
@@ -126,9 +126,9 @@ class History:
             return await self._merged(archiver, request)
         if request.cause and not request.from_:  # this refuses a prefix of several causes
             await self._scan(figures.failures(self._ended, request))
-        if (first := self._runs.cursor(request.from_) if request.from_ else None) is None and request.from_:
+        if (first := self._executions.cursor(request.from_) if request.from_ else None) is None and request.from_:
             raise NoSuchRun(request.from_)
-        return self._runs.listing(request, first) | self._memory_warning
+        return self._executions.listing(request, first) | self._memory_warning
 
     async def failures(self, request: ListFailures) -> Ok:
         """Answer the `failures` request with the failed runs, grouped by cause."""
@@ -145,7 +145,7 @@ class History:
         else:
             found = await self._scan(figures.failures(self._ended, request, steps))
 
-        catalog, workers = self._runs.catalog, self._machine.context.workers.reachable
+        catalog, workers = self._executions.catalog, self._machine.context.workers.reachable
         listed = found["failures"][: request.limit]
         groups = [each | usual_worker(steps.get(each["cause"], ()), catalog, workers) for each in listed]
         return Ok((), self.warning | found | {"failures": groups})
@@ -190,7 +190,7 @@ class History:
         return members
 
     async def _position_of(self, archiver: Archiver, name: str) -> Position:
-        if run := self._runs.cursor(name):
+        if run := self._executions.cursor(name):
             return archived.position(run.start, run.id or name)
         if entry := await archiver.read(archiver.archive.get, name):
             return entry.place, entry.id
@@ -207,13 +207,13 @@ class History:
         unseen: list[Position] = []
         may_be_open = request.state in (None, GOING_ON) and request.phase not in ENDINGS and not request.cause
         if request.key is not None:  # it may also name a run that its submission has joined
-            held: Any = self._runs.listing(request, None)["runs"]
+            held: Any = self._executions.listing(request, None)["runs"]
             found = {at: it for it in held if (at := archived.position(it["start"], it["run"])) <= search.first}
         elif may_be_open and not isinstance(request, DeleteRuns):
             for looked, (at, run) in enumerate(self._ended.open_runs(request, search.first)):
                 if at[0] < search.last:
                     break
-                if looked == self._runs.max_looked or len(found) == limit:
+                if looked == self._executions.max_looked or len(found) == limit:
                     unseen.append(at)
                     break
                 if run is not None and matches(run, request):
@@ -236,9 +236,9 @@ class History:
         order = sorted(found, reverse=True)
         following = max([*unseen, *order[limit:]], default=None)
         if following:
-            self._runs.note_cursor(following[1], archived.start_of(following))
+            self._executions.note_cursor(following[1], archived.start_of(following))
         page = [found[at] for at in order if following is None or at > following]
-        return {"runs": page, "dropped": self._runs.dropped} | ({"next": following[1]} if following else {})
+        return {"runs": page, "dropped": self._executions.dropped} | ({"next": following[1]} if following else {})
 
     async def _ended_earlier(self, archiver: Archiver, adopted: Sequence[str]) -> set[str]:
         """Return the ids in `adopted` whose runs have already ended, according to the archive.

@@ -12,7 +12,7 @@ from dida.client.storage.storage_client import StorageClient
 from dida.errors import DidaError
 from dida.protocols.wire.chains import HOP_TIMEOUT
 from dida.protocols.wire.messages import Forget, Reply, Retain
-from dida.scheduler.runs.run_record import RunRecord
+from dida.scheduler.executions.execution_record import ExecutionRecord
 
 MAX_RUNS_PER_REQUEST = 500
 """The most runs in one request to a storage node."""
@@ -40,7 +40,7 @@ class Journals:
         """Mark the journal of an ended run for release at the next tick."""
         self._ended.append(run)
 
-    def tick(self, open_runs: Iterable[RunRecord], now: float) -> None:
+    def tick(self, open_runs: Iterable[ExecutionRecord], now: float) -> None:
         """Release the journals of ended runs, and renew the journals of open runs if a renewal is due."""
         ended, self._ended = self._ended, []
         self._send(Forget, ended)

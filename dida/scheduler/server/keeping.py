@@ -20,9 +20,9 @@ from twisted.python.threadpool import ThreadPool
 from dida.errors import DidaError, UserError
 from dida.protocols.wire.runs import GOING_ON
 from dida.scheduler.archive.run_table import NotNow, Row, RunTable
-from dida.scheduler.runs.kept_run import decoded, encoded, kept
-from dida.scheduler.runs.run_record import RunRecord
-from dida.scheduler.runs.runs import Runs
+from dida.scheduler.executions.execution_record import ExecutionRecord
+from dida.scheduler.executions.executions import Executions
+from dida.scheduler.executions.kept_run import decoded, encoded, kept
 from dida.storage.disk.folder import DataFolder
 
 RETRY_PAUSE_SECONDS = 1.0
@@ -74,14 +74,14 @@ class Keeping:
         self._save_finished: Deferred[None] | None = None
         """During shutdown, a Deferred that fires when the current save has succeeded or failed."""
 
-    def load(self, runs: Runs, now: float) -> None:
-        """Restore the runs that are on disk into `runs`. Raises UserError if they cannot be read."""
+    def load(self, executions: Executions, now: float) -> None:
+        """Restore the runs that are on disk into `executions`. Raises UserError if they cannot be read."""
         for row in self._table.load():
             if row.run is None:
-                runs.ids.forget(row.id)
+                executions.ids.forget(row.id)
                 continue
             try:
-                runs.restore(decoded(row.run), now)
+                executions.restore(decoded(row.run), now)
             except DidaError as problem:
                 raise UserError(f"run {row.id} in {self._table.path} is damaged: {problem}") from None
 
@@ -105,7 +105,7 @@ class Keeping:
         self._pool.stop()
         self._table.close()
 
-    def save(self, run: RunRecord) -> Deferred[None]:
+    def save(self, run: ExecutionRecord) -> Deferred[None]:
         """Save a run's current state. The Deferred fires once that state would survive a crash."""
         return self._put(Row(run.id, run.state != GOING_ON, encoded(kept(run, self._reactor.seconds()))))
 
@@ -188,11 +188,11 @@ class Keeping:
         self._die(DISK_FAILED)
 
 
-def open_folder(path: str, id: str, runs: Runs, reactor: Any) -> Keeping:
-    """Open the data directory of scheduler `id`, load its runs into `runs`, and return the object that saves them.
+def open_folder(path: str, id: str, executions: Executions, reactor: Any) -> Keeping:
+    """Open the data directory of scheduler `id`, load its runs into `executions`, and return what saves them.
 
     Raises UserError if the directory cannot be used.
     """
-    keeping = Keeping(reactor, RunTable(DataFolder(path, "scheduler", id), runs.keep, runs.max_bytes))
-    keeping.load(runs, reactor.seconds())
+    keeping = Keeping(reactor, RunTable(DataFolder(path, "scheduler", id), executions.keep, executions.max_bytes))
+    keeping.load(executions, reactor.seconds())
     return keeping

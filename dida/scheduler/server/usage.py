@@ -7,13 +7,13 @@ from typing import Any
 from twisted.internet.defer import DeferredList
 
 from dida.protocols.wire.messages import Status
-from dida.scheduler.runs.runs import Runs
+from dida.scheduler.executions.executions import Executions
 from dida.scheduler.server.workers import Workers
 
 TIMEOUT = 1.5
 
 
-async def add_usage(shown: list[dict[str, Any]], workers: Workers, runs: Runs) -> None:
+async def add_usage(shown: list[dict[str, Any]], workers: Workers, executions: Executions) -> None:
     """Ask the workers in `shown` for their usage, in parallel, and add it to their entries.
 
     The entry of a worker that does not reply is left unchanged.
@@ -21,7 +21,7 @@ async def add_usage(shown: list[dict[str, Any]], workers: Workers, runs: Runs) -
     entries = [entry for entry in shown if workers[entry["id"]].there]
     asked = [workers[entry["id"]].link.ask_ok(Status(detail=True), TIMEOUT) for entry in entries]
     replies = await DeferredList(asked, consumeErrors=True)
-    shares = runs.catalog.pool_shares(workers.reachable)
+    shares = executions.catalog.pool_shares(workers.reachable)
     for entry, (has_answered, reply) in zip(entries, replies, strict=True):
         if has_answered and "processes" in reply.object:
             entry.update({name: reply.object[name] for name in ("threads", "processes", "memory")})

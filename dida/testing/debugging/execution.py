@@ -123,7 +123,7 @@ class _Terminal(Surroundings):
         return self._operator
 
     def live(self, request: Execute) -> MemoryLive | None:
-        return _PrintedLive(self._say) if request.parent else None
+        return _PrintedLive(self._say) if request.durable_step else None
 
     def keep_defaults(self, request: Execute, text: str) -> str:
         return self._step.defaults or text

@@ -50,14 +50,18 @@ class KnownLeader:
 
         A step that such a leader started earlier is still accepted if another worker passes it on.
         """
-        if request.parent and request.parent.term < self._leader.term and request.epoch.by in ("", request.life):
+        if (
+            request.durable_step
+            and request.durable_step.term < self._leader.term
+            and request.epoch.by in ("", request.life)
+        ):
             raise Unavailable(f"the leader is now {self._leader.url}")
 
     def scheduler_of(self, request: Execute) -> str:
         """Return the URL of the scheduler that has the request's run now."""
         url = request.meta.scheduler
-        if request.parent is not None:
-            return self._leader.url if request.parent.term < self._leader.term else url
+        if request.durable_step is not None:
+            return self._leader.url if request.durable_step.term < self._leader.term else url
         return self._leader.url if url in self._leader.aliases and self._incarnations.get(url) != request.life else url
 
     def address_of(self, request: Execute) -> Address:

@@ -29,7 +29,7 @@ class Reservation:
         """Return why the worker refuses a step, or "" if it accepts it."""
         if is_exempt(request.assignment.operator, request.call):
             return ""
-        return self.refusal(request.parent.queue if request.parent else "")
+        return self.refusal(request.durable_step.queue if request.durable_step else "")
 
     def without_foreign_turn(self, request: Execute) -> Execute:
         """Return the request without any workflow code that this worker may not run.
@@ -37,7 +37,7 @@ class Reservation:
         A request can ask the worker to resume the calling workflow after the step. That part is removed if the worker
         refuses the workflow's queue. The leader then resumes the workflow elsewhere.
         """
-        parent = request.parent
-        if parent is None or parent.turn is None or not self.refusal(parent.turn.queue):
+        durable_step = request.durable_step
+        if durable_step is None or durable_step.turn is None or not self.refusal(durable_step.turn.queue):
             return request
-        return replace(request, parent=replace(parent, turn=None))
+        return replace(request, durable_step=replace(durable_step, turn=None))

@@ -66,7 +66,7 @@ class WorkerState:
         """
         if request.base:
             request = self.deltas.expand(request)
-        if request.parent is not None:
+        if request.durable_step is not None:
             self.leader.check(request)
             if request.ask:  # `dida retry`; the fence stops anything else
                 self.steps.revive(request.meta.run)

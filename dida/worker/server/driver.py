@@ -117,7 +117,7 @@ class StepTask:
         self._machine = StepMachine(driver.state, request, time_of_day(), self._printed.end)
         self._work = self._machine.run()
         self._waiting: Deferred[Any] | None = None
-        turn = request.parent.turn if request.parent else None
+        turn = request.durable_step.turn if request.durable_step else None
         self._attached = AttachedTurn(turn, driver.state.now()) if turn else None
 
     def resume(self, given: Any) -> None:
@@ -201,7 +201,7 @@ class StepTask:
     async def _attempt(self, effect: Attempt) -> Outcome:
         driver, request = self._driver, effect.request
         live = None
-        if request.parent is not None:
+        if request.durable_step is not None:
             live = LiveChannel(driver.reactor, driver.pool, driver.state.leader, request, effect.budget)
         try:
             step = request, driver.storage, effect.budget, effect.history, self._printed

@@ -1,7 +1,7 @@
 """Tracks the attempts that were cancelled or have timed out, but whose code is still running.
 
-It does so only for runs that count against a limit (`Parent.exclusive`). Such a run stays open, and so keeps its slot
-and its keys, until that code has stopped. After a timeout, the worker holds back the retry or the report. After a
+It does so only for runs that count against a limit (`DurableStep.exclusive`). Such a run stays open, and so keeps its
+slot and its keys, until that code has stopped. After a timeout, the worker holds back the retry or the report. After a
 cancellation, the leader repeats `CancelStep` until no worker answers that the code is running.
 """
 

@@ -98,7 +98,7 @@ class StepOutput(Printed):
     def _emit(self, kind: Kind, **details: Any) -> None:
         request = self._request
         run, position = request.place
-        root = request.parent.root if request.parent and request.parent.root != run else ""
+        root = request.durable_step.root if request.durable_step and request.durable_step.root != run else ""
         operator = request.assignment.operator
         attempt = self._attempt or request.assignment.attempt
         self._log.emit(WorkEvent(time_of_day(), kind, run, operator, position, attempt, root, **details))

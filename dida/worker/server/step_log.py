@@ -57,7 +57,7 @@ class LogOfSteps:
     def keep_line(self, request: Execute, attempt: int, level: str, text: str) -> None:
         """Store a line of a step's output for `dida logs`, under its outermost run."""
         run, position = request.place
-        root = request.parent.root if request.parent else ""
+        root = request.durable_step.root if request.durable_step else ""
         self.keep(
             root or run,
             LogLine(time_of_day(), level, text, run, request.assignment.operator, position, attempt=attempt),

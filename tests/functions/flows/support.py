@@ -3,12 +3,12 @@
 import dida
 from dida.functions.flows.sessions import Sessions
 from dida.protocols.wire.durable import Signal
-from dida.scheduler.ledger.leading.children import Children
+from dida.scheduler.executions import endings
+from dida.scheduler.executions.executions import Executions
+from dida.scheduler.executions.scheduling import LeastActive
+from dida.scheduler.ledger.leading.step_executions import StepExecutions
 from dida.scheduler.ledger.leading.views import Views
 from dida.scheduler.ledger.store.effects import Launch
-from dida.scheduler.runs import endings
-from dida.scheduler.runs.runs import Runs
-from dida.scheduler.runs.scheduling import LeastActive
 from tools.harness.ledgers import StoredLedger
 from tools.harness.specs import list_code
 
@@ -40,17 +40,17 @@ class Fleet(StoredLedger):
         self.replays = []
         self.calls = []
         self.refusing = set()
-        self.runs = Runs(LeastActive(), "test")
-        self.catalog = self.runs.catalog
+        self.executions = Executions(LeastActive(), "test")
+        self.catalog = self.executions.catalog
         super().__init__(catalog=self.catalog, workers=lambda: self.workers)
         self.environment.labelled_threads = lambda label: 100 * len(self.workers)
         self.scale(*workers)
 
     def fail_over(self):
         if self.term:
-            self.children.close()
+            self.step_executions.close()
         super().fail_over()
-        self.children = Children(self.ledger, self.runs)
+        self.step_executions = StepExecutions(self.ledger, self.executions)
 
     def scale(self, *workers):
         for id in self.workers:
@@ -58,7 +58,7 @@ class Fleet(StoredLedger):
         self.workers = dict.fromkeys(workers, ("127.0.0.1", 1))
         for id in workers:
             self.sessions.setdefault(id, Sessions())
-            self.runs.policy.on_worker(id)
+            self.executions.policy.on_worker(id)
             operators = ["order", "charge", *["receipt"] * id.startswith("new")]
             list_code(self.catalog, id, operators, flows=["order"], threads=10, build=id.partition("-")[0])
 
@@ -72,25 +72,25 @@ class Fleet(StoredLedger):
         self.work(steps)
 
     def shown(self, run):
-        return Views(self.ledger, self.runs).get(run).durable
+        return Views(self.ledger, self.executions).get(run).durable
 
     def work(self, steps=10, all_reported=True):
         for _ in range(steps):
             self.ledger.turns.tick(self.workers)
             if all_reported:
                 self.ledger.turns.review_builds()
-                assert not any(run.reason for run in self.children.resume(self.workers))
+                assert not any(run.reason for run in self.step_executions.resume(self.workers))
             self.commit()
-            for run in [run for run in self.runs.children.values() if not run.unassigned]:
+            for run in [run for run in self.executions.of_jobs.values() if not run.unassigned]:
                 self.calls.append((run.chain[0].operator, run.chain[0].worker))
-                endings.on_ended(self.runs, run.id, list(run.chain), {}, self.now, epoch=run.epoch)
-                self.finish(run.parent.run)
+                endings.on_ended(self.executions, run.id, list(run.chain), {}, self.now, epoch=run.epoch)
+                self.finish(run.durable_step.run)
             for worker, turn in list(self.ledger.turns.due(self.workers)):
                 self.take(worker, turn)
 
     def commit(self):
         self.advance(1)
-        return [self.children.launch(each, self.workers) for each in self.effects if isinstance(each, Launch)]
+        return [self.step_executions.launch(each, self.workers) for each in self.effects if isinstance(each, Launch)]
 
     def take(self, worker, turn):
         if worker in self.refusing:

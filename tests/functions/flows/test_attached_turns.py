@@ -7,7 +7,7 @@ import pytest
 import dida
 from dida.protocols.wire.flows import Turn
 from dida.scheduler.core.effects import AskWorker
-from dida.scheduler.ledger.leading.children import WITH_ITS_FLOW
+from dida.scheduler.ledger.leading.step_executions import WITH_ITS_FLOW
 from dida.scheduler.ledger.steps.step_times import StepTimes
 from dida.scheduler.ledger.store.rows import Job
 from dida.testing import local_client
@@ -120,9 +120,9 @@ def test_otherwise_the_policy_chooses(calm, obstacle):
     machine = calm.system.durable.machine
     calm.call(thrice, {})
     if obstacle == "slow steps":
-        machine.term.children.times.add("double", 5000)
+        machine.term.step_executions.times.add("double", 5000)
     elif obstacle == "no free thread":
-        machine.runs.policy.loads["w1"].executing += machine.runs.catalog.offers.threads["w1"]
+        machine.executions.policy.loads["w1"].executing += machine.executions.catalog.offers.threads["w1"]
     run = calm.submit(thrice, {"deadline": 5} if obstacle == "a deadline" else {})
     assert (run.value(), travelled(calm, run)) == (8, [False] * 3)
 

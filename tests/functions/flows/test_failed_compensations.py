@@ -7,7 +7,7 @@ from dida.cli.retry import _matching
 from dida.protocols.wire.runs import ListRuns
 from dida.scheduler.core import figures
 from dida.scheduler.core.ended import Ended
-from dida.scheduler.runs import archived
+from dida.scheduler.executions import archived
 from tests.support.flows import do, log, undo
 
 
@@ -41,7 +41,7 @@ def test_that_of_a_cancelled_flow_is_listed_counted_and_retried(d, monkeypatch, 
     run = d.submit(waits)
     run.cancel()
     assert failed(d) == ["undo"]
-    assert d.system.durable.machine.runs.outcomes.totals["expected"] == 0
+    assert d.system.durable.machine.executions.outcomes.totals["expected"] == 0
     d.state.delete("broken")
     d.find(d.runs(phase="failed").runs[0].run).retry().result()
     assert (failed(d), log(d), run.status()["compensated"]) == ([], ["a", "-a"], True)

@@ -3,7 +3,7 @@
 import pytest
 
 import dida
-from dida.scheduler.runs import outcome_counts
+from dida.scheduler.executions import outcome_counts
 
 SEEN = []
 
@@ -57,7 +57,7 @@ def test_outermost_runs_are_counted_apart_from_their_calls(d):
     ingest.enqueue("tea", 30, waits=True).cancel()
     d.options(durable=False).call(read_page, "plain")
 
-    counts = d.system.durable.runs.outcomes
+    counts = d.system.durable.executions.outcomes
     assert {task: {name: n for name, n in each.items() if n} for task, each in counts.by_task.items()} == {
         "nested": {"failed": 1},
         "tell_user": {"done": 1},
@@ -71,7 +71,7 @@ def test_the_tasks_beyond_the_bound_on_labels_are_counted_together(d, monkeypatc
     monkeypatch.setattr(outcome_counts, "MAX_TASKS", 1)
     for workflow in (ingest, nested, nested, ingest, ingest):
         workflow.enqueue("tea", 1).value()
-    counts = d.system.durable.runs.outcomes.by_task
+    counts = d.system.durable.executions.outcomes.by_task
     assert {task: each["done"] for task, each in counts.items()} == {"ingest": 3, "others": 2}
 
 

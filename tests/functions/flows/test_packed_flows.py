@@ -242,7 +242,7 @@ def test_a_packed_run_keeps_its_key_and_its_number_against_plain_runs(d):
 def test_a_late_second_retry_of_a_plain_run_does_not_repeat_it_once_it_is_packed(d):
     broken.add("a")
     run, durable = d.submit(step, "a"), d.system.durable
-    record = durable.machine.runs[run.id]
+    record = durable.machine.executions[run.id]
     broken.clear()
     assert run.retry().value() == "a"
     age(d)

@@ -15,7 +15,7 @@ from dida.protocols.wire.history import DELETED, Entry, ListFailures
 from dida.protocols.wire.operator_times import Times, TimesPage
 from dida.protocols.wire.runs import ListRuns
 from dida.scheduler.archive import details, history
-from dida.scheduler.runs import archived
+from dida.scheduler.executions import archived
 from dida.supervisor.backup import history_backup
 from tools.harness.history import failure, order
 

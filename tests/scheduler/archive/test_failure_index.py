@@ -11,8 +11,8 @@ from dida.protocols.wire.history import DELETED, Entry, ListFailures
 from dida.protocols.wire.operator_times import Times
 from dida.protocols.wire.runs import ListRuns
 from dida.scheduler.archive import failures, history
-from dida.scheduler.runs import archived
-from dida.scheduler.runs.causes import Cause
+from dida.scheduler.executions import archived
+from dida.scheduler.executions.causes import Cause
 from tools.harness.history import failure, order
 
 NOW = 1.8e9

@@ -13,8 +13,8 @@ from dida.protocols.wire.history import DELETED, Entry
 from dida.protocols.wire.records import Assignment, Step
 from dida.protocols.wire.runs import ListRuns, Result
 from dida.scheduler.archive.history import SPARED_SUCCESSES, Archive
-from dida.scheduler.runs import archived
-from dida.scheduler.runs.run_view import RunView
+from dida.scheduler.executions import archived
+from dida.scheduler.executions.run_view import RunView
 from dida.supervisor.backup import history_backup
 from tools.harness.history import order
 

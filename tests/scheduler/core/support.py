@@ -59,7 +59,7 @@ class Waiting(LeadingScheduler):
         self.snapshots = {}
 
     def step_of(self, run):
-        return self.runs.get(run.id) or self.runs.children[run.child]
+        return self.executions.get(run.id) or self.executions.of_jobs[run.execution_id]
 
     def hold(self, run, *awaited, is_queued=False, is_bounded=False, is_assumed=False):
         """Report a step as its worker would, now and with every `idle`. Return the borrowers in the reply."""
@@ -78,7 +78,7 @@ class Waiting(LeadingScheduler):
         return self.machine.status().get("problems", [])
 
     def request_of(self, job):
-        return next(each.request for each in self.asked(Execute) if each.request.meta.run == job.child)
+        return next(each.request for each in self.asked(Execute) if each.request.meta.run == job.execution_id)
 
     def fill(self):
         """Take every slot, queue a backlog, and return the running jobs."""
@@ -93,12 +93,12 @@ class Stopping(Waiting):
 
     def __init__(self):
         super().__init__()
-        offer(self.runs.catalog, "w2", queues=["urgent"])
+        offer(self.executions.catalog, "w2", queues=["urgent"])
         self.parent = self.submit("a")
         self.workers.reachable = {"w2": ("w2", 1)}
 
     def is_hopeless(self, awaited, lends=True, is_bounded=False):
-        step = self.parent.child
+        step = self.parent.execution_id
         awaits = {step: RunWait((awaited.id,), is_bounded)}
         report = Holding("w1", ((step, 60.0, False),), awaits=awaits, lenders=(step,) * lends)
         self.report(report)

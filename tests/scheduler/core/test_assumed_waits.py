@@ -10,7 +10,7 @@ from tests.scheduler.core.support import Stopping
 def test_a_stop_interrupts_no_step_for_an_assumed_wait(is_assumed):
     leader = Stopping()
     leader.set_queue("pause")
-    step, paused = leader.parent.child, leader.submit("b")
+    step, paused = leader.parent.execution_id, leader.submit("b")
     wait = RunWait((paused.id,), is_bounded=True, is_assumed=is_assumed)
     (reply,) = leader.report(Holding("w1", ((step, 60.0, False),), awaits={step: wait}, lenders=(step,)))
     assert (HOPELESS in reply.object) != is_assumed

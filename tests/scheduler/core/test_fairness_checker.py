@@ -4,7 +4,7 @@ from math import inf
 
 import pytest
 
-from dida.scheduler.ledger.leading.children import Children
+from dida.scheduler.ledger.leading.step_executions import StepExecutions
 from dida.scheduler.ledger.life import jobs
 from tools.sweeps.fairness.checker import Checker, unexpected
 from tools.sweeps.fairness.workloads import Task, Workload, drawn
@@ -68,7 +68,7 @@ def test_an_abandoned_body_that_is_not_counted_is_found_to_overlap(
     monkeypatch, limits, options, name, interruption, is_counted
 ):
     if not is_counted:
-        monkeypatch.setattr(Children, "_counts_against_limit", lambda self, job: False)
+        monkeypatch.setattr(StepExecutions, "_counts_against_limit", lambda self, job: False)
     successor = Task("successor", at=inf, **options)
     task = Task("interrupted", seconds=2.0, interruption=interruption, successor=successor, **options)
     findings = World(Workload([task, successor], {"default": limits})).play(6)

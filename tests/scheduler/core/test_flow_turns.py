@@ -34,7 +34,7 @@ def calling(leader):
     job = leader.submit("main")
     answer_turn(leader, CALL_A)
     request = leader.reply(leader.asked(Execute)[-1])
-    assert request.parent.turn
+    assert request.durable_step.turn
     return job, request
 
 
@@ -78,7 +78,7 @@ def test_an_upgrade_is_replayed_again_if_the_history_has_changed(leader):
     job = leader.submit("main")
     wait = Command("wait", "go")
     answer_turn(leader, wait)
-    replies = leader.start(leader.machine.on_request(leader.runs.shown(job.id), Upgrade(job.id), 10.0))
+    replies = leader.start(leader.machine.on_request(leader.executions.shown(job.id), Upgrade(job.id), 10.0))
     replay = leader.asked(Turn)[-1]
     signal(leader, job)
     answer_turn(leader, CALL_A)
@@ -185,7 +185,7 @@ def test_a_paused_flow_gets_its_turn_when_it_is_resumed_or_the_pause_expires(lea
 def test_no_turn_travels_with_a_step_that_is_not_the_last_of_its_call(leader):
     leader.submit("main")
     answer_turn(leader, Command("call", "a b"))
-    assert leader.asked(Execute)[-1].request.parent.turn is None
+    assert leader.asked(Execute)[-1].request.durable_step.turn is None
 
 
 def test_a_waiting_flow_can_be_replayed(leader):
@@ -212,7 +212,7 @@ def test_the_timer_of_a_flow_that_has_ended_does_not_fire(leader):
 def test_no_turn_travels_with_one_of_several_open_calls(leader):
     leader.submit("main")
     answer_turn(leader, CALL_A, CALL_B)
-    assert [each.request.parent.turn for each in leader.asked(Execute)] == [None, None]
+    assert [each.request.durable_step.turn for each in leader.asked(Execute)] == [None, None]
 
 
 def test_only_losses_in_a_row_park_a_flow(leader):
@@ -304,7 +304,7 @@ def test_a_parked_flow_holds_no_slot(leader):
 @pytest.mark.parametrize("ends", [False, True])
 def test_the_reader_of_a_stream_is_woken_by_an_item_or_the_end_of_its_flow(leader, ends):
     job = leader.submit("main")
-    replies = leader.start(leader.machine.on_request(leader.runs.shown(job.id), ReadStream(job.id, wait=5), 10.0))
+    replies = leader.start(leader.machine.on_request(leader.executions.shown(job.id), ReadStream(job.id, wait=5), 10.0))
     assert not replies
     if ends:
         answer_turn(leader, Command("return", value="out"))
@@ -318,7 +318,7 @@ def test_an_upgrade_wakes_a_parked_flow_unless_it_is_a_dry_run(leader, dry_run):
     job, wait = leader.submit("main"), Command("wait", "go")
     answer_turn(leader, wait)
     leader.ledger.jobs.flows.park(job, "has diverged")
-    leader.start(leader.machine.on_request(leader.runs.shown(job.id), Upgrade(job.id, dry_run=dry_run), 10.0))
+    leader.start(leader.machine.on_request(leader.executions.shown(job.id), Upgrade(job.id, dry_run=dry_run), 10.0))
     answer_turn(leader, wait)
     assert (job.phase == "parked") is dry_run
 
@@ -326,7 +326,7 @@ def test_an_upgrade_wakes_a_parked_flow_unless_it_is_a_dry_run(leader, dry_run):
 def test_an_upgrade_does_not_revive_a_flow_that_has_ended_during_its_replay(leader):
     job, wait = leader.submit("main"), Command("wait", "go")
     answer_turn(leader, wait)
-    replies = leader.start(leader.machine.on_request(leader.runs.shown(job.id), Upgrade(job.id), 10.0))
+    replies = leader.start(leader.machine.on_request(leader.executions.shown(job.id), Upgrade(job.id), 10.0))
     leader.ledger.jobs.flows.fail(job, "has reached its deadline")
     answer_turn(leader, wait)
     assert (job.phase, replies[0].object["upgraded"]) == ("failed", False)

@@ -32,7 +32,7 @@ def test_a_step_that_had_not_begun_on_that_worker_loses_no_attempt(why):
     leader = LeadingScheduler()
     leader.submit("a")
     request = leader.reply(leader.asked(Execute)[-1])
-    run = leader.machine.runs[request.meta.run]
+    run = leader.machine.executions[request.meta.run]
     if why == "queued":
         run.queued = run.current
     elif why == "refused":

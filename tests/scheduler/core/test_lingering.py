@@ -158,7 +158,7 @@ def test_without_a_limit_no_worker_is_asked(options):
     it = Scheduler({})
     old, step = it.begin(**options)
     it.cancel(old)
-    assert (it.phase(old), step.parent.exclusive, it.asked(CancelStep)) == (CANCELLED, False, [])
+    assert (it.phase(old), step.durable_step.exclusive, it.asked(CancelStep)) == (CANCELLED, False, [])
 
 
 def test_a_failure_that_a_worker_reports_is_recorded_at_once():
@@ -173,4 +173,4 @@ def test_a_run_from_before_the_upgrade_ends_at_once():
     it.ledger.jobs.format = 7
     old, step = it.begin()
     it.cancel(old)
-    assert (it.phase(old), step.parent.exclusive) == (CANCELLED, False)
+    assert (it.phase(old), step.durable_step.exclusive) == (CANCELLED, False)

@@ -19,8 +19,8 @@ def cancelled_in_memory():
 
 def test_a_listing_of_the_running_runs_has_it():
     it, job = cancelled_in_memory()
-    assert [run["run"] for run in it.runs.listing(ListRuns(phase="running"), None)["runs"]] == [job.id]
-    assert not it.runs.listing(ListRuns(phase="cancelled"), None)["runs"]
+    assert [run["run"] for run in it.executions.listing(ListRuns(phase="running"), None)["runs"]] == [job.id]
+    assert not it.executions.listing(ListRuns(phase="cancelled"), None)["runs"]
 
 
 def test_it_is_listed_once_if_it_has_been_retried_meanwhile():

@@ -8,14 +8,14 @@ from dida.protocols.wire.chains import Execute
 from dida.protocols.wire.durable import ChangeQueue
 from dida.protocols.wire.flows import Turn
 from dida.protocols.wire.messages import FIRST
-from dida.scheduler.runs import reported
+from dida.scheduler.executions import reported
 from tools.harness.leaders import LeadingScheduler
 from tools.harness.specs import add_pool, list_code
 
 
 def listing(leader, **more):
     for worker in ("w1", "w2"):
-        list_code(leader.runs.catalog, worker, ["a", "b"], **more)
+        list_code(leader.executions.catalog, worker, ["a", "b"], **more)
 
 
 @pytest.fixture
@@ -28,15 +28,15 @@ def leader():
 def test_a_worker_is_told_which_steps_have_a_rate(leader):
     for operator in "ab":
         leader.submit(operator)
-    parents = [each.request.parent for each in leader.asked(Execute)]
-    assert [(each.limited, each.paced) for each in parents] == [(True, True), (False, False)]
+    durable_steps = [each.request.durable_step for each in leader.asked(Execute)]
+    assert [(each.limited, each.paced) for each in durable_steps] == [(True, True), (False, False)]
 
 
 def test_the_rate_counts_from_the_end_of_a_wait_for_a_thread(leader):
     first, second = leader.submit("a"), leader.submit("a")
     step = leader.reply(leader.asked(Execute)[0]).assignment
     for is_queued in [True] * 12 + [False] * 3:
-        reported.on_holding(leader.runs, step.worker, first.child, 100.0, is_queued, leader.now())
+        reported.on_holding(leader.executions, step.worker, first.execution_id, 100.0, is_queued, leader.now())
         leader.tick(0.21)
     assert second.phase == "queued"
     leader.tick(0.6)
@@ -44,7 +44,7 @@ def test_the_rate_counts_from_the_end_of_a_wait_for_a_thread(leader):
 
 
 def test_the_rate_counts_from_the_end_of_a_wait_for_a_process(leader):
-    add_pool(leader.runs.catalog, "w1", 1, ["a", "b"])
+    add_pool(leader.executions.catalog, "w1", 1, ["a", "b"])
     leader.machine.election.environment.processes = lambda label: 2  # as when quick steps are committed in advance
     del leader.workers.reachable["w2"]
     leader.submit("b")
@@ -58,17 +58,17 @@ def test_the_rate_counts_from_the_end_of_a_wait_for_a_process(leader):
 
 def test_waiting_steps_are_not_looked_at_while_none_has_a_rate(leader):
     leader.submit("b")
-    leader.machine.term.children.on_waiting(waiting := MagicMock(), leader.now())
+    leader.machine.term.step_executions.on_waiting(waiting := MagicMock(), leader.now())
     waiting.__iter__.assert_not_called()
 
 
 def test_a_step_that_has_waited_for_its_operator_asks_for_a_permit():
     leader = LeadingScheduler()
     leader.submit("late")
-    list_code(leader.runs.catalog, "w1", ["late"], rates={"late": 1.0})
+    list_code(leader.executions.catalog, "w1", ["late"], rates={"late": 1.0})
     leader.tick()
     (query,) = leader.asked(Execute)
-    assert (query.request.parent.limited, query.request.ask, query.request.epoch > FIRST) == (True, True, True)
+    assert (query.request.durable_step.limited, query.request.ask, query.request.epoch > FIRST) == (True, True, True)
 
 
 def test_no_flow_runs_ahead_while_the_keys_of_the_default_queue_have_a_rate():

@@ -16,8 +16,8 @@ SENDER = PERIODIC_SENDER + "shop"
 
 def list_operators(leader, *operators):
     for worker in ("w1", "w2"):
-        list_code(leader.runs.catalog, worker, operators)
-        add_pool(leader.runs.catalog, worker, 1, ["b"])
+        list_code(leader.executions.catalog, worker, operators)
+        add_pool(leader.executions.catalog, worker, 1, ["b"])
 
 
 @pytest.fixture
@@ -65,7 +65,7 @@ def test_it_is_sent_whatever_holds_up_the_default_queue(leader, change, operator
 
 def test_it_is_sent_while_every_worker_is_reserved(leader):
     for worker in ("w1", "w2"):
-        offer(leader.runs.catalog, worker, queues=["checkout"])
+        offer(leader.executions.catalog, worker, queues=["checkout"])
     assert_three_times_are_sent(leader)
     assert problems_of(leader.ledger, ()) == []
 
@@ -82,7 +82,7 @@ def test_it_uses_up_neither_a_slot_nor_the_rate(leader):
     leader.tick(4)
     (sending,) = sendings(leader)
     assert leader.submit("a").phase == "running"
-    assert float(leader.ledger.answer(Permit(sending.parent.run)).words[0]) == 0
+    assert float(leader.ledger.answer(Permit(sending.durable_step.run)).words[0]) == 0
 
 
 def test_a_flood_of_sendings_is_bounded_and_holds_up_no_other_run(leader):
@@ -104,7 +104,7 @@ def test_a_stuck_sending_is_a_problem_even_in_a_paused_queue(leader, cause):
         list_operators(leader, "a")
     add_entry(leader)
     leader.tick(2)
-    assert has_waiting_work(leader.runs, leader.ledger, ())
+    assert has_waiting_work(leader.executions, leader.ledger, ())
     assert not [each for each in problems_of(leader.ledger, ()) if "periodic" in each]
     for _ in range(16):
         leader.tick(2)

@@ -7,7 +7,7 @@ from dida.protocols.wire.chains import Completed, Execute
 from dida.protocols.wire.messages import FIRST, Error
 from dida.protocols.wire.runs import Run
 from dida.scheduler.core.effects import FenceRun, RunEnded, SaveRun
-from dida.scheduler.runs import kept_run, placement, recovery, reported
+from dida.scheduler.executions import kept_run, placement, recovery, reported
 from tools.harness.leaders import LeadingScheduler
 from tools.harness.specs import list_code
 
@@ -19,13 +19,13 @@ def leader():
 
 def running(leader, *operators, **options):
     """Return a run, and the request of its first step, which a worker has accepted."""
-    run = leader.runs[leader.machine.submit(Run("in", operators, **options)).words[0]]
+    run = leader.executions[leader.machine.submit(Run("in", operators, **options)).words[0]]
     return run, leader.reply(leader.asked(Execute)[-1])
 
 
 def test_the_outcome_of_a_lower_epoch_does_not_count(leader):
     run, first = running(leader, "a")
-    recovery.on_lost(leader.runs, run, leader.workers.reachable, leader.now())
+    recovery.on_lost(leader.executions, run, leader.workers.reachable, leader.now())
     assert leader.end(first)[0].words == ("superseded",)
     assert run.state == "going on"
 
@@ -54,9 +54,9 @@ def test_the_time_without_a_scheduler_counts_towards_no_deadline(leader, deadlin
     leader.clock.advance(1000)
     leader.restart()
     leader.clock.advance(1000)
-    leader.runs.restore(saved, leader.now())
+    leader.executions.restore(saved, leader.now())
     leader.tick(1)
-    assert (leader.runs[run.id].state, len(leader.asked(Execute))) == ("going on", 1)
+    assert (leader.executions[run.id].state, len(leader.asked(Execute))) == ("going on", 1)
 
 
 @pytest.mark.parametrize(("deadline", "state"), [(None, "going on"), (120.0, "failed")])
@@ -64,12 +64,12 @@ def test_a_queued_step_extends_only_the_default_deadline(leader, deadline, state
     run, request = running(leader, "a", run_deadline=deadline)
     for _ in range(2):
         leader.tick(100)
-        may_start = reported.on_holding(leader.runs, request.assignment.worker, run.id, 120.0, True, leader.now())
+        may_start = reported.on_holding(leader.executions, request.assignment.worker, run.id, 120.0, True, leader.now())
     assert (run.state, may_start) == (state, state == "going on")
 
 
 def test_a_step_stays_with_the_only_worker_that_has_its_operator_while_that_is_silent(leader):
-    list_code(leader.runs.catalog, "w2", ["b"])
+    list_code(leader.executions.catalog, "w2", ["b"])
     run, request = running(leader, "a")
     del leader.workers.reachable["w1"]
     leader.workers.lost_at["w1"] = leader.now()
@@ -80,11 +80,11 @@ def test_a_step_stays_with_the_only_worker_that_has_its_operator_while_that_is_s
 
 
 def test_a_step_that_is_only_ever_queued_does_not_outlast_any_number_of_workers(leader):
-    run = placement.start_run(leader.runs, "in", ["a"], {}, leader.workers.reachable, 0.0)
+    run = placement.start_run(leader.executions, "in", ["a"], {}, leader.workers.reachable, 0.0)
     for _ in range(recovery.MAX_LOSSES):
         assert run.state == "going on"
-        reported.on_holding(leader.runs, run.current.worker, run.id, 100.0, True, 0.0)
-        recovery.on_lost(leader.runs, run, leader.workers.reachable, 0.0)
+        reported.on_holding(leader.executions, run.current.worker, run.id, 100.0, True, 0.0)
+        recovery.on_lost(leader.executions, run, leader.workers.reachable, 0.0)
     assert run.state == "failed"
 
 
@@ -116,7 +116,7 @@ def test_no_run_starts_while_none_can_be_saved(leader):
 @pytest.mark.parametrize("refusal", [Unreachable("w1 is gone"), Error(UNAVAILABLE, ("it is leaving",))])
 @pytest.mark.parametrize("has_timed_out", [False, True])
 def test_a_refused_step_gets_a_new_epoch_if_an_earlier_offer_may_have_arrived(leader, refusal, has_timed_out):
-    run = leader.runs[leader.machine.submit(Run("in", ("a",))).words[0]]
+    run = leader.executions[leader.machine.submit(Run("in", ("a",))).words[0]]
     if has_timed_out:
         workers = dict(leader.workers.reachable)
         leader.workers.silent.update(workers)
@@ -129,7 +129,7 @@ def test_a_refused_step_gets_a_new_epoch_if_an_earlier_offer_may_have_arrived(le
 
 def offered(leader):
     """Return a run, and the offer of its step, which its worker has not answered."""
-    run = leader.runs[leader.machine.submit(Run("in", ("a",))).words[0]]
+    run = leader.executions[leader.machine.submit(Run("in", ("a",))).words[0]]
     return run, leader.asked(Execute)[-1]
 
 
@@ -161,7 +161,7 @@ def test_a_step_that_may_have_begun_gets_a_new_epoch_although_no_worker_is_left(
 
 def test_a_new_execution_is_sent_once_the_offer_of_the_old_one_is_answered(leader):
     run, first = offered(leader)
-    recovery.on_lost(leader.runs, run, leader.workers.reachable, leader.now())
+    recovery.on_lost(leader.executions, run, leader.workers.reachable, leader.now())
     leader.tick()
     assert len(leader.asked(Execute)) == 1
     leader.reply(first)
@@ -170,7 +170,7 @@ def test_a_new_execution_is_sent_once_the_offer_of_the_old_one_is_answered(leade
 
 
 def test_an_offer_without_a_reply_is_repeated_only_to_a_silent_worker_that_alone_has_the_operator(leader):
-    list_code(leader.runs.catalog, "w2", ["b"])
+    list_code(leader.executions.catalog, "w2", ["b"])
     run, offer = offered(leader)
     del leader.workers.reachable["w1"]
     leader.workers.silent.add("w1")

@@ -11,7 +11,7 @@ from tools.harness.specs import add_options
 def test_a_queue_makes_a_run_durable_only_if_there_is_a_storage_node(has_storage):
     leader = LeadingScheduler()
     for worker in leader.workers.reachable:
-        add_options(leader.runs.catalog, worker, ["a"], queue="mail")
+        add_options(leader.executions.catalog, worker, ["a"], queue="mail")
     leader.machine.context.storage.unknown = not has_storage
     assert leader.machine.needs_ledger(Run("in", ("a",)), "") == has_storage
     assert not leader.machine.needs_ledger(Run("in", ("b", "a")), "")

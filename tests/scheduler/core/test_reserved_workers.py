@@ -7,8 +7,8 @@ from dida.protocols.wire.chains import Adopt, Execute
 from dida.protocols.wire.durable import ChangeQueue
 from dida.protocols.wire.flows import Turn
 from dida.protocols.wire.runs import CallInfo, Cancel, Run
+from dida.scheduler.executions import placement
 from dida.scheduler.ledger.leading.problems import problems_of
-from dida.scheduler.runs import placement
 from tools.harness.leaders import LeadingScheduler
 from tools.harness.specs import add_pool, offer
 
@@ -17,9 +17,9 @@ from tools.harness.specs import add_pool, offer
 def leader():
     """Each worker has four threads and one process. `b` needs a process, and w2 is reserved for `checkout`."""
     leader = LeadingScheduler()
-    offer(leader.runs.catalog, "w2", queues=["checkout"])
+    offer(leader.executions.catalog, "w2", queues=["checkout"])
     for worker in ("w1", "w2"):
-        add_pool(leader.runs.catalog, worker, 1, ["b"])
+        add_pool(leader.executions.catalog, worker, 1, ["b"])
     leader.ledger.answer(ChangeQueue("set", "checkout"))
     return leader
 
@@ -33,7 +33,7 @@ def test_an_urgent_run_starts_while_slow_ones_fill_the_other_workers(leader):
     leader.submit("b", queue="checkout")
     assert [job.phase for job in reports] == ["running", "queued", "queued"]
     assert workers_of(leader) == ["w1", "w2"]
-    assert [each.request.parent.queue for each in leader.asked(Execute)] == ["default", "checkout"]
+    assert [each.request.durable_step.queue for each in leader.asked(Execute)] == ["default", "checkout"]
 
 
 def test_it_adds_room_to_its_own_queue_only(leader):
@@ -74,9 +74,11 @@ def test_it_does_not_inherit_a_plain_run_that_a_new_scheduler_has_adopted(leader
     leader.start(leader.machine.submit(Run("in", ("a",))))
     request = leader.reply(leader.asked(Execute)[-1])
     leader.restart()
-    offer(leader.runs.catalog, "w2", queues=["checkout"])
+    offer(leader.executions.catalog, "w2", queues=["checkout"])
     leader.report(Adopt(request=request))
-    assert list(placement.eligible(leader.runs, leader.runs[request.meta.run], leader.workers.reachable)) == ["w1"]
+    assert list(
+        placement.eligible(leader.executions, leader.executions[request.meta.run], leader.workers.reachable)
+    ) == ["w1"]
 
 
 def test_its_flows_do_not_run_ahead_since_their_calls_are_in_the_default_queue(leader):
@@ -87,7 +89,7 @@ def test_its_flows_do_not_run_ahead_since_their_calls_are_in_the_default_queue(l
 
 def test_runs_that_already_wait_for_a_process_get_one_when_a_worker_is_reserved_for_them(leader):
     _, waiting = leader.submit("b"), leader.submit("b")
-    offer(leader.runs.catalog, "w2", queues=["default"])
+    offer(leader.executions.catalog, "w2", queues=["default"])
     leader.tick()
     assert waiting.phase == "running"
 
@@ -114,7 +116,7 @@ def test_a_queue_that_no_worker_serves_is_reported_until_one_comes(leader, opera
 def test_the_ending_of_a_task_is_recorded_while_every_worker_is_reserved(leader):
     del leader.workers.reachable["w1"]
     for worker in ("w1", "w2"):
-        offer(leader.runs.catalog, worker, format=6)
+        offer(leader.executions.catalog, worker, format=6)
     job = leader.submit("a", call=CallInfo(epilogue="b"))
     leader.start(leader.machine.requests.change(Cancel(job.id)))
     assert [(each.worker, each.request.call.ending) for each in leader.asked(Execute)] == [("w2", ("cancelled", ""))]
@@ -125,7 +127,7 @@ def test_the_ending_of_a_task_is_recorded_while_every_worker_is_reserved(leader)
 
 @pytest.mark.parametrize(("operator", "threads"), [("a", 4), ("a", 2), ("a", 8), ("b", 4)])
 def test_a_burst_does_not_spill_onto_a_full_worker(leader, operator, threads):
-    offer(leader.runs.catalog, "w2", threads=threads)
+    offer(leader.executions.catalog, "w2", threads=threads)
     for _ in range(4):
         leader.submit(operator)
     before = len(workers_of(leader))

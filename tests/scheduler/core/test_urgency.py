@@ -21,19 +21,19 @@ POOLED = Job("r1", "", ("pooled",))
         (Changed(Job("call", "", ("a",), parent="flow"), DONE), True, True),
         (ResultStored("unread", 1), True, False),
         (ResultStored("read", 1), True, True),
-        (Launch(POOLED, POOLED.child), True, False),
-        (Launch(POOLED, POOLED.child), False, True),
+        (Launch(POOLED, POOLED.execution_id), True, False),
+        (Launch(POOLED, POOLED.execution_id), False, True),
         (Launch(Job("r2", "", ("threaded",)), "r2~0.0"), True, True),
     ],
 )
 def test_what_is_urgent(effect, is_pool_busy, expected):
     with local_client() as client:
         machine, ledger = client.system.durable.machine, client.system.durable.ledger
-        machine.runs.pools._catalog = machine.runs.catalog
-        offer(machine.runs.catalog, "w1", processes=1)
-        machine.runs.catalog._specs["pooled"] = TaskSpec(is_pooled=True)
-        machine.runs.pools.waiting["another run"] = None
-        machine.runs.pools._taken["w1"] = int(is_pool_busy)
+        machine.executions.pools._catalog = machine.executions.catalog
+        offer(machine.executions.catalog, "w1", processes=1)
+        machine.executions.catalog._specs["pooled"] = TaskSpec(is_pooled=True)
+        machine.executions.pools.waiting["another run"] = None
+        machine.executions.pools._taken["w1"] = int(is_pool_busy)
         machine.urgency.has_waiter = {"awaited"}.__contains__
         machine.results._readers["read"] = {}
         ledger.table.effects.append(effect)
@@ -52,7 +52,7 @@ def test_a_start_in_a_rate_limited_queue_is_urgent_although_the_pool_is_busy():
     with local_client() as client:
         machine, ledger = client.system.durable.machine, client.system.durable.ledger
         machine.urgency._would_wait_for_process = lambda job: True
-        ledger.table.effects.append(Launch(POOLED, POOLED.child))
+        ledger.table.effects.append(Launch(POOLED, POOLED.execution_id))
         for rate in (0, 10):
             ledger.jobs.backlogs[POOLED.queue].set_rate(rate, 0.0)
             assert machine.urgency.is_urgent(ledger) == bool(rate)

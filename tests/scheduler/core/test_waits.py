@@ -7,7 +7,7 @@ import pytest
 from dida.protocols.wire.flows import Command, Turn, Turned
 from dida.protocols.wire.runs import Cancel, Run
 from dida.scheduler.core.loans import MAX_DEPTH
-from dida.scheduler.runs.run_view import still_running
+from dida.scheduler.executions.run_view import still_running
 from tests.scheduler.core.support import SLOTS, Waiting
 from tools.harness.specs import add_pool
 
@@ -23,8 +23,8 @@ def test_an_awaited_run_starts_ahead_of_the_backlog_beside_its_lender(leader):
         assert child.phase == "queued"
         leader.hold(parent, child)
         request = leader.request_of(child)
-        assert (request.parent.lender, request.assignment.worker) == (
-            parent.child,
+        assert (request.durable_step.lender, request.assignment.worker) == (
+            parent.execution_id,
             leader.step_of(parent).active_worker,
         )
     assert len(leader.ledger.jobs.backlogs["default"].queued) == 3
@@ -106,7 +106,7 @@ def test_a_run_is_awaited_by_the_id_of_its_celery_task(leader):
 def test_a_step_that_lacks_a_thread_learns_of_its_loan(leader, is_durable):
     def start():
         (reply,) = leader.start(leader.machine.submit(Run("in", ("a",), durable=is_durable)))
-        return leader.runs.get(reply.words[0]) or leader.ledger.jobs.all[reply.words[0]]
+        return leader.executions.get(reply.words[0]) or leader.ledger.jobs.all[reply.words[0]]
 
     parent, child = start(), start()
     assert leader.hold(child, is_queued=True) == []
@@ -145,7 +145,7 @@ def test_waiters_whose_loans_wait_for_a_slow_commit_are_not_deadlocked(leader):
 @pytest.mark.parametrize("is_sent", [True, False])
 def test_waiters_that_fill_the_pool_are_reported(leader, is_sent):
     for worker in leader.workers.reachable:
-        add_pool(leader.runs.catalog, worker, 1, ["a"])
+        add_pool(leader.executions.catalog, worker, 1, ["a"])
     *parents, child = (leader.submit("a") for _ in range(3))
     awaited = child if is_sent else "the-end-of-a-chain"
     leader.hold(parents[0], awaited)
@@ -211,7 +211,7 @@ def test_a_run_that_two_steps_await_borrows_only_one_slot(leader):
 @pytest.mark.parametrize(("operator", "expected"), [("a", "a free thread"), ("b", "a free process of a worker")])
 def test_a_step_that_waits_on_its_worker_names_what_it_lacks(leader, operator, expected):
     for worker in leader.workers.reachable:
-        add_pool(leader.runs.catalog, worker, 1, ["b"])
+        add_pool(leader.executions.catalog, worker, 1, ["b"])
     job = leader.submit(operator)
     leader.hold(job, is_queued=True)
     assert leader.machine.view_of(job).durable.waiting_for == expected
@@ -224,7 +224,7 @@ def test_a_slot_is_lent_to_what_holds_the_slot_or_the_key_of_an_awaited_run(lead
     holder, _, _, awaited = (leader.submit("b", queue="mail", queue_key="k") for _ in range(4))
     assert leader.hold(holder, is_queued=True) == []
     leader.hold(parent, awaited)
-    assert leader.hold(holder, is_queued=True) == [holder.child]
+    assert leader.hold(holder, is_queued=True) == [holder.execution_id]
 
 
 def test_an_awaited_run_gets_the_slot_that_its_holder_frees(leader):
@@ -235,7 +235,7 @@ def test_an_awaited_run_gets_the_slot_that_its_holder_frees(leader):
     leader.hold(parent, awaited)
     leader.settle()
     leader.end(leader.request_of(holder))
-    assert (earlier.phase, leader.request_of(awaited).parent.lender) == ("queued", parent.child)
+    assert (earlier.phase, leader.request_of(awaited).durable_step.lender) == ("queued", parent.execution_id)
 
 
 def test_a_slot_is_lent_to_the_call_of_a_workflow_that_holds_the_key(leader):

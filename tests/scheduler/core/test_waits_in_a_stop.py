@@ -15,7 +15,11 @@ def test_only_the_awaited_run_starts_on_the_stopping_worker(queue):
     other, child = leader.submit("b"), leader.submit("b", queue=queue)
     assert not leader.is_hopeless(child)
     request = leader.request_of(child)
-    assert (request.assignment.worker, request.parent.lender, other.phase) == ("w1", leader.parent.child, "queued")
+    assert (request.assignment.worker, request.durable_step.lender, other.phase) == (
+        "w1",
+        leader.parent.execution_id,
+        "queued",
+    )
 
 
 def test_an_awaited_workflow_gets_its_turn_there():

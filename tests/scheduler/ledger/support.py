@@ -13,18 +13,18 @@ from dida.protocols.wire.durable import ChangeQueue, ChangeSchedule
 from dida.protocols.wire.messages import LedgerCommit, LedgerRead, No, Ok, Request
 from dida.protocols.wire.periodic import Periodic
 from dida.protocols.wire.runs import CallInfo, ListRuns, Run
+from dida.scheduler.executions.catalog import Catalog
+from dida.scheduler.executions.executions import Executions
+from dida.scheduler.executions.run_index import RunIndex
+from dida.scheduler.executions.scheduling import LeastActive
 from dida.scheduler.ledger.leading import leadership
-from dida.scheduler.ledger.leading.children import Children
 from dida.scheduler.ledger.leading.leadership import Leadership, Sleep
 from dida.scheduler.ledger.leading.problems import problems_of
+from dida.scheduler.ledger.leading.step_executions import StepExecutions
 from dida.scheduler.ledger.leading.views import Views
 from dida.scheduler.ledger.store.effects import Changed, Launch, LedgerEnvironment
 from dida.scheduler.ledger.store.rows import Failure, Queue, Schedule
 from dida.scheduler.ledger.store.table import LEADER
-from dida.scheduler.runs.catalog import Catalog
-from dida.scheduler.runs.run_index import RunIndex
-from dida.scheduler.runs.runs import Runs
-from dida.scheduler.runs.scheduling import LeastActive
 from tools.harness.ledgers import StoredLedger, store
 from tools.harness.specs import add_labels, add_pool, list_code, offer
 
@@ -62,22 +62,24 @@ CPU, GPU = {"w1": ("127.0.0.1", 1)}, {"g1": ("127.0.0.1", 2)}
 
 class Labelled(StoredLedger):
     def __init__(self, gpu_threads=0):
-        self.gpu_threads, self.runs = gpu_threads, Runs(LeastActive(), "test")
-        catalog = self.runs.catalog
+        self.gpu_threads, self.executions = gpu_threads, Executions(LeastActive(), "test")
+        catalog = self.executions.catalog
         for id, operators, labels in (("w1", ["cpu"], ()), ("g1", ["cpu", "gpu"], ["gpu"])):
-            self.runs.policy.on_worker(id)
+            self.executions.policy.on_worker(id)
             list_code(catalog, id, operators)
             add_labels(catalog, id, labels, {"gpu": "gpu"})
             offer(catalog, id, threads=2)
         super().__init__(room=4, catalog=catalog, labelled_threads=lambda label: self.gpu_threads)
 
     def waiting_for(self, id):
-        return Views(self.ledger, self.runs).get(id).durable.waiting_for
+        return Views(self.ledger, self.executions).get(id).durable.waiting_for
 
 
 def launched(stored, workers):
-    children = Children(stored.ledger, stored.runs)
-    return children, [children.launch(each, workers) for each in stored.effects if isinstance(each, Launch)]
+    step_executions = StepExecutions(stored.ledger, stored.executions)
+    return step_executions, [
+        step_executions.launch(each, workers) for each in stored.effects if isinstance(each, Launch)
+    ]
 
 
 class Store:
@@ -268,15 +270,15 @@ class Contended(StoredLedger):
         return self.advance()
 
     def line(self, count, **options):
-        """Return runs with different operators and inputs. The first has the turn."""
+        """Return runs with different operators and inputs. The first has the claim."""
         runs = [self.started(str(number), "ab"[number % 2], **options) for number in range(count)]
         assert [self.conflict(run) for run in runs] == [runs[:1]] + [[]] * (count - 1)
         return runs
 
     def stall(self, seconds):
         self.advance(seconds)
-        self.jobs.lines.expire_turns(self.now)
-        self.jobs.waiters.expire_turns(self.now)
+        self.jobs.lines.expire_claims(self.now)
+        self.jobs.waiters.expire_claims(self.now)
         return self.advance()
 
     def succeed(self, run):
@@ -305,4 +307,4 @@ class Tenants(StoredLedger):
         return self.submit(operators=operators or ("a",), queue=queue, queue_key=key, **options)
 
     def waiting_for(self, run):
-        return Views(self.ledger, Runs(LeastActive(), "test")).get(run).durable.waiting_for
+        return Views(self.ledger, Executions(LeastActive(), "test")).get(run).durable.waiting_for

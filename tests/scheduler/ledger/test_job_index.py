@@ -8,10 +8,10 @@ import pytest
 from dida.errors import DidaError
 from dida.protocols.wire.durable import Retry
 from dida.protocols.wire.runs import CallInfo, Cancel, ListRuns
+from dida.scheduler.executions.run_index import RunIndex
 from dida.scheduler.ledger.leading import views
 from dida.scheduler.ledger.store import job_index
 from dida.scheduler.ledger.store.rows import ENDED, FAILED, RUNNING, Failure
-from dida.scheduler.runs.run_index import RunIndex
 from tests.support.job_indexes import check_indexes
 from tools.harness.ledgers import StoredLedger
 
@@ -59,14 +59,14 @@ def test_the_indexes_survive_retries_packing_deletions_and_failovers(seed, monke
 
 def test_a_search_without_an_archive_reads_the_backlog_in_pages(monkeypatch):
     monkeypatch.setattr(views, "MAX_SCANNED_PER_PAGE", 10)
-    it, runs = StoredLedger(room=0), RunIndex("life", 100, 2**20, 10)
-    runs.durable = views.Views(it.ledger, runs)
+    it, executions = StoredLedger(room=0), RunIndex("life", 100, 2**20, 10)
+    executions.durable = views.Views(it.ledger, executions)
     wanted = it.submit(tags={"order": "7"})
     for _ in range(25):
         it.submit()
 
     request = ListRuns(tags={"order": "7"})
-    pages = [runs.listing(request, None)]
+    pages = [executions.listing(request, None)]
     while "next" in pages[-1]:
-        pages.append(runs.listing(request, runs.cursor(pages[-1]["next"])))
+        pages.append(executions.listing(request, executions.cursor(pages[-1]["next"])))
     assert [[run["run"] for run in page["runs"]] for page in pages] == [[], [], [wanted]]

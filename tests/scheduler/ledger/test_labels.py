@@ -7,9 +7,9 @@ import pytest
 from dida.protocols.wire.deployments import Manifest
 from dida.protocols.wire.durable import ChangeQueue
 from dida.protocols.wire.runs import CallInfo, Cancel
-from dida.scheduler.ledger.leading.children import Children
+from dida.scheduler.executions import endings, placement, recovery
+from dida.scheduler.ledger.leading.step_executions import StepExecutions
 from dida.scheduler.ledger.store.effects import Launch
-from dida.scheduler.runs import endings, placement, recovery
 from tests.scheduler.ledger.support import CPU, GPU, Labelled, launched
 from tests.support.examples import examples
 from tools.harness.specs import add_pool, list_code, offer
@@ -47,20 +47,20 @@ def test_a_step_whose_worker_is_lost_gives_up_its_slot_and_gets_it_back():
     stored.answer(ChangeQueue("set", "q", concurrency=1))
     special, plain, last = (stored.submit(operators=(name,), queue="q") for name in ("gpu", "cpu", "cpu"))
     assert stored.advance() == [special]
-    children = Children(stored.ledger, stored.runs)
-    child = children.launch(next(each for each in stored.effects if isinstance(each, Launch)), CPU | GPU)
+    step_executions = StepExecutions(stored.ledger, stored.executions)
+    child = step_executions.launch(next(each for each in stored.effects if isinstance(each, Launch)), CPU | GPU)
     assert child.current.worker == "g1"
     stored.gpu_threads = 0
-    recovery.on_lost(stored.runs, child, CPU, stored.now)
-    assert not list(children.resume(CPU))
+    recovery.on_lost(stored.executions, child, CPU, stored.now)
+    assert not list(step_executions.resume(CPU))
     assert stored.advance(10_000) == [plain]
-    assert not endings.expire(stored.runs, stored.now) and not list(children.resume(CPU))
+    assert not endings.expire(stored.executions, stored.now) and not list(step_executions.resume(CPU))
     assert stored.waiting_for(special) == "a worker with the label gpu"
     stored.gpu_threads = 1
-    assert not list(children.resume(CPU | GPU))  # the only slot is taken
+    assert not list(step_executions.resume(CPU | GPU))  # the only slot is taken
     stored.finish(plain)
     assert stored.advance() == []
-    assert list(children.resume(CPU | GPU)) == [child] and child.current.worker == "g1"
+    assert list(step_executions.resume(CPU | GPU)) == [child] and child.current.worker == "g1"
     stored.finish(special)
     assert stored.advance() == [last]
 
@@ -69,7 +69,7 @@ def test_a_deployment_without_the_label_frees_the_runs():
     stored = Labelled()
     run = stored.submit(operators=("gpu",))
     assert stored.advance() == []
-    stored.runs.catalog.declared.on_bundle("v2", Manifest({"gpu": "gpu.py"}))
+    stored.executions.catalog.declared.on_bundle("v2", Manifest({"gpu": "gpu.py"}))
     stored.jobs.code = "v2"
     assert stored.advance() == [run]
 
@@ -82,8 +82,8 @@ def test_all_runs_end_and_no_limit_is_exceeded(seed):
     def running():
         return [job for job in stored.jobs.all.values() if job.phase == "running"]
 
-    for turn in range(400):
-        if turn < 100:
+    for number in range(400):
+        if number < 100:
             chain, queue = rng.choices(["cpu", "gpu"], k=rng.randint(1, 3)), rng.choice(["q", None])
             ids.append(stored.submit(operators=tuple(chain), queue=queue, queue_key=rng.choice("ab") if queue else ""))
             stored.gpu_threads = rng.choice([0, 2])
@@ -106,7 +106,7 @@ def test_all_runs_end_and_no_limit_is_exceeded(seed):
 
 def pooled():
     stored = Labelled(gpu_threads=4)
-    add_pool(stored.runs.catalog, "w1", 1, ["heavy"])
+    add_pool(stored.executions.catalog, "w1", 1, ["heavy"])
     stored.ledger.environment.processes = lambda label: 1
     return stored
 
@@ -144,12 +144,12 @@ def test_a_queue_keeps_its_steps_on_its_label_until_that_is_removed():
     assert stored.waiting_for(run) == "a worker with the label gpu"
     stored.gpu_threads = 1
     assert stored.advance() == [run]
-    children, (child,) = launched(stored, CPU | GPU)
+    step_executions, (child,) = launched(stored, CPU | GPU)
     assert child.current.worker == "g1"
-    recovery.on_lost(stored.runs, child, CPU, stored.now)
-    assert not list(children.resume(CPU)) and not stored.jobs.backlogs["q"].running
+    recovery.on_lost(stored.executions, child, CPU, stored.now)
+    assert not list(step_executions.resume(CPU)) and not stored.jobs.backlogs["q"].running
     stored.answer(ChangeQueue("set", "q", on=""))
-    assert list(children.resume(CPU)) == [child] and child.current.worker == "w1"
+    assert list(step_executions.resume(CPU)) == [child] and child.current.worker == "w1"
     assert stored.jobs.backlogs["q"].running
 
 
@@ -158,7 +158,7 @@ def test_a_step_needs_the_labels_of_both_its_operator_and_its_queue():
     stored.answer(ChangeQueue("set", "q", on="eu"))
     run = stored.submit(operators=("gpu",), queue="q")
     assert stored.waiting_for(run) == "a worker with the labels gpu and eu"
-    assert not stored.runs.catalog.with_label("gpu eu", CPU | GPU)
+    assert not stored.executions.catalog.with_label("gpu eu", CPU | GPU)
 
 
 def test_a_free_process_without_the_label_of_the_queue_stays_free():
@@ -166,18 +166,18 @@ def test_a_free_process_without_the_label_of_the_queue_stays_free():
     stored.ledger.environment.processes = lambda label: 2
     stored.answer(ChangeQueue("set", "q", on="gpu"))
     for id in CPU | GPU:
-        add_pool(stored.runs.catalog, id, 1, ["cpu"])
+        add_pool(stored.executions.catalog, id, 1, ["cpu"])
         stored.submit(operators=("cpu",), queue="q")
     stored.advance()
     _, (_, second) = launched(stored, CPU | GPU)
-    assert placement.find_process(stored.runs, second, second.current, CPU | GPU, stored.now) is None
-    assert stored.runs.pools.next_to_start(CPU | GPU) is None
+    assert placement.find_process(stored.executions, second, second.current, CPU | GPU, stored.now) is None
+    assert stored.executions.pools.next_to_start(CPU | GPU) is None
 
 
 @pytest.mark.parametrize("code", ["", "v2"])
 def test_a_run_awaits_its_operator_without_a_slot_until_a_reload_or_a_deployment(code):
     stored = Labelled(1)
-    catalog = stored.runs.catalog
+    catalog = stored.executions.catalog
     stored.ledger.environment.workers = lambda: CPU
     stored.answer(ChangeQueue("set", "default", concurrency=1))
     run = stored.submit(operators=("shop.new",), call=CallInfo(awaits_operator=True))
@@ -198,18 +198,18 @@ def test_a_run_awaits_its_operator_without_a_slot_until_a_reload_or_a_deployment
 
 def test_a_launched_step_whose_operator_vanishes_moves_to_a_deployment_that_has_it():
     stored = Labelled(1)
-    catalog = stored.runs.catalog
+    catalog = stored.executions.catalog
     stored.ledger.environment.workers = lambda: CPU
     stored.submit(operators=("cpu",), call=CallInfo(awaits_operator=True))
     stored.advance()
     list_code(catalog, "w1", [])
-    children, (child,) = launched(stored, CPU)
+    step_executions, (child,) = launched(stored, CPU)
     stored.advance(10_000)
-    assert not list(children.resume(CPU)) and not stored.jobs.backlogs["default"].running
+    assert not list(step_executions.resume(CPU)) and not stored.jobs.backlogs["default"].running
     offer(catalog, "w1")
     catalog.declared.on_bundle("v2", Manifest({"cpu": "cpu.py"}))
     stored.jobs.code = "v2"
-    assert list(children.resume(CPU)) == [child] and child.code == "v2"
+    assert list(step_executions.resume(CPU)) == [child] and child.code == "v2"
 
 
 def test_a_step_whose_label_has_returned_stays_first_in_line_for_a_slot():
@@ -217,14 +217,14 @@ def test_a_step_whose_label_has_returned_stays_first_in_line_for_a_slot():
     stored.answer(ChangeQueue("set", "q", concurrency=1))
     _, plain, _ = (stored.submit(operators=(name,), queue="q") for name in ("gpu", "cpu", "cpu"))
     stored.advance()
-    children, (child,) = launched(stored, CPU)
-    assert not list(children.resume(CPU))
+    step_executions, (child,) = launched(stored, CPU)
+    assert not list(step_executions.resume(CPU))
     assert stored.advance() == [plain]
-    assert not list(children.resume(CPU | GPU))
+    assert not list(step_executions.resume(CPU | GPU))
     assert stored.advance() == []
     stored.finish(plain)
     assert stored.advance() == []
-    assert list(children.resume(CPU | GPU)) == [child]
+    assert list(step_executions.resume(CPU | GPU)) == [child]
 
 
 def test_the_next_step_of_a_started_run_does_not_wait_for_the_rate_of_its_queue():
@@ -244,12 +244,12 @@ def test_a_launched_step_counts_as_stranded_while_its_operator_is_gone():
     stored.answer(ChangeQueue("set", "q", concurrency=1))
     first, _ = (stored.submit(operators=("cpu",), queue="q") for _ in range(2))
     assert stored.advance() == [first]
-    list_code(stored.runs.catalog, "w1", ["other"])
-    children, (child,) = launched(stored, CPU)
-    assert not list(children.resume(CPU))
+    list_code(stored.executions.catalog, "w1", ["other"])
+    step_executions, (child,) = launched(stored, CPU)
+    assert not list(step_executions.resume(CPU))
     assert stored.advance() == []
-    list_code(stored.runs.catalog, "w1", ["cpu"])
-    assert list(children.resume(CPU)) == [child]
+    list_code(stored.executions.catalog, "w1", ["cpu"])
+    assert list(step_executions.resume(CPU)) == [child]
     assert not stored.jobs.labels.stranded_in("q")
 
 
@@ -260,11 +260,11 @@ def test_a_step_takes_no_thread_of_its_label_while_it_awaits_its_operator():
     patient = stored.submit(operators=("cpu",), queue="q", call=CallInfo(awaits_operator=True))
     second, _ = (stored.submit(operators=("gpu",), queue="q") for _ in range(2))
     assert stored.advance() == [patient]
-    list_code(stored.runs.catalog, "g1", ["gpu"])
-    children, (child,) = launched(stored, GPU)
-    assert not list(children.resume(GPU))
+    list_code(stored.executions.catalog, "g1", ["gpu"])
+    step_executions, (child,) = launched(stored, GPU)
+    assert not list(step_executions.resume(GPU))
     assert stored.advance() == [second]
     stored.finish(second)
-    list_code(stored.runs.catalog, "g1", ["cpu", "gpu"])
-    assert list(children.resume(GPU)) == [child]
+    list_code(stored.executions.catalog, "g1", ["cpu", "gpu"])
+    assert list(step_executions.resume(GPU)) == [child]
     assert stored.advance() == []

@@ -84,14 +84,14 @@ def test_a_failed_once_examines_only_its_own_items(monkeypatch, fails_over):
     job = started(ledger)
     for number in range(200):
         name = f"call {number}"
-        ledger.jobs.attempts.emit(Emit(run=job.child, first=3 * number, values=["1"], once=(name,)), True)
+        ledger.jobs.attempts.emit(Emit(run=job.execution_id, first=3 * number, values=["1"], once=(name,)), True)
         if fails_over and number == 100:
             ledger.advance()
             ledger.fail_over()
-        ledger.jobs.attempts.emit(Emit(run=job.child, first=3 * number + 1, values=["2"], once=(name,)), True)
-        ledger.jobs.attempts.once(Once(run=job.child, name=name, failed=True), True)
-        ledger.jobs.attempts.emit(Emit(run=job.child, first=3 * number + 2, values=["3"], once=(name,)), True)
-        ledger.jobs.attempts.once(Once(run=job.child, name=name, value=" 1"), True)
+        ledger.jobs.attempts.emit(Emit(run=job.execution_id, first=3 * number + 1, values=["2"], once=(name,)), True)
+        ledger.jobs.attempts.once(Once(run=job.execution_id, name=name, failed=True), True)
+        ledger.jobs.attempts.emit(Emit(run=job.execution_id, first=3 * number + 2, values=["3"], once=(name,)), True)
+        ledger.jobs.attempts.once(Once(run=job.execution_id, name=name, value=" 1"), True)
     assert len(examined) == 400
     ledger.advance()
     ledger.fail_over()
@@ -103,16 +103,16 @@ def test_all_records_of_once_are_bounded_and_a_call_is_refused_before_it_is_made
     monkeypatch.setattr(attempts, "MAX_ONCE_BYTES_TOTAL", 10_000)
     ledger = StoredLedger()
     first, second, third = (started(ledger) for _ in range(3))
-    assert ledger.jobs.attempts.once(Once(run=second.child, name="a"), True) == (True, None)
-    ledger.jobs.attempts.once(Once(run=first.child, name="a", value="x" * 10_000), True)
+    assert ledger.jobs.attempts.once(Once(run=second.execution_id, name="a"), True) == (True, None)
+    ledger.jobs.attempts.once(Once(run=first.execution_id, name="a", value="x" * 10_000), True)
     ledger.advance()
     ledger.fail_over()
     with pytest.raises(Unavailable, match="all runs"):
-        ledger.jobs.attempts.once(Once(run=third.child, name="a"), True)
-    assert ledger.jobs.attempts.once(Once(run=second.child, name="a", value="made"), True) == (True, "made")
-    assert ledger.jobs.attempts.once(Once(run=second.child, name="a"), True) == (True, "made")
+        ledger.jobs.attempts.once(Once(run=third.execution_id, name="a"), True)
+    assert ledger.jobs.attempts.once(Once(run=second.execution_id, name="a", value="made"), True) == (True, "made")
+    assert ledger.jobs.attempts.once(Once(run=second.execution_id, name="a"), True) == (True, "made")
     ledger.finish(first.id)
-    assert ledger.jobs.attempts.once(Once(run=third.child, name="a"), True) == (True, None)
+    assert ledger.jobs.attempts.once(Once(run=third.execution_id, name="a"), True) == (True, None)
     assert len(ledger.ledger.table[OnceRecord]) == 1
 
 

@@ -13,10 +13,10 @@ from dida.protocols.wire.messages import Ok
 from dida.protocols.wire.runs import ListRuns
 from dida.scheduler.archive.history import Archive
 from dida.scheduler.core.upgrades import outdated
+from dida.scheduler.executions import archived
+from dida.scheduler.executions.run_index import RunIndex
 from dida.scheduler.ledger.declared.deployments import MAX_HISTORY
 from dida.scheduler.ledger.leading.views import Views
-from dida.scheduler.runs import archived
-from dida.scheduler.runs.run_index import RunIndex
 from tools.harness.ledgers import StoredLedger
 
 

@@ -18,8 +18,8 @@ from dida.protocols.wire.declarations import Declaration
 from dida.protocols.wire.live import LEDGER_FORMAT
 from dida.protocols.wire.logs import LogPage
 from dida.protocols.wire.runs import Run
-from dida.scheduler.runs.runs import Runs
-from dida.scheduler.runs.scheduling import LeastActive
+from dida.scheduler.executions.executions import Executions
+from dida.scheduler.executions.scheduling import LeastActive
 from dida.scheduler.server.node import SchedulerNode
 from dida.storage.replication.base.config import Config
 from dida.storage.server.node import StorageNode
@@ -76,8 +76,8 @@ class Cluster:
         self.schedulers = []
         for number in (1, 2):
             me = NodeAddress(f"sc{number}", Address("a", 2000 + number))
-            runs = Runs(LeastActive(), me.id, 20.0, 100)
-            nodes[me.address] = SchedulerNode(network, me, runs, storage=[storage], failover=True)
+            executions = Executions(LeastActive(), me.id, 20.0, 100)
+            nodes[me.address] = SchedulerNode(network, me, executions, storage=[storage], failover=True)
             self.schedulers.append(nodes[me.address])
         for address, node in nodes.items():
             network.listen(address, node)

@@ -7,7 +7,7 @@ import pytest
 import dida
 from dida.scheduler.archive.history import Archive
 from dida.scheduler.core.ended import Ended
-from dida.scheduler.runs import archived
+from dida.scheduler.executions import archived
 
 
 @pytest.mark.parametrize(("kind", "phase"), [("step", "done"), ("flow", "done"), ("flow", "failed")])

@@ -53,9 +53,13 @@ async def test_a_step_that_has_committed_has_succeeded(system, positions, stop, 
     told = await waiting
     assert (told.words, [step["output"] for step in told.object["steps"]]) == (result, [f"out{n}" for n in positions])
     assert system.storage.group.fenced[run] > FIRST
-    runs = system.scheduler.runs
-    assert runs[run].updated, "its journal is released"
-    assert (runs.done, runs.failed, runs._bytes) == (result[0] == "done", result[0] == "failed", runs[run].bytes)
+    executions = system.scheduler.executions
+    assert executions[run].updated, "its journal is released"
+    assert (executions.done, executions.failed, executions._bytes) == (
+        result[0] == "done",
+        result[0] == "failed",
+        executions[run].bytes,
+    )
 
 
 @pytest_twisted.ensureDeferred
@@ -82,7 +86,7 @@ async def test_nobody_hears_of_the_cancellation_before_the_storage_has_answered(
     told = await system.ask(f'result {run} {{"detail": true}}')
     assert told.object["phase"] == "cancelled"
     assert told.words[1].endswith("position 0; the storage did not say whether that step has written")
-    assert not system.scheduler.runs[run].untouched
+    assert not system.scheduler.executions[run].untouched
 
 
 def write(system, run, position, verb="w"):
@@ -114,13 +118,13 @@ async def test_a_retry_needs_no_fresh_if_nothing_that_it_repeats_has_written(sys
     await system.ask(f"cancel {run}")
     if steps is None:
         with pytest.raises(BadRequest, match="--fresh"):
-            stored.ledger.take_over(system.scheduler.runs[run], Retry(run))
+            stored.ledger.take_over(system.scheduler.executions[run], Retry(run))
         return
-    stored.ledger.take_over(system.scheduler.runs[run], Retry(run))
+    stored.ledger.take_over(system.scheduler.executions[run], Retry(run))
     assert stored.advance() == [run]
     job = stored.jobs.all[run]
     assert [step.output for step in job.steps] == steps
-    assert job.child not in (run, *system.storage.group.fenced)
+    assert job.execution_id not in (run, *system.storage.group.fenced)
 
 
 @pytest_twisted.ensureDeferred
@@ -132,21 +136,25 @@ async def test_a_retry_sees_what_the_steps_before_have_written(system, monkeypat
 
     monkeypatch.setattr(system.scheduler.storage_client, "fence", fence)
     await system.ask(f"cancel {run}")
-    assert system.scheduler.runs[run].after == {"s1": 7}
+    assert system.scheduler.executions[run].after == {"s1": 7}
 
 
 @pytest.mark.parametrize("committed", [True, False])
 @pytest_twisted.ensureDeferred
 async def test_a_run_is_counted_once_its_outcome_is_final(system, monkeypatch, committed):
     run, answered = await started(system, "A"), Deferred()
-    runs, fence = system.scheduler.runs, system.scheduler.storage_client.fence
+    executions, fence = system.scheduler.executions, system.scheduler.storage_client.fence
 
     async def slow(*arguments):
         await answered
         return await fence(*arguments)
 
     def counts():
-        return [runs.done, runs.failed, *(sum(runs.durations[state].counts) for state in ("done", "cancelled"))]
+        return [
+            executions.done,
+            executions.failed,
+            *(sum(executions.durations[state].counts) for state in ("done", "cancelled")),
+        ]
 
     monkeypatch.setattr(system.scheduler.storage_client, "fence", slow)
     if committed:
@@ -165,7 +173,7 @@ async def test_the_storage_is_asked_about_a_run_that_passes_its_deadline(system,
     run = await started(system, "A")
     if committed:
         commit(system, run, 0)
-    system.scheduler.runs[run].ends = 0
+    system.scheduler.executions[run].ends = 0
     told = await system.ask(f"result {run}")
     assert told.words == ("done", "out0") if committed else "was not confirmed within" in told.words[1]
-    assert (system.scheduler.runs.done, system.scheduler.runs.failed) == (committed, not committed)
+    assert (system.scheduler.executions.done, system.scheduler.executions.failed) == (committed, not committed)

@@ -23,9 +23,9 @@ from dida.scheduler.archive.history import Archive
 from dida.scheduler.core import ended, figures
 from dida.scheduler.core.effects import RunEnded
 from dida.scheduler.core.ended import Ended, mark_of
+from dida.scheduler.executions.execution_record import ExecutionRecord
 from dida.scheduler.ledger.store import packs
 from dida.scheduler.ledger.store.slices import finish
-from dida.scheduler.runs.run_record import RunRecord
 from dida.scheduler.server import archiving, backups, history
 
 
@@ -311,8 +311,8 @@ def test_an_archived_run_stays_ended_while_its_worker_reports_it_again(it, by_id
 
     def adopt(id, start):
         chain = [Assignment("double", 0, "w1", "localhost", 1)]
-        run = RunRecord(id, "1", chain, 0.0, 60.0, {}, {}, start=start, adopted=True)
-        machine.runs.add(run)
+        run = ExecutionRecord(id, "1", chain, 0.0, 60.0, {}, {}, start=start, adopted=True)
+        machine.executions.add(run)
         return run
 
     ended, restarted = adopt("r1-Xk3fQa", 100.0), adopt("r2-Xk3fQa", 200.0)

@@ -80,7 +80,7 @@ async def start_again(system: System, disks: Disks, **options: Any) -> Any:
     """Another process, with the folder as it is when the first one is killed."""
     kept = disks.keeping()
     scheduler = await system.start_again(keeping=kept, **options)
-    kept.load(scheduler.runs, reactor.seconds())
+    kept.load(scheduler.executions, reactor.seconds())
     return scheduler
 
 
@@ -103,7 +103,7 @@ async def test_outcomes_survive(disks: Disks, system: System) -> None:
     assert await system.ask(f"result {done.words[0]}") == before
     assert await system.ask(f"result {napping.words[0]}") == cancelled
     assert await system.ask(lines[0]) == done
-    assert system.scheduler.runs.started == 0
+    assert system.scheduler.executions.started == 0
 
 
 async def lost(disks: Disks, system: System, line: str) -> tuple[str, int]:
@@ -173,7 +173,7 @@ async def test_nothing_is_said_before_it_is_on_disk(disks: Disks, system: System
     said: list[Any] = []
     for line in ("run 13 AddOperator", 'run 13 AddOperator {"wait": 10}'):
         system.ask(line).addCallback(said.append)
-    await until(lambda: system.scheduler.runs.done == 2)
+    await until(lambda: system.scheduler.executions.done == 2)
     await system.ask("ping")
     assert not said
     disk.free.set()
@@ -207,7 +207,7 @@ async def test_stopping_with_a_full_disk(disks: Disks, system: System, logged_er
     disk.free.clear()
     disk.problem = NotNow("no room")
     system.ask(f"cancel {run}").addErrback(lambda closed: None)
-    await until(lambda: scheduler.runs.failed)
+    await until(lambda: scheduler.executions.failed)
     system.nodes.remove(scheduler)
     stopped = scheduler.stop()
     assert stopped is not None
@@ -245,7 +245,7 @@ async def test_a_question_about_a_run_does_not_wait_for_the_disk(disks: Disks, s
     scheduler = system.start(0, (system.node("w9", Silent()),), keeping=disks.keeping())
     run = (await system.ask("run 13 AddOperator")).words[0]
     disks.all[0].free.clear()
-    scheduler.machine.plain.save(scheduler.runs[run])
+    scheduler.machine.plain.save(scheduler.executions[run])
     assert (await system.ask(f"tree {run}")).object["total"] == 0
     assert scheduler._keeping.saved(run) is not None
 

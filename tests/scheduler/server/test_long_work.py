@@ -6,10 +6,10 @@ import pytest
 import pytest_twisted
 
 from dida.base.addresses import StorageAddress
-from dida.scheduler.runs import placement, recovery, reported
-from dida.scheduler.runs.recovery import MAX_SUSPECTED_CRASHES
-from dida.scheduler.runs.runs import Runs
-from dida.scheduler.runs.scheduling import LeastActive
+from dida.scheduler.executions import placement, recovery, reported
+from dida.scheduler.executions.executions import Executions
+from dida.scheduler.executions.recovery import MAX_SUSPECTED_CRASHES
+from dida.scheduler.executions.scheduling import LeastActive
 from dida.scheduler.server.keeping import open_folder
 from tests.scheduler.server.support import define
 from tests.support.fakes import refused, the_reactor, until
@@ -76,13 +76,13 @@ async def test_a_failed_run_does_not_start_later(system):
 
 
 def test_a_step_that_was_only_queued_is_not_blamed_for_dead_workers():
-    runs, places = Runs(LeastActive(), "life"), {"w1": ("localhost", 1)}
-    runs.policy.on_worker("w1")
-    run = placement.start_run(runs, "", ["A"], {}, places, 0.0)
+    executions, places = Executions(LeastActive(), "life"), {"w1": ("localhost", 1)}
+    executions.policy.on_worker("w1")
+    run = placement.start_run(executions, "", ["A"], {}, places, 0.0)
     for _ in range(2 * MAX_SUSPECTED_CRASHES):
-        reported.on_holding(runs, "w1", run.id, 100.0, True, 0.0)
-        assert recovery.on_lost(runs, run, places, 0.0) is None
-    assert [recovery.on_lost(runs, run, places, 0.0) for _ in range(MAX_SUSPECTED_CRASHES)][-2:] == [None, run]
+        reported.on_holding(executions, "w1", run.id, 100.0, True, 0.0)
+        assert recovery.on_lost(executions, run, places, 0.0) is None
+    assert [recovery.on_lost(executions, run, places, 0.0) for _ in range(MAX_SUSPECTED_CRASHES)][-2:] == [None, run]
 
 
 @pytest_twisted.ensureDeferred
@@ -96,13 +96,13 @@ async def test_the_original_error_comes_before_the_non_determinism(system):
 @pytest_twisted.ensureDeferred
 async def test_an_orderly_restart_resumes_at_the_unfinished_step(system, tmp_path):
     def keeping(runs=None):
-        return open_folder(str(tmp_path / "data"), "sc1", runs or Runs(LeastActive(), "unused"), reactor)
+        return open_folder(str(tmp_path / "data"), "sc1", runs or Executions(LeastActive(), "unused"), reactor)
 
     block, release = gate(system)
     charges, waits = define(system, "Charge", "pass"), define(system, "Wait", block)
     scheduler = system.start(1, keeping=keeping())
     run = await submit(system, "13 Charge Charge Wait")
-    await until(lambda: waits() and len(scheduler.runs[run].confirmed) == 2)
+    await until(lambda: waits() and len(scheduler.executions[run].confirmed) == 2)
     system.workers[0].stop()
     await scheduler.stop()
     release()
@@ -110,7 +110,7 @@ async def test_an_orderly_restart_resumes_at_the_unfinished_step(system, tmp_pat
     for name in ("w1", "sc1"):
         await system.ports.pop(name).close()
     kept = keeping()
-    kept.load(system.start(1, life="next", keeping=kept).runs, reactor.seconds())
+    kept.load(system.start(1, life="next", keeping=kept).executions, reactor.seconds())
     result = await system.ask(f"result {run}")
     await system.nodes.pop().stop()
     assert result.words == ("done", "+++")

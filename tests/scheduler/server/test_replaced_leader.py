@@ -23,7 +23,7 @@ class Verbs(ClientVerbs):
     """The verbs of a leader that has a standby, and no runs."""
 
     def __init__(self, leader):
-        self.leader, self.machine, self.runs = leader, leader.machine, leader.runs
+        self.leader, self.machine, self.executions = leader, leader.machine, leader.executions
         self.election = leader.machine.election
         self.election._others = [NodeAddress("sc2", Address("sc2", 1))]
         self.driver = Mock(run=self._drive)

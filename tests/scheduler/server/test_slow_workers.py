@@ -12,8 +12,8 @@ from dida.protocols.wire.chains import ReportTo
 from dida.protocols.wire.messages import Ok, Ping
 from dida.protocols.wire.runs import ListOperators
 from dida.protocols.wire.specs import TaskSpec
-from dida.scheduler.runs.catalog import Catalog
-from dida.scheduler.runs.scheduling import LeastActive
+from dida.scheduler.executions.catalog import Catalog
+from dida.scheduler.executions.scheduling import LeastActive
 from dida.scheduler.server import workers as module
 from tools.harness.specs import list_code
 

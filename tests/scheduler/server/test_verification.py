@@ -7,7 +7,7 @@ from dida.protocols.wire.chains import Adopt, Ended, Execute
 from dida.protocols.wire.messages import Epoch
 from dida.protocols.wire.records import Assignment, Meta
 from dida.scheduler.core.effects import FenceRun
-from dida.scheduler.runs.epochs import SEAL_EPOCH_OFFSET
+from dida.scheduler.executions.epochs import SEAL_EPOCH_OFFSET
 from dida.testing import local_client
 
 
@@ -24,7 +24,7 @@ def test_only_the_last_execution_of_a_forgotten_run_counts(monkeypatch, last):
         scheduler, usual = d.system.durable, d.system.durable._result_of
         expired = DidaError(SESSION_EXPIRED, object={"last": last})
         monkeypatch.setattr(scheduler, "_result_of", lambda it: expired if isinstance(it, FenceRun) else usual(it))
-        assert (report(Epoch(), "sold out").words, scheduler.runs.shown("r1-old")) == (("superseded",), None)
+        assert (report(Epoch(), "sold out").words, scheduler.executions.shown("r1-old")) == (("superseded",), None)
         assert report(Epoch(2, "old"), "sold").words == ()
         assert d.find("r1-old").outcome().output == "sold"
 

@@ -11,8 +11,8 @@ from dida.errors import UNAVAILABLE
 from dida.protocols.wire.chains import CancelStep, ReportTo
 from dida.protocols.wire.messages import Error, Ping
 from dida.protocols.wire.runs import ListOperators
-from dida.scheduler.runs.catalog import Catalog
-from dida.scheduler.runs.scheduling import LeastActive
+from dida.scheduler.executions.catalog import Catalog
+from dida.scheduler.executions.scheduling import LeastActive
 from dida.scheduler.server import workers as module
 from tests.support.worker_links import Link
 

@@ -74,7 +74,7 @@ def test_a_captured_block_does_not_stand_in_for_the_commit_of_another_database(d
 
 
 def test_django_logs_a_sensitive_tasks_error_without_its_message(dida_client, caplog):
-    catalog = dida_client.system.durable.machine.runs.catalog
+    catalog = dida_client.system.durable.machine.executions.catalog
     list_code(catalog, "another", ["fail"], sensitive=["fail"])
     failed = tasks.fail.get_result(tasks.fail.enqueue("own").id)
     assert "OutOfStockError: no tea" in failed.errors[0].traceback

@@ -16,7 +16,7 @@ import pytest
 import dida
 from dida.errors import UserError
 from dida.protocols.wire.runs import Result
-from dida.scheduler.runs.archived import answer, entry_of
+from dida.scheduler.executions.archived import answer, entry_of
 from dida.testing import local_client
 from dida.testing.chains import operator_for, target_of
 from dida.testing.client import LocalClient
@@ -132,7 +132,7 @@ def test_the_call_that_has_failed_a_nested_flow_is_preferred_to_a_caught_one():
 
 def archived_step(client, input, *operators):
     run = client.run(input, operators).outcome().id
-    entry = entry_of(client.system.durable.runs.shown(run), 0, 0.0, False)
+    entry = entry_of(client.system.durable.executions.shown(run), 0, 0.0, False)
     status = {"state": "failed", **answer(entry, Result(run), 0.0).object}
     return find_failed_step(SimpleNamespace(find=lambda run: SimpleNamespace(status=lambda: status)), run)
 

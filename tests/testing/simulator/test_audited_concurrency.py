@@ -15,8 +15,8 @@ def test_a_stranded_step_counts_again_once_it_has_a_worker(has_worker):
     audit = Audit(world, Mock())
     for id in map(str, range(CONCURRENCY + 1)):
         audit.jobs[id] = Job(id, "", ("a",), queue=NARROW.name, queue_key=id, phase=RUNNING, began=1.0)
-    step = Mock(id=audit.jobs["0"].child, unassigned=not has_worker)
-    world.schedulers[audit.leader.url].machine.runs.children = {step.id: step}
+    step = Mock(id=audit.jobs["0"].execution_id, unassigned=not has_worker)
+    world.schedulers[audit.leader.url].machine.executions.of_jobs = {step.id: step}
     audit.stranded.add(step.id)
 
     with pytest.raises(AssertionError, match="exceeds the concurrency") if has_worker else nullcontext():

@@ -14,7 +14,7 @@ from dida.worker.server.patience import Patience
 
 
 def attempt(endless=False, awaited_runs=0, is_repeatable=True, oldest_wait=None):
-    request = SimpleNamespace(assignment=SimpleNamespace(operator="mail"), place=("r1", 0), parent=object())
+    request = SimpleNamespace(assignment=SimpleNamespace(operator="mail"), place=("r1", 0), durable_step=object())
     budget = SimpleNamespace(is_repeatable=is_repeatable, oldest_wait=oldest_wait)
     policy = SimpleNamespace(may_never_end=endless)
     return SimpleNamespace(request=request, budget=budget, policy=policy, awaited_runs=awaited_runs)

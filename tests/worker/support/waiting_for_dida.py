@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 from twisted.internet.task import deferLater
 
-from dida.protocols.wire.chains import Ended, Execute, Parent
+from dida.protocols.wire.chains import DurableStep, Ended, Execute
 from dida.protocols.wire.live import Emit, Once
 from dida.protocols.wire.messages import Error, Ok, vocabulary
 from dida.protocols.wire.records import Assignment, Meta
@@ -25,7 +25,7 @@ OUTAGE = 1.5
 
 def request_of(left=60.0, flexible=True, **members):
     chain = (Assignment("a", 0, "w1", "host", 1),)
-    members = {"parent": Parent("r1", 1)} | members
+    members = {"durable_step": DurableStep("r1", 1)} | members
     return Execute(
         meta=Meta("r1", "host:2"), input="", next=0, size=1, chain=chain, left=left, flexible=flexible, **members
     )
@@ -63,7 +63,7 @@ def put(stage, options="", body="ctx.storage.write('k', 'v')", is_async=False):
 
 def durable(stage, left=1.0, flexible=True, **members):
     request = stage.request("op@w1", input="", left=left)
-    return replace(request, parent=Parent("r1", term=1), flexible=flexible, **members)
+    return replace(request, durable_step=DurableStep("r1", term=1), flexible=flexible, **members)
 
 
 def refuse(stage, kind, is_over=lambda: False):

@@ -206,7 +206,7 @@ class Checker:
                 self.findings.setdefault(f"idle: {self._causes[task].most_common(1)[0][0]}", task)
 
     def _waiting_retries(self):
-        runs = {run.parent.run for run in self._world.runs.children.values() if run.awaits_better_worker}
+        runs = {run.durable_step.run for run in self._world.executions.of_jobs.values() if run.awaits_better_worker}
         waiting = [task for task in self._workload.tasks if task.run in runs and not task.where]
         for task in waiting:
             if task.deadline:
@@ -240,7 +240,7 @@ class Checker:
         backlog = self._world.ledger.jobs.backlogs[task.queue]
         if backlog.is_full and any((each.operator == "pool") != (task.operator == "pool") for each in own):
             return "threads and processes share its queue's slots"
-        if self._world.runs.pools.waiting:
+        if self._world.executions.pools.waiting:
             return "steps that wait for a process hold its place"
         return "unknown"
 

@@ -95,13 +95,13 @@ class World(LeadingScheduler):
     def restart(self):
         self._is_introduced, self._watches = False, []
         super().restart()
-        self.runs.deadline = 1e6
+        self.executions.deadline = 1e6
         places = {f"w{n + 1}": (f"host{n}", n) for n in range(2 + self.workload.reserved)}
         self.workers.reachable = self.workers.there = places
         self.workers.all_reported = False
-        catalog = self.runs.catalog
+        catalog = self.executions.catalog
         for worker in places:
-            self.runs.policy.on_worker(worker)
+            self.executions.policy.on_worker(worker)
             list_code(catalog, worker, OPERATORS, flows=["main"], threads=self.workload.threads)
             add_pool(catalog, worker, self.workload.processes, ["pool"])
             add_options(catalog, worker, ["rated"], rate=TASK_RATE)
@@ -228,15 +228,15 @@ class World(LeadingScheduler):
         tasks.resume(effect, Ok())
         request = effect.request
         if request.assignment.operator == "doomed":
-            self._tasks[request.parent.run] = self._tasks[request.input]
+            self._tasks[request.durable_step.run] = self._tasks[request.input]
             self._finish(request, self._failure(request))
             return
 
         task = self._tasks.get(request.input) or self._tasks[request.call.sent_by]
-        task.run, task.has_kept_slot = request.parent.run, False
+        task.run, task.has_kept_slot = request.durable_step.run, False
         self._held[task.run] = request
-        is_admitted = request.parent.admitted == request.epoch.number
-        if request.parent.limited and (request.ask or request.failures) and not is_admitted:
+        is_admitted = request.durable_step.admitted == request.epoch.number
+        if request.durable_step.limited and (request.ask or request.failures) and not is_admitted:
             self._await_permit(task, request)
         else:
             self._enqueue(task, request)
@@ -312,7 +312,7 @@ class World(LeadingScheduler):
 
         def on_return():
             self.checker.on_body_end(task)
-            if request.parent.exclusive:
+            if request.durable_step.exclusive:
                 del self._lingering[request.meta.run]
                 then()
 
@@ -320,7 +320,7 @@ class World(LeadingScheduler):
         end.cancel()
         place = request.assignment.worker, place_of(task)
         self.busy[place] -= 1
-        if request.parent.exclusive:
+        if request.durable_step.exclusive:
             task.where = "lingering"
             self._lingering[request.meta.run] = request.assignment.worker
         else:
@@ -345,7 +345,9 @@ class World(LeadingScheduler):
         elif kind == "Wait":
             task.where, task.due = "", self.now()
             self._finish(request, self._failure(request, awaited={"record": Version(version, 1)}))
-        elif kind == "short backoff" and not waits_at_scheduler(request.parent, pause, task.failures, failing_for):
+        elif kind == "short backoff" and not waits_at_scheduler(
+            request.durable_step, pause, task.failures, failing_for
+        ):
             task.where, task.has_kept_slot = "sleeping", True
             self._hold(request, paused=True)
             self._time.callLater(pause, self._wake, task, request)
@@ -377,14 +379,14 @@ class World(LeadingScheduler):
         return replace(failed, attempt=step.attempt, epoch=request.epoch, **members)
 
     def _finish(self, request, outcome):
-        self._held.pop(request.parent.run, None)
+        self._held.pop(request.durable_step.run, None)
         self._outcomes.append((request, outcome))
         self._report(outcome)
 
     def _wake(self, task, request):
         request = self._held[task.run] = request.with_step(attempt=request.assignment.attempt + 1)
         self._hold(request, paused=False)
-        (self._await_permit if request.parent.limited else self._enqueue)(task, request)
+        (self._await_permit if request.durable_step.limited else self._enqueue)(task, request)
 
     def _hold(self, request, paused):
         run, step = request.meta.run, request.assignment

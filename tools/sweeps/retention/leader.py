@@ -81,7 +81,7 @@ class Leader:
         self._clock = Clock()
         self._clock.callFromThread = partial(self._clock.callLater, TICK / 8)  # the time that a thread takes
         election = SimpleNamespace(environment=ledger.environment, state=ledger, wake=self._commit)
-        machine = SimpleNamespace(election=election, runs=ledger.environment)
+        machine = SimpleNamespace(election=election, executions=ledger.environment)
         self._mover = overflow.Overflow(self._clock, machine, self._disk, overflow.DEFAULT_OVERFLOW_MIB * SCALED_MIB)
         self._commit()
 

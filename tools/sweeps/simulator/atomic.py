@@ -135,7 +135,9 @@ class AtomicSteps:
         The total must equal the number of deposits that the ledger accounts for.
         """
         world = self._world
-        alone = sum(failed.get(child, 1) for child, names in world.started.items() if names == ("deposit",))
+        alone = sum(
+            failed.get(execution_id, 1) for execution_id, names in world.started.items() if names == ("deposit",)
+        )
         expected = alone + len(self._deposits & self.ran_ahead)
         found = sum(int(entry.value or 0) for key in TILLS if (entry := world.store_of(key).current(key)))
         for run in sorted(self._deposits - jobs.keys()):

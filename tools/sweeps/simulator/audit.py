@@ -83,9 +83,9 @@ class Audit:
         self.leader = Leader("", "", 0, ())
         self.failovers = 0
         self.logs: dict[tuple[int, str], list[Done]] = {}
-        """The storage calls of the successful execution that the leader accepted, by leader term and child run."""
+        """The storage calls of the successful execution that the leader accepted, by leader term and execution."""
         self.failed: dict[str, int] = {}
-        """The children whose failure is recorded, with the number of updates that they had made."""
+        """The step executions whose failure is recorded, with the number of updates that they had made."""
         self.waits: dict[str, Postponed] = {}
         """The latest wait of each run that has had a step postponed."""
         self.results: dict[tuple[str, str], float] = {}
@@ -125,8 +125,8 @@ class Audit:
 
         The remaining steps do not count toward the concurrency limit of the queue `NARROW`.
         """
-        children = self.world.schedulers[leader.url].machine.runs.children
-        return self.stranded - {run.id for run in children.values() if not run.unassigned}
+        executions = self.world.schedulers[leader.url].machine.executions.of_jobs
+        return self.stranded - {run.id for run in executions.values() if not run.unassigned}
 
     def on_reply(self, request: Request, reply: Reply) -> None:
         if isinstance(reply, Ok) and isinstance(request, LedgerCommit | LedgerRead):
@@ -140,9 +140,9 @@ class Audit:
 
     def on_dispatch(self, worker: str, request: Execute) -> None:
         assert request.meta.run in self.world.started, f"{request.meta.run} is dispatched without a committed intent"
-        queue = self.jobs[request.parent.run].queue if request.parent else ""
+        queue = self.jobs[request.durable_step.run].queue if request.durable_step else ""
         check_labels(worker, request, queue)
-        job = self.jobs[request.parent.run] if request.parent else None
+        job = self.jobs[request.durable_step.run] if request.durable_step else None
         if self.world.plan.reserved and not (job and (records_ending(job) or job.operator == SENDER)):
             check_reservation(worker, request.meta.run, queue)
 
@@ -193,7 +193,7 @@ class Audit:
         Also record how many storage updates the step has made, since it must make no more while it waits.
         """
         if new is not None:
-            self.failed[old.child] = job.updates
+            self.failed[old.execution_id] = job.updates
         if not self.has(f"Postponed/{job.id}"):
             return
         assert job.phase not in ENDED, f"{job.id} has ended, and is still postponed"
@@ -207,41 +207,49 @@ class Audit:
         assert job.steps[:finished] == old.steps, f"a finished step of {job.id} has changed"
         assert old.phase not in ENDED or job.phase == old.phase or retried, f"{job.id} had ended, and is {job.phase}"
         if retried and retry != FRESH_RETRY_ID and old.phase in ENDED and old.updates:
-            assert job.child == old.child, f"the retry of {old.child} would repeat its updates"
+            assert job.execution_id == old.execution_id, f"the retry of {old.execution_id} would repeat its updates"
         if len(job.steps) > finished:
-            self._on_success(old.child, job.steps[finished].output)
+            self._on_success(old.execution_id, job.steps[finished].output)
         elif old.phase == RUNNING and (job.phase in ENDED or retried):
-            self._on_failure(old.child, job, retried)
-        elif old.phase == RUNNING and job.child != old.child:
+            self._on_failure(old.execution_id, job, retried)
+        elif old.phase == RUNNING and job.execution_id != old.execution_id:
             # It has met a conflict, or is retried by a leader that may not store the wait. It must have made no update.
-            self.failed[old.child] = 0
+            self.failed[old.execution_id] = 0
         if job.phase == RUNNING:
             assert len(job.steps) < len(job.operators), f"{job.id} has finished its steps, and is running again"
-            self.world.started[job.child] = (job.operators[len(job.steps)],)
-            if job.child in self.failed:
-                assert not (late := self._late(job.child, self.world.updates_of(job.child))), late
-                del self.failed[job.child]
+            self.world.started[job.execution_id] = (job.operators[len(job.steps)],)
+            if job.execution_id in self.failed:
+                assert not (late := self._late(job.execution_id, self.world.updates_of(job.execution_id))), late
+                del self.failed[job.execution_id]
 
-    def _on_success(self, child: str, output: str) -> None:
+    def _on_success(self, execution_id: str, output: str) -> None:
         """Record the successful execution of one step of a durable run.
 
-        `child` is the one-step run that executed the step. The checker for non-durable runs later compares that run's
+        `execution_id` names the step's one-step run. The checker for non-durable runs later compares that run's
         storage updates with the recorded execution.
         """
         world = self.world
-        world.told[child] = Told(DONE, output, self.logs[self.leader.term, child], world.updates_of(child))
+        world.told[execution_id] = Told(
+            DONE, output, self.logs[self.leader.term, execution_id], world.updates_of(execution_id)
+        )
 
-    def _on_failure(self, child: str, job: Job, retried: bool) -> None:
+    def _on_failure(self, execution_id: str, job: Job, retried: bool) -> None:
         # a fresh retry in the same batch has erased the count
-        self.failed[child] = len(self.world.updates_of(child)) if retried and job.child != child else job.updates
+        self.failed[execution_id] = (
+            len(self.world.updates_of(execution_id)) if retried and job.execution_id != execution_id else job.updates
+        )
         if job.failure is not None:
-            assert "expired" not in job.failure.reason, f"the journal of {child} was forgotten while it was open"
+            assert "expired" not in job.failure.reason, f"the journal of {execution_id} was forgotten while it was open"
             if job.deadline is None:
-                self.world.told[child] = Told(FAILED, job.failure.reason, [], [])
+                self.world.told[execution_id] = Told(FAILED, job.failure.reason, [], [])
 
-    def _late(self, child: str, updates: list[tuple[str, str]]) -> str:
-        late = len(updates) > self.failed[child]
-        return f"{child} is recorded as failed after {self.failed[child]} updates, and made {updates}" if late else ""
+    def _late(self, execution_id: str, updates: list[tuple[str, str]]) -> str:
+        late = len(updates) > self.failed[execution_id]
+        return (
+            f"{execution_id} is recorded as failed after {self.failed[execution_id]} updates, and made {updates}"
+            if late
+            else ""
+        )
 
     def _check_start(self, job: Job, now: float, before: dict[str, Job], slotless: set[str]) -> None:
         assert job.began >= job.not_before, f"{job.id} has started before its time"
@@ -276,7 +284,9 @@ class Audit:
                 earlier = [each for each in earlier if not _has_waited(before.get(each.id, each), each)]
             if job.operator in FLOWS and job.ended:  # it may have been cancelled in the instant of its start
                 earlier = [each for each in earlier if each.began < job.ended]
-            chains = sum(each.phase == RUNNING and not each.flow and each.child not in slotless for each in earlier)
+            chains = sum(
+                each.phase == RUNNING and not each.flow and each.execution_id not in slotless for each in earlier
+            )
             assert chains < CONCURRENCY, f"{job.id} exceeds the concurrency"
             others = [each for each in others if each.queue_key == job.queue_key]
             # A run may also end within its first batch, and so pass its key on.
@@ -327,7 +337,9 @@ class Audit:
         """Compare the storage's final records with the committed ledger, and return the violations."""
         world = self.world
         store = next(node.replica for node in world.cluster.nodes.values() if node.replica).state.store
-        wrong = [late for child in self.failed if (late := self._late(child, world.stored(child, [])))]
+        wrong = [
+            late for execution_id in self.failed if (late := self._late(execution_id, world.stored(execution_id, [])))
+        ]
         for key, text in self.long_rows.records.items():
             entry = store.current(stored_key(key, ledger=True))
             if (entry and entry.value) != text:
@@ -362,7 +374,9 @@ class Audit:
         Each `transfer` step decrements `x`, and then increments `y`.
         """
         world = self.world
-        made = Counter(self.failed.get(child, 2) for child, names in world.started.items() if names == ("transfer",))
+        made = Counter(
+            self.failed.get(execution_id, 2) for execution_id, names in world.started.items() if names == ("transfer",)
+        )
         for key, change in (("x", -made[1] - made[2]), ("y", made[2])):
             entry, expected = world.store_of(key).current(key), str(int(INITIAL[key]) + change)
             if (entry and entry.value) != expected:

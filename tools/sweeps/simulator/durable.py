@@ -13,9 +13,9 @@ from dida.protocols.wire.messages import Ok, Reply, Request
 from dida.protocols.wire.runs import Cancel, Run
 from dida.protocols.wire.settings import build
 from dida.scheduler.core.tasks import Work
+from dida.scheduler.executions.execution_record import ExecutionRecord
 from dida.scheduler.ledger.store.rows import RUNNING
 from dida.scheduler.ledger.store.table import Table
-from dida.scheduler.runs.run_record import RunRecord
 from tools.sweeps.simulator.audit import FRESH_RETRY_ID, QUEUES, SCHEDULE, Audit
 from tools.sweeps.simulator.decisions import DecidingClients
 from tools.sweeps.simulator.ended import EndedClients
@@ -227,7 +227,7 @@ class DurableRuns(SimulatedRuns):
         reserved = set(self.reserved_workers)
         if reserved and any(each.alive and each.there <= reserved for each in self.candidates):
             running = (job for job in map(self.audit.jobs.__getitem__, self.audit.open) if job.phase == RUNNING)
-            self.audit.stranded.update(job.child for job in running)
+            self.audit.stranded.update(job.execution_id for job in running)
         super()._tick()
 
     def _end_staging(self) -> None:
@@ -300,15 +300,15 @@ class DurableRuns(SimulatedRuns):
         return super().receive(worker, request)
 
     def on_begin(self, worker: Process, request: Execute) -> None:
-        if request.parent and self.plan.starved:
+        if request.durable_step and self.plan.starved:
             self.slowness.on_begin(worker, request, self.audit.jobs)
 
-    def take(self, scheduler: Scheduler, run: RunRecord, log: list[Done]) -> None:
-        if run.parent is None:
+    def take(self, scheduler: Scheduler, run: ExecutionRecord, log: list[Done]) -> None:
+        if run.durable_step is None:
             super().take(scheduler, run, log)
         else:
             self.cluster.say(f"{run.id} DONE in epoch {run.epoch}")
-            self.audit.logs[run.parent.term, run.id] = log
+            self.audit.logs[run.durable_step.term, run.id] = log
 
     def new_table(self) -> Table:
         return self.audit.long_rows.new_table()

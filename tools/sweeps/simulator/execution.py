@@ -287,7 +287,8 @@ class Execution:
     def _call_storage(self, call: Call, verb: str, key: str, rest: list[str]) -> None:
         run, self.asked = self.request.meta.run, self.runs.cluster.now
         group = self.runs.group_of(key)
-        waits = self.runs.plan.starved and self.request.parent is not None  # other plans try what a failed call leaves
+        # Other plans try what a failed call leaves.
+        waits = self.runs.plan.starved and self.request.durable_step is not None
         if verb == "r":
             wanted = self.versions.get(key)
             self._ask(
@@ -379,7 +380,7 @@ class Execution:
     def _raised(self, what: str) -> None:
         failed = StepFailed(f"raised {what}")
         failed.error = ("Raised", what) if what == ERRBACK else None
-        if self.request.parent and crc(self.request.parent.run) % 2:
+        if self.request.durable_step and crc(self.request.durable_step.run) % 2:
             failed.backoff = failed.max_backoff = LONG_BACKOFF
         self._fail(failed, RETRIES.get(self.request.assignment.operator, 0))
 

@@ -79,9 +79,9 @@ class LimitedWaits:
 
         The attempt first waits for a thread. An order then submits two mails, and waits for the second.
         """
-        assert request.parent is not None
-        job = self._audit.jobs[request.parent.run]
-        step = _Step(self._world.cluster.now, is_borrower=bool(request.parent.lender))
+        assert request.durable_step is not None
+        job = self._audit.jobs[request.durable_step.run]
+        step = _Step(self._world.cluster.now, is_borrower=bool(request.durable_step.lender))
         self._steps[request.assignment.worker].append(step)
         yield from self._report(request, step, "", partial(self._take_thread, request.assignment.worker, step))
 

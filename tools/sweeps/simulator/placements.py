@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dida.protocols.wire.chains import Execute
 from dida.protocols.wire.runs import GOING_ON
-from dida.scheduler.runs.run_record import RunRecord
-from dida.scheduler.runs.runs import Runs
+from dida.scheduler.executions.execution_record import ExecutionRecord
+from dida.scheduler.executions.executions import Executions
 from tools.sweeps.simulator.needs import POOLED, PROCESSES, RESERVED_QUEUE, RESERVED_WORKER, WORKER_LABELS, place_for
 
 
@@ -24,7 +24,7 @@ def check_reservation(worker: str, run: str, queue: str) -> None:
     assert worker != RESERVED_WORKER or queue == RESERVED_QUEUE, f"{run} is sent to {worker}, which is reserved"
 
 
-def check_pool(worker: str, request: Execute, runs: Runs) -> None:
+def check_pool(worker: str, request: Execute, executions: Executions) -> None:
     """Raise AssertionError if a scheduler sends a step to a process pool that is already full.
 
     A repeated request is not checked. Only the durable steps that this scheduler has assigned count. The worker may
@@ -32,11 +32,11 @@ def check_pool(worker: str, request: Execute, runs: Runs) -> None:
     """
     if request.assignment.operator not in POOLED or request.repeated:
         return
-    others = [run.id for run in runs.children.values() if run.id != request.meta.run and _has_process(run, worker)]
+    others = [run.id for run in executions.of_jobs.values() if run.id != request.meta.run and _has_process(run, worker)]
     assert len(others) < PROCESSES, f"{request.meta.run} is sent to {worker}, whose pool is busy with {others}"
 
 
-def _has_process(run: RunRecord, worker: str) -> bool:
+def _has_process(run: ExecutionRecord, worker: str) -> bool:
     if run.state != GOING_ON or run.current is None or run.redispatch_reason:
         return False
     return run.current.worker == worker and run.current.operator in POOLED

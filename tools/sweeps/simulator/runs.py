@@ -22,7 +22,7 @@ from attrs import define
 from msgspec.structs import replace
 
 from dida import errors
-from dida.base.records import is_child
+from dida.base.records import is_step_execution
 from dida.errors import DidaError, NoSuchRun, Unreachable
 from dida.protocols.wire import grammar
 from dida.protocols.wire.chains import Adopt, Ended, Execute, adoption, aged
@@ -38,8 +38,8 @@ from dida.scheduler.core.ended import Ended as EndedRuns
 from dida.scheduler.core.machine import Answer
 from dida.scheduler.core.plain import UNKNOWN_WRITE_SUFFIX
 from dida.scheduler.core.tasks import Work
+from dida.scheduler.executions.execution_record import ExecutionRecord
 from dida.scheduler.ledger.store.table import Table
-from dida.scheduler.runs.run_record import RunRecord
 from dida.storage.replication.records.store import Store
 from dida.worker.core.deltas import Deltas
 from dida.worker.core.effects import Report
@@ -501,7 +501,7 @@ class SimulatedRuns:
         """Return the scheduler to which a worker reports on that step."""
         return self.schedulers[self.states[worker.name].leader.scheduler_of(request)]
 
-    def take(self, scheduler: Scheduler, run: RunRecord, log: list[Done]) -> None:
+    def take(self, scheduler: Scheduler, run: ExecutionRecord, log: list[Done]) -> None:
         """Record the outcome of a run that a scheduler has accepted, and check it against any earlier one."""
         text = run.steps[-1].output if run.state == DONE else run.reason
         self.cluster.say(f"{run.id} {run.state.upper()} {text}")
@@ -678,7 +678,7 @@ class SimulatedRuns:
         cluster = self.clusters[group]
         nodes = [node for node in cluster.nodes.values() if node.number != avoid]
         url = self._choose(self.links.reached(source, nodes) or nodes).url
-        if self.slowness.reaches_storage(is_child(secures)):
+        if self.slowness.reaches_storage(is_step_execution(secures)):
             self.cluster.at(0.001, lambda: cluster.ask(url, message, token))
         self.cluster.at(STORAGE_ATTEMPT_TIMEOUT + 0.3, lambda: again(True))
 

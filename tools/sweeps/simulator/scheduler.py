@@ -41,14 +41,14 @@ from dida.scheduler.core import effects
 from dida.scheduler.core.context import Context, FixedStorage
 from dida.scheduler.core.machine import Answer, SchedulerMachine
 from dida.scheduler.core.tasks import Tasks
+from dida.scheduler.executions import roll_call
+from dida.scheduler.executions.awake import AwakeClock
+from dida.scheduler.executions.execution_record import ExecutionRecord
+from dida.scheduler.executions.executions import Executions
+from dida.scheduler.executions.fleet import Fleet
+from dida.scheduler.executions.scheduling import LeastActive
 from dida.scheduler.ledger.store.effects import Release
 from dida.scheduler.ledger.store.table import Table
-from dida.scheduler.runs import roll_call
-from dida.scheduler.runs.awake import AwakeClock
-from dida.scheduler.runs.fleet import Fleet
-from dida.scheduler.runs.run_record import RunRecord
-from dida.scheduler.runs.runs import Runs
-from dida.scheduler.runs.scheduling import LeastActive
 from tools.sweeps.simulator.flows import FLOWS
 from tools.sweeps.simulator.followers import Followers, Workers
 from tools.sweeps.simulator.needs import (
@@ -127,7 +127,7 @@ class World(Workers, Protocol):
     def fence(self, request: Fence, then: Callable[..., None], ask: Callable[..., None]) -> None: ...
     def receive(self, worker: Process, request: Execute) -> Reply: ...
     def answer_turn(self, worker: Process, turn: Turn, then: Callable[..., None]) -> None: ...
-    def take(self, scheduler: Scheduler, run: RunRecord, log: list[Done]) -> None: ...
+    def take(self, scheduler: Scheduler, run: ExecutionRecord, log: list[Done]) -> None: ...
     def group_of(self, key: str) -> int: ...
     def forget(self, run: str) -> None: ...
     def on_ledger(self, request: Request, reply: Reply | None) -> None: ...
@@ -159,7 +159,7 @@ class Scheduler(Process):
         """When the connection to each worker last broke."""
         self._fleet = Fleet({})
         self._awake, self._roll_call = AwakeClock(self.now()), roll_call.RollCall()
-        self.table = Runs(LeastActive(), self.incarnation, deadline=RUN_DEADLINE)
+        self.table = Executions(LeastActive(), self.incarnation, deadline=RUN_DEADLINE)
         for id in self.world.workers:
             self.table.policy.on_worker(id)
         self.read_offers()
@@ -395,7 +395,7 @@ class Scheduler(Process):
                 raise bug
             case effects.Log(_, text):
                 world.cluster.say(f"{self.name}: {text}")
-            case effects.RunEnded(RunRecord() as ended) if ended.state != DONE:
+            case effects.RunEnded(ExecutionRecord() as ended) if ended.state != DONE:
                 world.take(self, ended, [])
             case Release(run):
                 world.forget(run)

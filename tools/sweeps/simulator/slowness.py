@@ -99,7 +99,7 @@ class Slowness:
     def end(self) -> None:
         """Occasionally pause all schedulers for longer than the default deadline of their steps."""
         world = self._world
-        has_steps = any(each.alive and each.table.children for each in world.schedulers.values())
+        has_steps = any(each.alive and each.table.of_jobs for each in world.schedulers.values())
         if self.is_planned and has_steps and self._rng.random() < ABSENT_SHARE:
             world.cluster.say("all schedulers are AWAY")
             self.is_away = True
@@ -131,7 +131,7 @@ class Slowness:
     def on_report(self, worker: Process, report: Report) -> None:
         """Check that a worker fails no durable step for lack of the storage. Raises AssertionError."""
         message, request = report.message, report.request
-        if self.is_planned and isinstance(message, Failed) and request.parent and request.flexible:
+        if self.is_planned and isinstance(message, Failed) and request.durable_step and request.flexible:
             assert not any(code in message.reason for code in OUTAGE_ERRORS), (
                 f"{message.run} has failed because the storage was away: {message.reason}"
             )
@@ -144,9 +144,9 @@ class Slowness:
         if last is not None and request.epoch < last.request.epoch:
             return  # it is fenced already
         self._executions[run] = _Execution(worker, worker.life, request, self._world.cluster.now)
-        if last is None or request.parent is None or not self._is_intact(last):
+        if last is None or request.durable_step is None or not self._is_intact(last):
             return
-        job = jobs[request.parent.run]
+        job = jobs[request.durable_step.run]
         if job.deadline is not None or job.cancelling or job.settling or root_of(job, jobs).retry_id:
             return
         held = (each for each, _ in self._world.states[last.worker.name].steps.requests())

@@ -85,13 +85,13 @@ class WaitingClients:
 
     def attempt(self, request: Execute) -> Generator[tuple[str, ...], Any, str]:
         """Simulate one attempt, which submits a child task if it needs one, and then waits for it or stalls."""
-        assert request.parent is not None
-        job = self._audit.jobs[request.parent.run]
+        assert request.durable_step is not None
+        job = self._audit.jobs[request.durable_step.run]
         if job.input in (ORDER, MAIL):
             return (yield from self._limited.attempt(request))
         child = f"{job.client_id}.child"
         if job.operator == STALLER:
-            if not request.parent.held_keys:
+            if not request.durable_step.held_keys:
                 conflict = StepFailed("had a conflict")
                 conflict.awaited = dict.fromkeys(TILLS, OUTDATED)
                 raise conflict

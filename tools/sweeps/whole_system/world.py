@@ -25,8 +25,8 @@ from dida.http.idempotency import new_session
 from dida.http.server import Gateway
 from dida.protocols.lines import LineServerFactory
 from dida.protocols.replication.views import Member
-from dida.scheduler.runs.runs import Runs
-from dida.scheduler.runs.scheduling import LeastActive
+from dida.scheduler.executions.executions import Executions
+from dida.scheduler.executions.scheduling import LeastActive
 from dida.scheduler.server.node import SchedulerNode
 from dida.storage.replication.base.config import Config
 from dida.storage.server.node import StorageNode
@@ -97,8 +97,8 @@ class World(Network):
     def _node(self, host: Host, life: int) -> Any:
         me = NodeAddress(host.id, address_of(host.id))
         if host.id in SCHEDULERS:
-            runs = Runs(LeastActive(), f"L{life:03}", 120.0, 10_000)
-            return SchedulerNode(host, me, runs, storage=self._named, failover=True)
+            executions = Executions(LeastActive(), f"L{life:03}", 120.0, 10_000)
+            return SchedulerNode(host, me, executions, storage=self._named, failover=True)
         if host.id in WORKERS:
             operators = Operators(host, OperatorFolder(str(OPERATORS)), 16, 30.0)
             return WorkerNode(host, me, operators, schedulers=list(map(address_of, SCHEDULERS)), drain=DRAIN_SECONDS)

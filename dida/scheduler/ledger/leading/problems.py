@@ -7,10 +7,10 @@ from collections.abc import Iterable
 from dida.errors import Unavailable, plain
 from dida.functions.transactions import describe_conflicts
 from dida.protocols.wire.status import SchedulerStatus, part_of
+from dida.scheduler.executions.execution_record import ExecutionRecord
 from dida.scheduler.ledger.ledger import Ledger
 from dida.scheduler.ledger.queue_load import QueueLoad
 from dida.scheduler.ledger.store.rows import RUNNING
-from dida.scheduler.runs.run_record import RunRecord
 
 MAX_MISSING_WORKERS = 10
 LATE_PERIODIC_TASK_SECONDS = 30.0
@@ -28,7 +28,7 @@ class _WorkerWait(str):
     __slots__ = ()
 
 
-def status_members(ledger: Ledger, steps: Iterable[RunRecord]) -> dict[str, list[str]]:
+def status_members(ledger: Ledger, steps: Iterable[ExecutionRecord]) -> dict[str, list[str]]:
     """Return the fields `problems` and `worker_waits` of the leader's status, or an empty dict if all is well.
 
     `worker_waits` lists the problems that only say that runs are waiting for a worker. A client hides these while it
@@ -41,7 +41,7 @@ def status_members(ledger: Ledger, steps: Iterable[RunRecord]) -> dict[str, list
     return part_of(SchedulerStatus(problems=list(map(str, problems)), worker_waits=waits))
 
 
-def problems_of(ledger: Ledger, steps: Iterable[RunRecord]) -> list[str]:
+def problems_of(ledger: Ledger, steps: Iterable[ExecutionRecord]) -> list[str]:
     """Return one line for each problem. `steps` are the durable steps that the leader has launched."""
     problems = [*ledger.schedules.blocked(), *ledger.results.problems(), *_missing_workers(ledger, steps)]
     problems += ledger.jobs.crowding.problems()
@@ -51,7 +51,7 @@ def problems_of(ledger: Ledger, steps: Iterable[RunRecord]) -> list[str]:
     problems += ledger.outboxes.problems(ledger.environment.now())
     problems += _unsettled(ledger)
     problems += _unloaded(ledger)
-    problems += _lost_turns(ledger)
+    problems += _lost_claims(ledger)
     try:
         ledger.jobs.check_room()
     except Unavailable as refusal:
@@ -82,9 +82,9 @@ def _unloaded(ledger: Ledger) -> list[str]:
     return []
 
 
-def _lost_turns(ledger: Ledger) -> list[str]:
+def _lost_claims(ledger: Ledger) -> list[str]:
     lines = ledger.jobs.lines
-    for job, count in lines.lost_turns.items():
+    for job, count in lines.lost_claims.items():
         if count >= MIN_REPORTED_CONFLICTS:
             conflicts = describe_conflicts(count, job.awaited or lines.held_keys(job))
             advice = "update that record less often, or only in durable atomic tasks"
@@ -126,11 +126,11 @@ def _unserved_queues(ledger: Ledger) -> list[str]:
     return problems[:MAX_MISSING_WORKERS]
 
 
-def _missing_workers(ledger: Ledger, steps: Iterable[RunRecord]) -> list[str]:
+def _missing_workers(ledger: Ledger, steps: Iterable[ExecutionRecord]) -> list[str]:
     jobs = ledger.jobs
     waiting = [job for backlog in jobs.active for job in backlog.set_aside() if not backlog.is_paused_for(job)]
     for step in steps:
-        job = jobs.all.get(step.parent.run) if step.unassigned and step.parent else None
+        job = jobs.all.get(step.durable_step.run) if step.unassigned and step.durable_step else None
         if job is not None and job.phase == RUNNING:
             waiting.append(job)
     flows = (job for job in (*ledger.turns.stalled, *jobs.flows.runnable) if job.phase == RUNNING)

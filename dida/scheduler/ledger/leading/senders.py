@@ -1,7 +1,7 @@
 """Decides which senders the leader's next commit waits for, so that they share it (group commit).
 
 A sender that submits runs in a loop is back right after its reply. If the next commit began without it, two groups of
-senders would take turns, and each would wait for the other's commit.
+senders would alternate, and each would wait for the other's commit.
 
 Invariant: **a commit waits only for senders that came back at once the last time, and only while nobody but senders
 is waiting for it.** So a lone sender, a workflow and occasional senders cause no wait.

@@ -316,4 +316,4 @@ class JobParts(ABC):
         self.streams.forget(job.id)
         self.answers.forget(job.id)
         if job.updates:
-            self.table.effects.append(Release(job.child))
+            self.table.effects.append(Release(job.execution_id))

@@ -34,7 +34,7 @@ class Rest(NamedTuple):
 
     until: float = inf
     need: Need | None = None
-    turn: tuple[int, int] = (0, 0)
+    order: tuple[int, int] = (0, 0)
     """The queue's sort key among the resting queues that wait for the same `need`."""
 
 
@@ -142,7 +142,7 @@ class ActiveQueues(Generic[Q]):
         if rest.need is not None:
             if rest.need not in self._lines:
                 self._lines[rest.need] = SortedList()
-            self._lines[rest.need].add((rest.turn, backlog))
+            self._lines[rest.need].add((rest.order, backlog))
         elif rest.until < inf:
             self._timers.add((rest.until, self.numbers[backlog], backlog))
 
@@ -152,7 +152,7 @@ class ActiveQueues(Generic[Q]):
         self.resting_with_runs.discard(backlog)
 
         if rest.need is not None:
-            self._lines[rest.need].remove((rest.turn, backlog))
+            self._lines[rest.need].remove((rest.order, backlog))
             if not self._lines[rest.need]:
                 del self._lines[rest.need]
         elif rest.until < inf:

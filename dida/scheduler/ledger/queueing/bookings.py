@@ -38,7 +38,7 @@ class Booking(NamedTuple):
 
 
 class _Missed(NamedTuple):
-    turns: int
+    chances: int
     since: float
     last: float
     """The time of the run's latest missed chance to start, which is when its slowest rate limit allowed a start."""
@@ -58,14 +58,14 @@ class Bookings:
         such a moment, after enough misses, and if none of its limits is reserved already.
         """
         interval = max(rate.interval for rate in rates)
-        turn = next((rate for rate in rates if rate.interval == interval and rate.opens_at <= now), None)
-        if turn is None or not now < max(rate.opens_at for rate in rates) <= now + interval:
+        slowest = next((rate for rate in rates if rate.interval == interval and rate.opens_at <= now), None)
+        if slowest is None or not now < max(rate.opens_at for rate in rates) <= now + interval:
             return False
-        missed = self._missed.setdefault(job, _Missed(1, now, turn.spaced_at))
-        if missed.last != turn.spaced_at:
-            missed = self._missed[job] = _Missed(missed.turns + 1, missed.since, turn.spaced_at)
-        is_starving = missed.turns >= MAX_MISSED_STARTS or (
-            missed.turns > 1 and now >= missed.since + MAX_STARVATION_SECONDS
+        missed = self._missed.setdefault(job, _Missed(1, now, slowest.spaced_at))
+        if missed.last != slowest.spaced_at:
+            missed = self._missed[job] = _Missed(missed.chances + 1, missed.since, slowest.spaced_at)
+        is_starving = missed.chances >= MAX_MISSED_STARTS or (
+            missed.chances > 1 and now >= missed.since + MAX_STARVATION_SECONDS
         )
         return is_starving and not any(rate.name in rate.starts.held for rate in rates)
 

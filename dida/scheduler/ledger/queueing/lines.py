@@ -36,7 +36,7 @@ def rank_of(job: Job) -> float:
     return -job.priority
 
 
-class KeyTurns:
+class KeyOrder:
     """The round-robin order of the keys that have due runs.
 
     A key goes to the back when it arrives, and whenever it starts a run.
@@ -45,13 +45,13 @@ class KeyTurns:
     def __init__(self) -> None:
         self.of: dict[_Group, int] = {}
         self._due: dict[_Group, int] = {}
-        self._turns = count(1)
+        self._positions = count(1)
 
     def add(self, job: Job) -> None:
         """Count a run that has become due."""
         group = rank_of(job), job.fairness_key
         if group not in self._due:
-            self.of[group] = next(self._turns)
+            self.of[group] = next(self._positions)
         self._due[group] = self._due.get(group, 0) + 1
 
     def remove(self, job: Job, has_started: bool) -> None:
@@ -61,7 +61,7 @@ class KeyTurns:
         if not self._due[group]:
             del self._due[group], self.of[group]
         elif has_started:
-            self.of[group] = next(self._turns)
+            self.of[group] = next(self._positions)
 
 
 class ArrivalLine:
@@ -100,8 +100,8 @@ class FairLine:
     All instances for one queue share the order of the keys.
     """
 
-    def __init__(self, turns: KeyTurns) -> None:
-        self._turns = turns.of
+    def __init__(self, key_order: KeyOrder) -> None:
+        self._positions = key_order.of
         self._groups: dict[_Group, list[Entry]] = {}
         self._order: list[tuple[float, int, _Group]] = []
         """A heap of the groups, each with its last known round-robin position.
@@ -122,7 +122,7 @@ class FairLine:
             heappush(self._groups[group], entry)
         else:
             self._groups[group] = [entry]
-            heappush(self._order, (entry[0], self._turns.get(group, 0), group))
+            heappush(self._order, (entry[0], self._positions.get(group, 0), group))
 
     def first(self) -> Entry:
         """Return the first entry without removing it."""
@@ -145,10 +145,10 @@ class FairLine:
     def _first_group(self) -> _Group:
         while True:
             rank, seen, group = self._order[0]
-            turn = self._turns.get(group, seen)  # a group without a turn has only cancelled runs
-            if turn == seen:
+            position = self._positions.get(group, seen)  # a group without a position has only cancelled runs
+            if position == seen:
                 return group
-            heapreplace(self._order, (rank, turn, group))
+            heapreplace(self._order, (rank, position, group))
 
 
 Line = ArrivalLine | FairLine

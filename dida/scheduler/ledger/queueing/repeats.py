@@ -2,7 +2,7 @@
 
 A step keeps its place for its first repeats. After those it goes to the back whenever it is due, and **each run that
 starts in its own place brings one repeat forward to that place.** So repeats take at most every other start while
-others wait, they take turns among themselves, and a lone one waits for a single start, however long the backlog.
+others wait, they alternate among themselves, and a lone one waits for a single start, however long the backlog.
 
 Only the number in a run's entry changes, so the rule holds wherever runs wait: for a slot, a process or a rate. Nothing
 here is stored.
@@ -20,7 +20,7 @@ from dida.scheduler.ledger.queueing.lines import rank_of
 from dida.scheduler.ledger.store.rows import Job
 
 MAX_REPEATS_IN_PLACE = 3
-"""How often a step is repeated before it takes turns with the other runs of its queue."""
+"""How often a step is repeated before it alternates with the other runs of its queue."""
 
 _Group = tuple[float, str]
 """A rank and, in a fair queue, a queue key."""

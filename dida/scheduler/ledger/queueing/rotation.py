@@ -21,7 +21,7 @@ class Rotation:
     """Decides which queue starts a run next."""
 
     def __init__(self) -> None:
-        self._turns = count(1)
+        self._start_numbers = count(1)
 
     def take_sendings(self, backlogs: Iterable[Backlog], room: int, now: float) -> Iterator[Job]:
         """Start and yield the due runs whose only purpose is to enqueue a periodic task.
@@ -45,7 +45,7 @@ class Rotation:
             if job := backlog.next_to_start(room, now):
                 ready.append((backlog, job))
         if len(ready) > 1 or active.resting:
-            yield from self._take_in_turns(ready, active, room, now)
+            yield from self._take_round_robin(ready, active, room, now)
         elif ready:
             only, job = ready[0]
             if only is not backlog:  # a later queue may have booked one of its rates
@@ -55,7 +55,7 @@ class Rotation:
                 yield job
                 job = only.next_to_start(room, now)
 
-    def _take_in_turns(
+    def _take_round_robin(
         self, ready: Iterable[tuple[Backlog, Job]], active: ActiveQueues[Backlog], room: int, now: float
     ) -> Iterator[Job]:
         """Start and yield runs from several queues, in rotation.
@@ -87,7 +87,7 @@ class Rotation:
                 wake_next(woken.pop(backlog))
 
     def _start(self, backlog: Backlog, now: float) -> None:
-        backlog.last_turn[backlog.next_place] = next(self._turns)
+        backlog.last_start[backlog.next_place] = next(self._start_numbers)
         backlog.start(now)
 
     def _sort_key(self, backlog: Backlog, job: Job) -> tuple[bool, int, int]:
@@ -97,4 +97,4 @@ class Rotation:
         queue could miss its chance at a pool process or a labelled worker.
         """
         need = backlog.next_place
-        return need is not None, backlog.last_turn.get(need, 0), job.number
+        return need is not None, backlog.last_start.get(need, 0), job.number

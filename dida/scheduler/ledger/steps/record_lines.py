@@ -1,16 +1,17 @@
 """Queues the atomic steps that have conflicted on a record, and runs them one at a time, oldest first.
 
-Each record has its own queue, called a line here. A step's *turn* is its chance to run with the records to itself.
+Each record has its own queue, called a line here. A step's *claim* is its chance to run with the records to itself.
+Users know it as the step's turn.
 
 A step in line is `waiting`, without an execution or a slot, so neither its timeout nor a default deadline runs. The
-storage still checks every commit: a turn only avoids wasted work, and may be passed on at any time. That is why turns
+storage still checks every commit: a claim only avoids wasted work, and may be passed on at any time. That is why claims
 are not stored. A new leader rebuilds the lines from `Job.awaited` (`dida.base.conflicts`).
 
 Steps with the same keys, queue, operator and code form a group, of which one at a time is woken. If that one cannot
-start, neither could the rest of its group, so the turn passes to another group.
+start, neither could the rest of its group, so the claim passes to another group.
 
-A turn expires, so that a stalled step does not block the line. A step that was merely slow keeps its place, and its
-next turn is at least twice as long as its longest try.
+A claim expires, so that a stalled step does not block the line. A step that was merely slow keeps its place, and its
+next claim is at least twice as long as its longest try.
 
 In a queue with `concurrency = 1`, a step keeps its slot so that the queue keeps its order. It is a group of its own,
 because another step of its queue could not start before it.
@@ -31,12 +32,12 @@ from dida.scheduler.ledger.lifecycle import Lifecycle
 from dida.scheduler.ledger.steps.waiters import begin_wait, end_wait, wake
 from dida.scheduler.ledger.store.rows import Job
 
-MAX_LOST_TURNS_IN_A_ROW = 3
-"""How many turns in a row may end in a conflict before a step goes to the back of the line.
+MAX_LOST_CLAIMS_IN_A_ROW = 3
+"""How many claims in a row may end in a conflict before a step goes to the back of the line.
 
 Otherwise a step that can never commit would block the others.
 """
-TURN_MARGIN_SECONDS = 2.0
+CLAIM_MARGIN_SECONDS = 2.0
 """Extra seconds for which a step has a contended record to itself, as a safety margin.
 
 The total time is this margin plus twice the duration of the step's longest try.
@@ -68,15 +69,15 @@ class _Place:
 
 
 class RecordLines:
-    """The queues of the atomic steps that wait for their turn on contended records."""
+    """The queues of the atomic steps that wait for a claim on contended records."""
 
     def __init__(self, jobs: Lifecycle) -> None:
         self.woken: dict[Job, None] = {}
-        """The steps that have been given a turn and have not ended."""
-        self.lost_turns: dict[Job, int] = {}
-        """How often each step has conflicted even though it was given a turn.
+        """The steps that have been given a claim and have not ended."""
+        self.lost_claims: dict[Job, int] = {}
+        """How often each step has conflicted even though it was given a claim.
 
-        Writers outside the line can cause that, and so can a turn that has expired.
+        Writers outside the line can cause that, and so can a claim that has expired.
         """
         self._jobs = jobs
         self._queues = KeyQueues()
@@ -88,11 +89,11 @@ class RecordLines:
         self._last_order = 0.0
 
     def add(self, job: Job, seconds: float = 0.0) -> None:
-        """Let a step wait for its turn on the records in `job.awaited`, after a try that took `seconds`."""
+        """Let a step wait for a claim on the records in `job.awaited`, after a try that took `seconds`."""
         backlog = self._jobs.backlogs[job.queue]
         keeps_slot = backlog.settings.concurrency == 1 and job in backlog.running
         before = self._places.get(job)
-        order = job.number if before is None else self._after_lost_turn(before)
+        order = job.number if before is None else self._after_lost_claim(before)
         self._last_order = max(self._last_order, order)
         id = frozenset(job.awaited), job.queue, job.id if keeps_slot else job.operator, job.code
         if id not in self._groups:
@@ -109,14 +110,14 @@ class RecordLines:
         if before is not None and before.has_expired:
             before = None  # its group has gone on without it
         if before is not None:
-            self._end_turn(before)
+            self._end_claim(before)
         self._advance(place.group)
         if before is not None:  # only now, so that no younger step gets its keys in between
             self._advance(before.group)
 
-    def _after_lost_turn(self, place: _Place) -> float:
-        lost = self.lost_turns[place.job] = self.lost_turns.get(place.job, 0) + 1
-        return place.order if lost % MAX_LOST_TURNS_IN_A_ROW else self._last_order + 0.001
+    def _after_lost_claim(self, place: _Place) -> float:
+        lost = self.lost_claims[place.job] = self.lost_claims.get(place.job, 0) + 1
+        return place.order if lost % MAX_LOST_CLAIMS_IN_A_ROW else self._last_order + 0.001
 
     def remove(self, job: Job) -> None:
         """Remove a job's step from the record queues, because it has ended or now waits for something else.
@@ -126,11 +127,11 @@ class RecordLines:
         place = self._places.pop(job, None)
         if place is None:
             return
-        self.lost_turns.pop(job, None)
+        self.lost_claims.pop(job, None)
         if place.has_expired:
             return
         if place.group.woken is place:
-            self._end_turn(place)
+            self._end_claim(place)
         else:
             place.group.places.remove(place)
             self._jobs.backlogs[job.queue].in_line.discard(job)
@@ -140,35 +141,35 @@ class RecordLines:
     def on_launch(self, job: Job) -> None:
         """Start the timer that limits how long a launched step has its records to itself.
 
-        If the step had let others go first (`pass_turn`), it rejoins the queues for its records. It still runs without
+        If the step had let others go first (`pass_claim`), it rejoins the queues for its records. It still runs without
         waiting.
         """
         if job in self.woken:
             self._unlaunched.pop(job, None)
             place = self._places[job]
-            place.expires_at = min(place.expires_at, self._jobs.environment.now() + self.turn_seconds(job))
+            place.expires_at = min(place.expires_at, self._jobs.environment.now() + self.claim_seconds(job))
             if place.group.ticket is None:
                 self._request(place.group, place)
 
-    def pass_turn(self, job: Job) -> None:
-        """Give away the turn of a step that was woken but cannot start yet, so that other steps can go first."""
+    def pass_claim(self, job: Job) -> None:
+        """Give away the claim of a step that was woken but cannot start yet, so that other steps can go first."""
         self._places[job].expires_at = inf
         self._request(self._places[job].group, None)
 
-    def turn_seconds(self, job: Job) -> float:
-        """Return the length of a woken step's turn."""
-        return TURN_MARGIN_SECONDS + 2 * self._places[job].longest_try
+    def claim_seconds(self, job: Job) -> float:
+        """Return the length of a woken step's claim."""
+        return CLAIM_MARGIN_SECONDS + 2 * self._places[job].longest_try
 
-    def expire_turns(self, now: float) -> None:
-        """End the turns that have timed out, so that the next steps waiting for those records can run."""
+    def expire_claims(self, now: float) -> None:
+        """End the claims that have timed out, so that the next steps waiting for those records can run."""
         for place in [self._places[job] for job in self.woken]:
             if now >= place.expires_at:
                 place.has_expired = True
-                self._end_turn(place)
+                self._end_claim(place)
                 self._advance(place.group)
 
     def holder_before(self, job: Job) -> str:
-        """Return the id of a run that is blocking `job` because it has the turn on a record, or an empty string.
+        """Return the id of a run that is blocking `job` because it has the claim on a record, or an empty string.
 
         The blocking may be indirect: a step ahead of `job` may itself be waiting for another record.
         """
@@ -184,36 +185,36 @@ class RecordLines:
             groups += [self._owners[ticket] for ticket in tickets if self._owners[ticket] not in seen]
         return ""
 
-    def pass_unused_turns(self) -> bool:
+    def pass_unused_claims(self) -> bool:
         """Let other steps go ahead of every step that was woken but has not been launched by its task queue.
 
         Return True if this wakes other steps, which then need another tick to start.
         """
         held_back, self._unlaunched = self._unlaunched, {}
         for job in held_back:
-            self.pass_turn(job)
+            self.pass_claim(job)
         return bool(self._unlaunched)
 
     def held_keys(self, job: Job) -> tuple[str, ...]:
-        """Return the record keys on which a step has the turn, or none if it has not been woken."""
+        """Return the record keys on which a step has the claim, or none if it has not been woken."""
         return tuple(sorted(self._places[job].group.id[0])) if job in self.woken else ()
 
     def reserved_keys(self) -> tuple[str, ...]:
         """Return the record keys for which steps are queued, up to a size limit.
 
-        An atomic step must wait for its turn to write these keys, unless its commit checks no record. A key is listed
-        first if a step has conflicted on it even during that step's own turn.
+        An atomic step must wait for a claim to write these keys, unless its commit checks no record. A key is listed
+        first if a step has conflicted on it even during that step's own claim.
         """
         if not self._owners:
             return ()
-        lost = (key for job in self.lost_turns for key in self.contended(self.held_keys(job)))
+        lost = (key for job in self.lost_claims for key in self.contended(self.held_keys(job)))
         return fitting_keys(chain(lost, self._queues))
 
     def contended(self, keys: Iterable[str]) -> list[str]:
         """Return the keys among `keys` for which steps are in line."""
         return self._queues.contended(keys)
 
-    def _end_turn(self, place: _Place) -> None:
+    def _end_claim(self, place: _Place) -> None:
         place.group.woken = None
         del self.woken[place.job]
         self._unlaunched.pop(place.job, None)
@@ -229,7 +230,7 @@ class RecordLines:
         """Put the waiting step `place` into the queues for its record keys, on behalf of its `group`.
 
         This replaces the group's previous entry. If `place` is None, the group only leaves the queues. Any steps whose
-        turn now begins are woken.
+        claim now begins are woken.
         """
         old = group.ticket
         if old is not None:

@@ -16,9 +16,9 @@ from typing import NamedTuple
 from sortedcontainers import SortedKeyList
 
 from dida.protocols.wire.runs import PHASES, TASK_ID
+from dida.scheduler.executions.archived import Position, position
 from dida.scheduler.ledger.store.origins import source_of
 from dida.scheduler.ledger.store.rows import ENDED, Job
-from dida.scheduler.runs.archived import Position, position
 
 MAX_UNSORTED = 2000
 """The most runs that may wait to be sorted. This bounds the work of one lookup."""

@@ -21,7 +21,7 @@ from attrs import define, field
 
 from dida import errors
 from dida.base import decoding
-from dida.base.records import is_child
+from dida.base.records import is_step_execution
 from dida.base.timestamps import Timestamp, merge_into
 from dida.base.versions import Version
 from dida.protocols.replication.keys import client_key
@@ -244,7 +244,7 @@ class ReplyCache:
                 break
             session.spared += now - session.used
             roomy = self.size < 0.75 * MAX_IDS and self.bytes < 0.75 * MAX_BYTES
-            if is_child(name) and roomy and session.spared < DURABLE_TTL:
+            if is_step_execution(name) and roomy and session.spared < DURABLE_TTL:
                 self._sessions[name], session.used = self._sessions.pop(name), now
                 continue
             self.forget(name, ended=False)

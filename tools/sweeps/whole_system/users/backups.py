@@ -58,7 +58,7 @@ def _check(trial: Trial, states: list[ReplicaState], expected: set[str]) -> None
     jobs = restoring._table(states[0], Job)[Job]
     missing = expected.difference(jobs, *(state.store for state in states))
     trial.check(not missing, "a backup has what was acknowledged", sorted(missing))
-    steps = [job.child for job in jobs.values() if job.phase not in ENDED]
+    steps = [job.execution_id for job in jobs.values() if job.phase not in ENDED]
     forgotten = [step for step in steps for state in states if state.executed.expired(f"{step}:1")]
     trial.check(not forgotten, "a backup has the journals of its open runs", forgotten)
 
