@@ -28,6 +28,7 @@ from dida.protocols.wire.messages import (
     System,
     vocabulary,
 )
+from dida.protocols.wire.status import NodeStatus
 from dida.protocols.wire.whole import whole
 
 
@@ -79,6 +80,10 @@ def ok(*words: object, **members: Any) -> Ok:
     return Ok(tuple(map(str, words)), members)
 
 
+def _name_unknown_release(status: NodeStatus) -> None:
+    status.release = "unknown"
+
+
 class NodeCommands:
     """The base class of request handlers, with the verbs that every node has.
 
@@ -92,8 +97,8 @@ class NodeCommands:
     """A number that identifies the connection whose lines are being served, or were served last."""
     recorder: RequestRecorder | None = None
     """The handler of `monitor` and `caller` requests, or None if the node does not have those verbs."""
-    about_port: Callable[[], Mapping[str, object]] = staticmethod(lambda: {"release": "unknown"})
-    """Returns the `status` fields that the node's service adds, such as its release and its address for `metrics`.
+    fill_service_status: Callable[[NodeStatus], None] = staticmethod(_name_unknown_release)
+    """Fills in the `status` fields that the node's service adds, such as its release and its address for `metrics`.
 
     A node without a service still names a release, or others would refuse it as one of the first.
     """

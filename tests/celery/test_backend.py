@@ -12,6 +12,7 @@ from dida.scheduler.ledger.ended import results
 from dida.scheduler.ledger.store.rows import StoredResult
 from dida.scheduler.server.metrics import ledger_metrics
 from dida.testing import local_client
+from tests.support.statuses import filled_by
 
 
 @pytest.fixture
@@ -189,10 +190,10 @@ def test_a_full_storage_keeps_the_newest_results_and_reports_the_others(d):
     assert (len(ledger.table[StoredResult]), warnings) == (20, [])
     for number in range(20):
         ledger.results.put(PutResult(f"large{number}", "x" * 400_000), ledger.environment.wall(), True)
-    (problem,) = election.status()["problems"]
+    (problem,) = filled_by(election)["problems"]
     assert "--max-memory" in problem
     assert warnings == [problem]
     metrics = {each.name: each.values for each in ledger_metrics(election)}
     assert metrics["results_dropped_total"] == [({}, 35)]
     d.advance(results.DROP_REPORT_SECONDS + 1)
-    assert "problems" not in election.status()
+    assert "problems" not in filled_by(election)

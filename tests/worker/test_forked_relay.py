@@ -8,12 +8,14 @@ from msgspec.structs import replace
 from dida.functions.resources import CLOSE_TIMEOUT
 from dida.protocols.wire.live import LEDGER_FORMAT
 from dida.protocols.wire.runs import ListOperators
+from dida.protocols.wire.status import WorkerStatus
 from dida.worker.hosts.forked import ForkedRunners
 from dida.worker.hosts.group import HEALTH_CHECK_INTERVAL_SECONDS
 from dida.worker.hosts.relay import RelayProcess
 from dida.worker.runner import messages as m
 from dida.worker.runner.code.source import CodeSource
 from dida.worker.server.relays import Relays
+from tests.support.statuses import filled_by
 from tests.worker.support import forked_pool
 from tests.worker.support.forked_pool import die, last_message
 
@@ -67,10 +69,10 @@ def test_the_parent_forks_the_relay_and_its_successor(site):
     parent = site.load_parent()
     site.start_relay(parent)
     fork = last_message(parent)
-    assert (fork.role, site.relays.status()) == ("relay", {"relays": [1002]})
+    assert (fork.role, filled_by(site.relays, WorkerStatus)) == ("relay", {"relays": [1002]})
     parent.on_message(m.Exited(fork.id, 9))
     site.start_relay(parent, 1003)
-    assert site.relays.status() == {"relays": [1003]}
+    assert filled_by(site.relays, WorkerStatus) == {"relays": [1003]}
 
 
 def test_a_relay_that_has_lost_its_parent_is_forked_by_the_next(site):
@@ -79,7 +81,7 @@ def test_a_relay_that_has_lost_its_parent_is_forked_by_the_next(site):
     die(parent)
     assert relay in site.worker.killed
     site.start_relay(site.load_parent(), 1003)
-    assert site.relays.status() == {"relays": [1003]}
+    assert filled_by(site.relays, WorkerStatus) == {"relays": [1003]}
 
 
 def test_a_relay_ends_with_its_version_and_does_not_revive_it(site):
@@ -91,7 +93,7 @@ def test_a_relay_ends_with_its_version_and_does_not_revive_it(site):
     assert set(site.worker.killed) == {relay}  # the parent, which waits for it, keeps most of its time to end
     parent.on_message(m.Exited(1, 9))
     site.follow()
-    assert (site.worker.parents, site.relays.status()) == ([parent], {})
+    assert (site.worker.parents, filled_by(site.relays, WorkerStatus)) == ([parent], {})
 
 
 def test_the_relay_of_an_earlier_version_works_until_the_next_does(site):
@@ -109,7 +111,7 @@ def test_a_deployment_is_imported_for_its_relay_and_a_failure_is_reported(site):
     (parent,) = site.worker.parents
     parent.on_message(m.Refused(0, "boom"))
     die(parent)
-    assert site.relays.status() == {"problems": ["the outbox relay cannot start: boom"]}
+    assert filled_by(site.relays, WorkerStatus) == {"problems": ["the outbox relay cannot start: boom"]}
 
 
 def test_a_parent_that_does_not_fork_the_relay_is_killed(site):

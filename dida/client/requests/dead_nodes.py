@@ -10,7 +10,6 @@ from msgspec import to_builtins
 from dida.base.addresses import is_transient
 from dida.client.requests.statuses import Statuses
 from dida.protocols.wire.node_entry import NodeEntry
-from dida.protocols.wire.status import NodeStatus, part_of
 
 Node = Mapping[str, Any]
 """A node's status as JSON, which commands print with all its fields."""
@@ -40,7 +39,7 @@ def with_the_dead(nodes: Sequence[Node]) -> list[Node]:
     for entry in (entry for machine in system.machines for entry in machine.failed):
         known = found.get(key := (entry.role, entry.id))
         replied = known if known is not None and "pid" in known else None
-        named = part_of(NodeStatus(id=entry.id, role=entry.role, url=entry.url))
+        named = _named(entry.id, entry.role, entry.url)
         if entry.state == "ended" and (replied is None or replied["pid"] == entry.pid):
             found[key] = {**named, "state": "dead", "problem": _cause(entry)}
         elif entry.state != "ended" and (known is None or known["state"] != "ready"):
@@ -51,11 +50,16 @@ def with_the_dead(nodes: Sequence[Node]) -> list[Node]:
             known = found.get(("worker", id))
             if known is None or known["state"] in ("dead", "silent"):
                 url = known["url"] if known else machine.url  # until it registers, only its machine is known
-                known = part_of(NodeStatus(id=id, role="worker", url=url, state="starting"))
+                known = {**_named(id, "worker", url), "state": "starting"}
             found["worker", id] = {**known, "restarting": True}
     return sorted(
         found.values(), key=lambda node: _ROLES.index(node["role"]) if node["role"] in _ROLES else len(_ROLES)
     )
+
+
+def _named(id: str, role: str, url: str) -> Node:
+    """Return the entry of a node that has not replied."""
+    return {"id": id, "role": role, "url": url} if url else {"id": id, "role": role}
 
 
 def _cause(entry: NodeEntry) -> str:

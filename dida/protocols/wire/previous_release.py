@@ -16,8 +16,9 @@ OFFER: Flags = {"deployable": True, "apps": True, "blobs": True, "semantics": 1}
 
 HEARTBEAT_REPLY: Flags = {"transactions": True}
 JOIN_CLUSTER: Flags = {"follows_list": True, "worker_tokens": True}
-PCS_STATUS: Flags = {"worker_tokens": True}
 SYSTEM_STATE: Flags = {"honours_drain": True, "latest_defaults": "0.8"}
+WORKER_TOKENS = True
+"""The value of `PcsStatus.worker_tokens`."""
 WORKER_DEFAULTS = "0.8"
 """The value of `WorkerStatus.defaults`."""
 

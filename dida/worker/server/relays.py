@@ -13,7 +13,7 @@ from twisted.internet.task import LoopingCall
 from twisted.logger import Logger
 
 from dida.protocols.wire.runs import ListOperators
-from dida.protocols.wire.status import WorkerStatus, part_of
+from dida.protocols.wire.status import WorkerStatus
 from dida.worker.hosts.forked import ForkedRunners
 from dida.worker.hosts.group import HEALTH_CHECK_INTERVAL_SECONDS, RunnerSettings
 from dida.worker.hosts.relay import ForkedRelayHost, RelayHost
@@ -57,12 +57,11 @@ class Relays:
         """The relay hosts of every version that may still have a process."""
         return [*self._old, self._current] if self._current else list(self._old)
 
-    def status(self) -> dict[str, object]:
-        """Return the relays' pids and problems, as fields for the worker's `status` reply."""
-        status = WorkerStatus(relays=[pid for host in self.hosts for pid in host.pids])
+    def fill_status(self, status: WorkerStatus) -> None:
+        """Fill in the relays' pids and problems."""
+        status.relays = [pid for host in self.hosts for pid in host.pids]
         if failure := self._install_problem or (self._current and self._current.failure):
-            status.problems = [f"the outbox relay {failure}"]
-        return part_of(status)
+            status.problems.append(f"the outbox relay {failure}")
 
     def follow(self, request: ListOperators) -> None:
         """Make the SQL outbox relay run the current version of the code.

@@ -31,6 +31,7 @@ from dida.protocols.security.credentials import Credentials, FetchedAuthority
 from dida.protocols.security.identity import Identity
 from dida.protocols.security.pinning import end_of, pin_of, pinned_token
 from dida.protocols.security.tokens import Token
+from dida.protocols.wire.status import NodeStatus
 from dida.protocols.wire.tokens import WorkerView
 from dida.services import security
 from dida.supervisor import founding
@@ -38,6 +39,7 @@ from dida.supervisor.backup.health import lost_keys
 from dida.supervisor.certificates import RenewLocalCertificates
 from tests.support.memory_cluster import MemoryCluster
 from tests.support.mortal_ca import give_an_end
+from tests.support.statuses import filled_by
 
 DAY = timedelta(days=1)
 S1 = Identity("dida", "storage", "s1")
@@ -200,7 +202,7 @@ def test_one_machine_reports_the_certificates_that_are_used_elsewhere(folder):
 def status_of(folder, name):
     tls.use(Credentials(folder, name))
     try:
-        return security.status()
+        return filled_by(security, NodeStatus)
     finally:
         tls.use(None)
 

@@ -23,7 +23,9 @@ from dida.protocols.clock import utc
 from dida.protocols.security import authority
 from dida.protocols.security.credentials import Credentials
 from dida.protocols.wire.messages import Error, Ok
+from dida.protocols.wire.status import PcsStatus
 from tests.protocols.security.support import HOUR, SETTINGS, join, request_of
+from tests.support.statuses import filled_by
 
 
 @pytest.fixture
@@ -56,7 +58,7 @@ def test_a_worker_machine_does_not_introduce_itself_as_a_server(first, tmp_path)
 def test_a_running_pcs_follows_a_corrected_list_of_servers(first, tmp_path):
     port = ClusterPort(Clock(), first.path)
     first.change(settings=replace(SETTINGS, servers=("host1", "other")))
-    assert port.status()["absent"] == ["other"]
+    assert filled_by(port, PcsStatus)["absent"] == ["other"]
     join(first, tmp_path / "other", "server", "other")
     assert ("storage", "s2", Address("other", 5001)) in port.other_nodes()
 
@@ -125,10 +127,10 @@ def test_an_interrupted_removal_shows_until_it_is_repeated(first, tmp_path):
     second = join(first, tmp_path / "host2", "server", "host2")
     port = ClusterPort(Clock(), first.path)
     first.learn(replace(port.servers, leaving="host2").without_leaver())
-    assert port.status()["unrevoked"] == ["host2"]
+    assert filled_by(port, PcsStatus)["unrevoked"] == ["host2"]
     Deferred.fromCoroutine(port.remove("host2"))
     assert first.roster().revoked() == [second.machine.key]
-    assert "unrevoked" not in port.status()
+    assert "unrevoked" not in filled_by(port, PcsStatus)
 
 
 def test_an_export_of_the_authoritys_key_is_logged(first, tmp_path, monkeypatch):

@@ -5,6 +5,7 @@ from msgspec.structs import replace
 from dida.protocols.wire.chains import BORROWERS, HOPELESS, Adopt, Execute, Holding, RunWait
 from dida.protocols.wire.durable import ChangeQueue
 from dida.protocols.wire.flows import AtomicStep, AtomicSteps, Command, Event, Turn, Turned
+from tests.support.statuses import filled_by
 from tools.harness.leaders import START, LeadingScheduler
 from tools.harness.specs import offer
 
@@ -75,7 +76,7 @@ class Waiting(LeadingScheduler):
             for snapshot in self.snapshots.values():
                 self.report(snapshot)
             self.tick(1)
-        return self.machine.status().get("problems", [])
+        return filled_by(self.machine).get("problems", [])
 
     def request_of(self, job):
         return next(each.request for each in self.asked(Execute) if each.request.meta.run == job.execution_id)

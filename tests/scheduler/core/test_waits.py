@@ -9,6 +9,7 @@ from dida.protocols.wire.runs import Cancel, Run
 from dida.scheduler.core.loans import MAX_DEPTH
 from dida.scheduler.executions.run_view import still_running
 from tests.scheduler.core.support import SLOTS, Waiting
+from tests.support.statuses import filled_by
 from tools.harness.specs import add_pool
 
 
@@ -138,7 +139,7 @@ def test_waiters_whose_loans_wait_for_a_slow_commit_are_not_deadlocked(leader):
     assert not [line for line in leader.idle(5) if "deadlocked" in line]
     assert {child.phase for child in children} == {"queued"}
     leader.release()
-    assert leader.machine.status().get("problems", []) == []
+    assert filled_by(leader.machine).get("problems", []) == []
     assert {child.phase for child in children} == {"running"}
 
 
@@ -263,9 +264,9 @@ def test_a_queue_whose_slots_are_all_held_by_waiters_gets_a_note_whatever_they_a
         leader.hold(waiter, "a-task-that-was-never-sent", is_bounded=True, is_assumed=is_assumed)
     leader.hold(last)
     leader.idle(25)
-    assert "stalls" not in leader.machine.status()
+    assert "stalls" not in filled_by(leader.machine)
 
     leader.hold(last, "another", is_bounded=True, is_assumed=is_assumed)
     assert leader.idle(1) == []
-    (note,) = leader.machine.status()["stalls"]
+    (note,) = filled_by(leader.machine)["stalls"]
     assert note.startswith("every slot of queue default is held by a task that waits")

@@ -18,6 +18,7 @@ from dida.protocols.wire.declarations import Declaration
 from dida.protocols.wire.live import LEDGER_FORMAT
 from dida.protocols.wire.logs import LogPage
 from dida.protocols.wire.runs import Run
+from dida.protocols.wire.status import NodeStatus, reply_of
 from dida.scheduler.executions.executions import Executions
 from dida.scheduler.executions.scheduling import LeastActive
 from dida.scheduler.server.node import SchedulerNode
@@ -41,7 +42,9 @@ class Pod(Silent):
         return ok(self.id)
 
     def cmd_status(self, request):
-        return ok(pid=1, ready=True, metrics=str(self.address), **self.about_port())
+        status = NodeStatus(pid=1, ready=True, metrics=str(self.address))
+        self.fill_service_status(status)
+        return reply_of(status)
 
     def cmd_logs(self, request):
         return ok(**grammar.unstructure(LogPage(incarnation=self.id, lines=[], next=0, since=2.0**40)))

@@ -183,7 +183,7 @@ def test_a_node_with_a_disk_saves_there_and_reports_it_after_a_restart(machine, 
     for file in (*tmp_path.glob("*.discarded"), tmp_path / "orphans-1"):
         os.utime(file, (0, 0))
     restarted = StorageNode(machine, ME, Config(), (), disk=(machine.log, machine.recovered))
-    restarted.about_port = dict
+    restarted.fill_service_status = lambda status: None
     assert restored(restarted, tmp_path) == "value"
     assert "earlier backup" not in verdict(restarted)
 

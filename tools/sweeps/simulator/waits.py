@@ -16,6 +16,7 @@ from dida.protocols.wire.chains import Execute, Holding, RunWait
 from dida.protocols.wire.durable import ChangeQueue
 from dida.protocols.wire.runs import Run
 from dida.protocols.wire.settings import build
+from dida.protocols.wire.status import SchedulerStatus
 from dida.scheduler.ledger.store.rows import ENDED
 from dida.worker.core.effects import StepFailed
 from tools.sweeps.simulator.audit import Audit
@@ -66,9 +67,10 @@ class WaitingClients:
         lines = []
         for scheduler in self._world.schedulers.values():
             if scheduler.alive and not scheduler.paused and scheduler.machine.election.state.certain:
-                status = scheduler.machine.status()
-                lines += [line for line in status.get("problems", ()) if "flow.call" in line]
-                lines += [line for line in status.get("stalls", ()) if STALLER in line]
+                status = SchedulerStatus()
+                scheduler.machine.fill_status(status)
+                lines += [line for line in status.problems if "flow.call" in line]
+                lines += [line for line in status.stalls if STALLER in line]
         text = " ".join(lines)
 
         open_runs = [self._audit.jobs[id] for id in self._audit.open]

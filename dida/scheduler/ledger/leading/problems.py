@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 from dida.errors import Unavailable, plain
 from dida.functions.transactions import describe_conflicts
-from dida.protocols.wire.status import SchedulerStatus, part_of
+from dida.protocols.wire.status import SchedulerStatus
 from dida.scheduler.executions.execution_record import ExecutionRecord
 from dida.scheduler.ledger.ledger import Ledger
 from dida.scheduler.ledger.queue_load import QueueLoad
@@ -28,17 +28,15 @@ class _WorkerWait(str):
     __slots__ = ()
 
 
-def status_members(ledger: Ledger, steps: Iterable[ExecutionRecord]) -> dict[str, list[str]]:
-    """Return the fields `problems` and `worker_waits` of the leader's status, or an empty dict if all is well.
+def add_problems(status: SchedulerStatus, ledger: Ledger, steps: Iterable[ExecutionRecord]) -> None:
+    """Add the ledger's problems to the leader's status, and set its `worker_waits` if there are any.
 
     `worker_waits` lists the problems that only say that runs are waiting for a worker. A client hides these while it
     knows that a worker is restarting.
     """
-    problems = problems_of(ledger, steps)
-    if not problems:
-        return {}
-    waits = [str(each) for each in problems if isinstance(each, _WorkerWait)]
-    return part_of(SchedulerStatus(problems=list(map(str, problems)), worker_waits=waits))
+    if problems := problems_of(ledger, steps):
+        status.problems += map(str, problems)
+        status.worker_waits = [str(each) for each in problems if isinstance(each, _WorkerWait)]
 
 
 def problems_of(ledger: Ledger, steps: Iterable[ExecutionRecord]) -> list[str]:
