@@ -13,7 +13,7 @@ from dida.client.effects import Ask
 from dida.functions.texts import bounded
 from dida.http.sensitive import filtered
 from dida.protocols.gate import Caller
-from dida.protocols.wire.flows import Command
+from dida.protocols.wire.flows import Command, Turned
 from dida.protocols.wire.hidden_errors import hide_reason, hide_traceback
 from dida.protocols.wire.runs import Result
 from dida.scheduler.executions.run_view import result
@@ -176,7 +176,7 @@ def test_the_work_log_hides_the_message_of_a_flow(d, monkeypatch):
     log = FlowEvents(events.append)
     log.log_start(turns[0])
     end = Command("raise", value=f"raised LookupError: {MARKER}", trace=f"LookupError: {MARKER}")
-    log.log_end(turns[-1], {"commands": [end]})
+    log.log_end(turns[-1], Turned([end]))
     assert (events[-1].text, events[-1].traceback) == ("raised LookupError: (hidden)", "LookupError: (hidden)")
 
 

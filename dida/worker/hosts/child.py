@@ -16,6 +16,7 @@ from twisted.python.failure import Failure
 from dida.blobs.stalls import stalls
 from dida.protocols.wire import grammar
 from dida.protocols.writing import Writer
+from dida.worker.hosts.invalid_turns import decode_invalid_turn
 from dida.worker.runner import messages as m
 from dida.worker.runner.process.crashes import MAX_DUMP_BYTES
 
@@ -24,6 +25,15 @@ MAX_DRAIN_READS = 64
 
 
 _numbers = count()
+_DECODER = grammar.decoder_of(m.ToWorker)
+
+
+def decode_message(line: bytes) -> Any:
+    """Decode a line from a child process. Raises msgspec.DecodeError."""
+    try:
+        return _DECODER.decode(line)
+    except msgspec.ValidationError:
+        return decode_invalid_turn(line)
 
 
 class ChildProcess(ProcessProtocol):
@@ -39,7 +49,6 @@ class ChildProcess(ProcessProtocol):
         """What `faulthandler` has written about a crash."""
         self._pipes: dict[int, Any] = {}
         self._lines = grammar.LineBuffer(max_line)
-        self._decode = grammar.decoder_of(m.ToWorker).decode
         self._pid = 0
         self._number = next(_numbers)
 
@@ -117,7 +126,7 @@ class ChildProcess(ProcessProtocol):
     def _take_lines(self, data: bytes) -> None:
         for line in self._lines.take(data):
             try:
-                message = self._decode(line)
+                message = decode_message(line)
             except (msgspec.DecodeError, UnicodeError, RecursionError):
                 self.on_violation("wrote to the descriptor of the connection to its worker")
                 return

@@ -16,7 +16,7 @@ from threading import Lock, get_ident
 from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
 
-from msgspec.structs import asdict
+from msgspec.structs import replace
 from twisted.internet.defer import Deferred
 
 from dida.blobs.references import PREFIX
@@ -122,8 +122,8 @@ class Turns:
         self._threads.stop()
         self._transfers.stop()
 
-    async def take(self, turn: Turn, code: Code) -> dict[str, Any] | None:
-        """Run a flow until it next waits (one turn), and return the fields of the reply.
+    async def take(self, turn: Turn, code: Code) -> Turned | None:
+        """Run a flow until it next waits (one turn), and return its reply.
 
         Return None if the turn continues a flow that is not cached in this process. Raises StepFailed if the flow must
         wait for its code or for another worker. May also raise Unavailable.
@@ -138,7 +138,7 @@ class Turns:
         except StepFailed as problem:
             if problem.lack or isinstance(problem, NotLoaded):
                 raise
-            return {"problem": str(problem)}
+            return Turned(problem=str(problem))
         try:
             if needs_fetching(replay, turn):
                 turn = await self._with_blobs(partial(fetch, replay, turn), turn.deadline)
@@ -151,12 +151,12 @@ class Turns:
             raise
         with self._lock:
             self._sessions.keep(turn, replay, turned)
-        return self._members(replay, turned)
+        return self._with_printed(replay, turned)
 
-    def take_here(self, turn: Turn) -> dict[str, Any] | None:
+    def take_here(self, turn: Turn) -> Turned | None:
         """Run the turn that follows a step, in the calling thread.
 
-        Return the fields of its reply, or None if the leader has to send the turn itself.
+        Return its reply, or None if the leader has to send the turn itself.
         """
         with self._lock:
             is_wanted = self._sessions.expects(turn) and not turn.events[0].value.startswith(PREFIX)
@@ -182,7 +182,7 @@ class Turns:
                 self._sessions.evicted.append(replay)
             else:
                 self._sessions.keep(turn, replay, turned)
-        return None if turned is None else {**self._members(replay, turned), "time": turn.events[0].time}
+        return None if turned is None else replace(self._with_printed(replay, turned), time=turn.events[0].time)
 
     def interrupt_late(self) -> None:
         """Interrupt each overdue turn that is running in a step's thread. Call this periodically."""
@@ -205,9 +205,8 @@ class Turns:
             evicted = self._sessions.evicted.pop()
             Deferred.fromCoroutine(self._bounded(evicted, evicted.close, deadline)).addErrback(ignored)
 
-    def _members(self, replay: Replay, turned: Turned) -> dict[str, Any]:
-        members = {**asdict(turned), "printed": self._printed[replay].take_lines()}
-        return {name: value for name, value in members.items() if value}
+    def _with_printed(self, replay: Replay, turned: Turned) -> Turned:
+        return replace(turned, printed=self._printed[replay].take_lines())
 
     async def _with_blobs(self, work: Callable[[], T], seconds: float) -> T:
         result: T | TimedOut = await self._transfers.run(work, seconds, seconds)

@@ -7,14 +7,12 @@ raised. So the end of a replayed flow is logged only once the leader has confirm
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Any
 
 from msgspec.structs import replace
 
 from dida.errors import DidaError
 from dida.protocols.clock import monotonic, time_of_day
-from dida.protocols.wire.flows import Command, Turn
-from dida.protocols.wire.grammar import structure
+from dida.protocols.wire.flows import Command, Turn, Turned
 from dida.protocols.wire.hidden_errors import hide_reason, hide_traceback
 from dida.protocols.wire.messages import Ok, Reply
 from dida.protocols.wire.runs import DONE, Result
@@ -47,12 +45,12 @@ class FlowEvents:
             self._started[turn.run, turn.session] = monotonic()
             self._emit(WorkEvent(time_of_day(), "started", turn.run, turn.flow, root=turn.root))
 
-    def log_end(self, turn: Turn, members: Mapping[str, Any]) -> None:
-        """Log the end of a flow, if the turn's reply fields, `members`, show that it has finished.
+    def log_end(self, turn: Turn, turned: Turned) -> None:
+        """Log the end of a flow, if the turn's reply shows that it has finished.
 
         If the flow's start was not logged here, or the reply has a `problem`, the leader must confirm the end first.
         """
-        end = _end_in(members)
+        end = _end_in(turned)
         if end is None:
             return
         if turn.hides_errors:
@@ -75,18 +73,13 @@ class FlowEvents:
             if has_ended and (reply.words[:1] == (DONE,)) == (kind == "succeeded"):
                 self._emit(event)
 
-        if started is None or members.get("problem"):  # another build may be able to load the code
+        if started is None or turned.problem:  # another build may be able to load the code
             self.ask_leader(Result(turn.run, CONFIRM_TIMEOUT, detail=True), on_result)
         else:
             self._emit(event)
 
 
-def _end_in(members: Mapping[str, Any]) -> Command | None:
-    if reason := members.get("problem") or members.get("fatal"):
+def _end_in(turned: Turned) -> Command | None:
+    if reason := turned.problem or turned.fatal:
         return Command("raise", value=reason)
-    if not members.get("commands"):
-        return None
-    last = members["commands"][-1]
-    if isinstance(last, Command):  # the flow runs in the worker's own process
-        return last if last.kind in _ENDS else None
-    return structure(last, Command) if last.get("kind") in _ENDS else None
+    return turned.commands[-1] if turned.commands and turned.commands[-1].kind in _ENDS else None

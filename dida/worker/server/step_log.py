@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any
+from collections.abc import Callable
 
 from twisted.logger import Logger
 
 from dida.protocols.clock import time_of_day
 from dida.protocols.wire.chains import Execute
-from dida.protocols.wire.flows import Turn
+from dida.protocols.wire.flows import Turn, Turned
 from dida.protocols.wire.logs import LogLine
 from dida.protocols.wire.work_events import WorkEvent
 from dida.worker.runner.printing import MAX_LOG_LINE_LENGTH
@@ -70,11 +69,11 @@ class LogOfSteps:
             text = "run {run}: {operator} at position {position} printed: {line}"
             _log.info(text, run=run, operator=request.assignment.operator, position=position, line=line)
 
-    def of_turn(self, turn: Turn, lines: Iterable[Sequence[Any]], members: Mapping[str, Any]) -> None:
-        """Log a flow's turn. `lines` is its output as (level, text), and `members` has the fields of its reply."""
+    def of_turn(self, turn: Turn, turned: Turned) -> None:
+        """Log a flow's turn, with the lines that it has printed."""
         if self.is_wanted:
             self.flows.log_start(turn)
-        for level, text in lines:
+        for level, text in turned.printed:
             self.keep(turn.root or turn.run, LogLine(time_of_day(), level, text, turn.run, turn.flow))
             if self.is_wanted:
                 self.emit(
@@ -85,7 +84,7 @@ class LogOfSteps:
                     "run {run}: {flow} printed: {line}", run=turn.run, flow=turn.flow, line=text[:MAX_LOG_LINE_LENGTH]
                 )
         if self.is_wanted:
-            self.flows.log_end(turn, members)
+            self.flows.log_end(turn, turned)
 
     def of_runner(self, name: str, lines: list[bytes]) -> None:
         """Log the lines that a runner has printed outside of any step."""

@@ -5,7 +5,7 @@ from twisted.internet.task import Clock
 
 from dida.console.floods import BURST_LINES, Floods
 from dida.functions.flows.replay import Replay
-from dida.protocols.wire.flows import Command, Event, Progress, Turn
+from dida.protocols.wire.flows import Command, Event, Progress, Turn, Turned
 from dida.protocols.wire.logs import ReadWorkLog
 from dida.protocols.wire.messages import Error, Ok
 from dida.protocols.wire.work_events import WorkEvent
@@ -66,7 +66,7 @@ def test_a_replayed_flow_does_not_start_again_and_ends_only_if_the_leader_agrees
     flows.ask_leader = lambda request, take: take(result)
     turn = Turn("r", "flow", events=(Event("start", 0),), progress=Progress((reached, 0)))
     flows.log_start(turn)
-    flows.log_end(turn, {"commands": [{"kind": "raise", "value": "why"}]})
+    flows.log_end(turn, Turned([Command("raise", value="why")]))
     assert [each.event for each in events] == expected
 
 
